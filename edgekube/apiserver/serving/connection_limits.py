@@ -42,14 +42,19 @@ class ConnectionLimits:
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.users = FairConnectionLimit(min(MAX_AUTHENTICATED_CONNECTIONS, files // 2))
 
-    def accepted(self, sock: socket.socket, peer: object) -> None:
-        """Count a new connection from the socket address `peer`."""
+    def accepted(self, sock: socket.socket, peer: object) -> str:
+        """Count a new connection from the socket address `peer`.
+
+        Returns:
+            The address or network that the connection counts against. It is empty for a Unix socket.
+        """
         key = _peer_key(peer)
         if key is None:
-            return
+            return ""
         owner = key[0] if key[0] in self._known_addresses else network_of(key[0])
         self.unauthenticated.add(owner, key, sock)
         self._sweep_later()
+        return owner
 
     def _sweep_later(self) -> None:
         if self._timer is None and len(self.unauthenticated) > BULKY_CONNECTIONS:
@@ -71,7 +76,10 @@ class ConnectionLimits:
         self._sweep_later()
 
     def authenticated(self, transport: asyncio.Transport | None, user: User) -> None:
-        """Move a connection from the unauthenticated limit to the limit of its user."""
+        """Count a newly authenticated connection against its user's connection limit.
+
+        It no longer counts against the limit for unauthenticated connections.
+        """
         key = _peer_key(transport.get_extra_info("peername")) if transport else None
         if key is None or user.name == ANONYMOUS.name:
             return

@@ -1,4 +1,10 @@
-"""Accepts connections on listening sockets, and limits the number of concurrent TLS handshakes."""
+"""Accepts connections on listening sockets, and limits the number of concurrent TLS handshakes.
+
+A handshake costs milliseconds of CPU time, and an unauthenticated client chooses when it happens. A
+connection therefore passes three stages. It waits for its ClientHello, then for a handshake slot of its
+client address, and then for a lock that all addresses share. Nothing that is shared between addresses is held
+while the server waits for a client, so a stalled client delays only its own address.
+"""
 
 import asyncio
 import logging
@@ -6,27 +12,38 @@ import socket
 import ssl
 from collections.abc import Callable, Sequence
 from functools import partial
+from weakref import WeakValueDictionary
 
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 
 log = logging.getLogger(__name__)
 
-CONCURRENT_HANDSHAKES = 16
-"""The number of handshake slots. While all are taken, new connections wait in the kernel's backlog."""
-HANDSHAKE_SLOT_SECONDS = 0.025
-"""A slower handshake continues without its slot. Otherwise a few silent clients could block all others."""
+HANDSHAKES_PER_ADDRESS = 8
+"""The number of handshakes that one client address can have in progress."""
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
+"""The limit on the wait for a handshake to start, and also on the handshake itself."""
+TLS_RECORD_HEADER_BYTES = 5
+"""A record starts with its type (1 byte), version (2 bytes) and length (2 bytes). See RFC 8446, 5.1."""
+TLS_HANDSHAKE_RECORD = b"\x16"
+MAX_TLS_RECORD_BYTES = 16 * 1024
+ACCEPT_BATCH = 4
+"""The number of connections that are accepted before the waiting handshakes may start."""
 ACCEPT_RETRY_SECONDS = 0.2
 """The pause after `accept` fails, for example because the process has no free file descriptors."""
 
 
 class Listener:
-    """Accepts connections, counts them in `limits` before their handshake, and gives each one a protocol."""
+    """Accepts connections and passes each of them to a new asyncio protocol object.
+
+    Each connection is counted in `limits` before its TLS handshake starts.
+    """
 
     def __init__(self, protocols: Callable[[], asyncio.Protocol], limits: ConnectionLimits) -> None:
         self._protocols = protocols
         self._limits = limits
-        self._slots = asyncio.Semaphore(CONCURRENT_HANDSHAKES)
+        self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        """The handshake slots of each client address that has a handshake waiting or in progress."""
+        self._starting = asyncio.Lock()
 
     async def run(self, sockets: Sequence[socket.socket], context: ssl.SSLContext | None) -> None:
         """Accept connections until canceled, then close `sockets`. TLS is used unless `context` is None."""
@@ -43,29 +60,49 @@ class Listener:
         self, listening: socket.socket, context: ssl.SSLContext | None, *, group: asyncio.TaskGroup
     ) -> None:
         while True:
-            await self._slots.acquire()
+            # If the CPU cannot keep up, a burst waits in the kernel's backlog instead of exceeding `limits`.
+            await self._wait_in_line()
             try:
-                sock, peer = listening.accept()
+                for _ in range(ACCEPT_BATCH):
+                    sock, peer = listening.accept()
+                    sock.settimeout(0)
+                    owner = self._limits.accepted(sock, peer)
+                    task = group.create_task(self._admit(sock, context, owner=owner))
+                    task.add_done_callback(partial(_close_if_canceled, sock))
             except (BlockingIOError, ConnectionAbortedError):
-                self._slots.release()
                 await _wait_until_readable(listening)
             except OSError as error:
-                self._slots.release()
                 log.warning("cannot accept connections, retrying: %s", error.strerror)
                 await asyncio.sleep(ACCEPT_RETRY_SECONDS)
-            else:
-                sock.settimeout(0)
-                self._limits.accepted(sock, peer)
-                handshake = group.create_task(self._connect(sock, context))
-                handshake.add_done_callback(partial(_close_if_canceled, sock))
-                group.create_task(self._release_slot_after(handshake))
 
-    async def _release_slot_after(self, handshake: asyncio.Task[None]) -> None:
-        await asyncio.wait([handshake], timeout=HANDSHAKE_SLOT_SECONDS)
-        self._slots.release()
+    async def _wait_in_line(self) -> None:
+        """Let callers continue in order, at most one in each event loop iteration."""
+        async with self._starting:
+            await asyncio.sleep(0)
+
+    async def _admit(self, sock: socket.socket, context: ssl.SSLContext | None, *, owner: str) -> None:
+        """Perform the TLS handshake, if any, and pass the connection to an asyncio protocol."""
+        if context is None:
+            await self._connect(sock, None)
+            return
+        try:
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS) as waiting:
+                await _wait_for_client_hello(sock)
+                async with self._slots.setdefault(owner, asyncio.Semaphore(HANDSHAKES_PER_ADDRESS)):
+                    # This raises an error if the connection was reset or `limits` has shut it down.
+                    sock.send(b"")
+                    await self._wait_in_line()
+                    waiting.reschedule(None)
+                    await self._connect(sock, context)
+        except OSError as error:
+            log.debug("TLS handshake did not start: %r", error)
+            sock.close()
 
     async def _connect(self, sock: socket.socket, context: ssl.SSLContext | None) -> None:
-        """Perform the handshake. The connection then belongs to its protocol."""
+        """Close an accepted socket if its TLS handshake task was canceled.
+
+        The task may have been canceled before it created the asyncio transport that would close the socket.
+        """
         timeout = None if context is None else HANDSHAKE_TIMEOUT_SECONDS
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
@@ -84,6 +121,22 @@ def _close_if_canceled(sock: socket.socket, handshake: asyncio.Task[None]) -> No
     """Close the socket of a task that may have been canceled before it could create a transport."""
     if handshake.cancelled():
         sock.close()
+
+
+async def _wait_for_client_hello(sock: socket.socket) -> None:
+    """Wait until the kernel has the first TLS record, or until it is clear that none will arrive."""
+    header = await _peek(sock, TLS_RECORD_HEADER_BYTES)
+    if header.startswith(TLS_HANDSHAKE_RECORD):
+        length = min(int.from_bytes(header[3:], "big"), MAX_TLS_RECORD_BYTES)
+        await _peek(sock, TLS_RECORD_HEADER_BYTES + length)
+
+
+async def _peek(sock: socket.socket, count: int) -> bytes:
+    """Wait for `count` bytes and return them without consuming them. Return fewer if the stream ends."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
+    await _wait_until_readable(sock)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+    return sock.recv(count, socket.MSG_PEEK)
 
 
 async def _wait_until_readable(sock: socket.socket) -> None:

@@ -9,6 +9,7 @@ aiohttp has no public hook for this, so this module extends its connection class
 
 import asyncio
 import math
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, cast
@@ -21,6 +22,9 @@ MAX_MESSAGE_LENGTH = 200
 UNLIMITED = math.inf
 DEFAULT_ALLOWANCE_BYTES = 64 * 1024
 """Enough for all requests that a web page makes before it signs in."""
+END_OF_HEAD = re.compile(rb"[^\r\n]\r?\n\r?\n")
+"""Matches the empty line after the headers, but not the empty lines that may precede a request."""
+END_OF_HEAD_BYTES = 5
 HEAD_TOO_LARGE = (
     b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
 )
@@ -58,7 +62,7 @@ class MeteredServer(web.Server):
 
 
 class _MeteredConnection(web.RequestHandler):
-    __slots__ = ("_allowance", "_backpressure", "_excess", "_is_discarding", "_remaining")
+    __slots__ = ("_allowance", "_backpressure", "_excess", "_first_head", "_is_discarding", "_remaining")
 
     def __init__(self, server: web.Server, *, allowance: int, backpressure: bool, **options: Any) -> None:
         super().__init__(server, loop=asyncio.get_running_loop(), **options)
@@ -68,6 +72,8 @@ class _MeteredConnection(web.RequestHandler):
         self._excess = b""
         """The bytes that arrived beyond the allowance. The transport is paused while there are any."""
         self._is_discarding = False
+        self._first_head: bytearray | None = bytearray()
+        """The start of the first request, or None after its headers are complete."""
 
     def data_received(self, data: bytes) -> None:
         if self._is_discarding or self.transport is None:
@@ -75,7 +81,7 @@ class _MeteredConnection(web.RequestHandler):
         transport = self.transport
         if len(data) <= self._remaining:
             self._remaining -= len(data)
-            super().data_received(data)
+            self._parse(data)
             return
         if not self._backpressure:
             abort(transport)
@@ -83,7 +89,7 @@ class _MeteredConnection(web.RequestHandler):
         allowed = int(self._remaining)
         self._remaining = 0
         self._excess += data[allowed:]
-        super().data_received(data[:allowed])
+        self._parse(data[:allowed])
         if not self._request_count or (self._waiter is not None and not self._waiter.done()):
             # aiohttp is still waiting for the end of the headers.
             self.end_backpressure(discard=True)
@@ -91,6 +97,20 @@ class _MeteredConnection(web.RequestHandler):
             transport.close()
         else:
             transport.pause_reading()
+
+    def _parse(self, data: bytes) -> None:
+        """Pass input to aiohttp, but hold back the first request until its headers are complete.
+
+        Parsed headers take up to 40 times their size, and a client could leave them unfinished.
+        """
+        if self._first_head is not None:
+            start = max(len(self._first_head) - END_OF_HEAD_BYTES, 0)
+            self._first_head += data
+            if END_OF_HEAD.search(self._first_head, start) is None:
+                return
+            data = bytes(self._first_head)
+            self._first_head = None
+        super().data_received(data)
 
     def renew_allowance(self, allowance: float | None) -> None:
         # Pipelined requests are served first. Otherwise each small one would let the backlog grow.
@@ -104,7 +124,27 @@ class _MeteredConnection(web.RequestHandler):
         is_exceeded = bool(self._resume())
         self._backpressure = False
         self._is_discarding |= discard or is_exceeded
+        if self._is_discarding:
+            self._drop_unserved_requests()
+            # The parser holds the headers of an unfinished request.
+            self._parser = None
         return is_exceeded
+
+    def _drop_unserved_requests(self) -> None:
+        """Free the requests that will not be served. A client can delay the close for many seconds."""
+        for message, _payload in self._messages:
+            _release_frames(getattr(message, "exc", None))
+        self._messages.clear()
+        self._message_tail = b""
+        self._first_head = None
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        response, is_reset = await super().finish_response(request, resp, start_time)
+        if not response.keep_alive:
+            self._drop_unserved_requests()
+        return response, is_reset
 
     def _resume(self) -> bytes:
         """Resume reading if the allowance had paused it, and return the excess bytes."""
@@ -141,8 +181,7 @@ class _MeteredConnection(web.RequestHandler):
             self._task_handler.add_done_callback(_release_cancellation)
         super().connection_lost(exc)
         self._excess = b""
-        for message, _payload in self._messages:
-            _release_frames(getattr(message, "exc", None))
+        self._drop_unserved_requests()
 
 
 def _release_frames(error: BaseException | None) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gc
+import select
 import socket
 import ssl
 from datetime import UTC, datetime
@@ -103,12 +104,12 @@ def run(new_loop, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("early_bytes", [0, 1, 100])
-def test_stalled_handshakes_do_not_block_other_clients(run, monkeypatch, early_bytes):
+@pytest.mark.parametrize("early_bytes", [0, 1, 100, -1])
+def test_stalled_tls_handshakes_do_not_block_other_clients(run, monkeypatch, early_bytes):
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 600)
 
     async def scenario(server):
-        stalled = [server.connect("127.0.0.2") for _ in range(3 * listener.CONCURRENT_HANDSHAKES)]
+        stalled = [server.connect("127.0.0.2") for _ in range(48)]
         for client in stalled:
             client.send(early_bytes)
         other = server.connect()
@@ -121,24 +122,70 @@ def test_stalled_handshakes_do_not_block_other_clients(run, monkeypatch, early_b
     run(scenario)
 
 
-def test_connection_is_accepted_only_when_a_handshake_slot_is_free(run, monkeypatch):
-    monkeypatch.setattr(listener, "HANDSHAKE_SLOT_SECONDS", 600)
-    slots = listener.CONCURRENT_HANDSHAKES
+async def _run_iterations(count=500):
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+def _count_answered(clients):
+    """Return the number of clients to which the server has sent its part of the handshake."""
+    return len(select.select([client.sock for client in clients], [], [], 0)[0])
+
+
+@pytest.mark.parametrize("early_bytes", [0, 1, 100])
+def test_connections_without_a_client_hello_hold_no_slot(run, monkeypatch, early_bytes):
+    monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 600)
 
     async def scenario(server):
-        first, *_ = [server.connect() for _ in range(slots + 5)]
-        await server.until(lambda: len(server.limits.unauthenticated) >= slots)
-        for _ in range(20):
-            await asyncio.sleep(0)
-        assert len(server.limits.unauthenticated) == slots
-        first.send()
-        await first.echo()
-        await server.until(lambda: len(server.limits.unauthenticated) == slots + 1)
+        for _ in range(100):
+            server.connect().send(early_bytes)
+        other = server.connect()
+        other.send()
+        await _run_iterations()
+        assert _count_answered([other]) == 1
 
     run(scenario)
 
 
-def test_connection_burst_larger_than_the_unauthenticated_limit_is_served(run):
+def test_address_holds_its_handshake_slots_until_the_handshakes_end(run, monkeypatch):
+    monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 600)
+
+    async def scenario(server):
+        clients = [server.connect() for _ in range(40)]
+        for client in clients:
+            client.send()
+        await server.until(lambda: len(server.limits.unauthenticated) == len(clients))
+        await _run_iterations()
+        assert _count_answered(clients) == 8
+        await asyncio.gather(*(client.echo() for client in clients))
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("addresses", [1, 40])
+def test_client_hellos_that_end_together_are_answered_one_at_a_time(run, monkeypatch, addresses):
+    monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 600)
+
+    async def scenario(server):
+        clients = [server.connect(f"127.0.1.{1 + number % addresses}") for number in range(40)]
+        for client in clients:
+            client.send(client.outgoing.pending - 1)
+        await server.until(lambda: len(server.limits.unauthenticated) == len(clients))
+        await _run_iterations()
+        for client in clients:
+            client.send()
+        answered = 0
+        while answered < 8:
+            await asyncio.sleep(0)
+            before = answered
+            answered = _count_answered(clients)
+            assert answered - before <= 1
+        await asyncio.gather(*(client.echo() for client in clients))
+
+    run(scenario)
+
+
+def test_burst_of_tls_clients_is_served_even_above_the_unauthenticated_connection_limit(run):
     async def served(client):
         client.send()
         await client.echo()
@@ -151,7 +198,7 @@ async def _all(coroutines):
     await asyncio.gather(*coroutines)
 
 
-def test_large_request_sent_with_the_last_handshake_message_is_received(run):
+def test_large_request_sent_with_the_last_tls_handshake_message_is_received(run):
     async def scenario(server):
         client = server.connect()
         client.send()

@@ -1,11 +1,17 @@
-"""Tests what the HTTP servers log when a request fails."""
+"""Tests what the HTTP servers keep in memory, and what they log when a request fails."""
 
 import asyncio
+import sys
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
 
-from edgekube.lib.net.metered_server import MeteredServer
+from edgekube.lib.net.metered_server import MeteredServer, end_backpressure
+
+HEAD = b"GET / HTTP/1.1\r\nHost: x\r\n" + b"ab:cd\r\n" * 1000
+BLOCKS_PER_HEAD = 1000
+"""A parsed `HEAD` takes at least one memory block for each header."""
 
 
 @pytest.mark.parametrize("is_client_gone", [True, False])
@@ -26,3 +32,53 @@ async def test_connection_reset_is_logged_as_an_error_unless_the_client_disconne
         writer.close()
         await http.shutdown()
     assert any(record.levelname == "ERROR" for record in caplog.records) != is_client_gone
+
+
+def _connect(serve):
+    """Return a connection whose transport never finishes closing, as when a client delays the TLS close."""
+    connection = MeteredServer(serve, access_log=None, max_headers=1024)()
+    transport = Mock(spec=asyncio.Transport)
+    transport.is_closing.return_value = False
+    transport.get_extra_info.return_value = None
+    connection.connection_made(transport)
+    return connection, transport
+
+
+@pytest.mark.parametrize("discards", [True, False])
+async def test_pipelined_requests_are_freed_after_the_last_response(discards):
+    queued = []
+
+    async def serve(request):
+        queued.append(len(connection._messages))
+        if discards:
+            end_backpressure(request, discard=True)
+            assert not connection._messages
+        response = web.Response()
+        response.force_close()
+        return response
+
+    connection, transport = _connect(serve)
+    connection.data_received((HEAD + b"\r\n") * 8)
+    await connection._task_handler
+    transport.close.assert_called()
+    assert queued == [7]
+    assert not connection._messages
+    connection.connection_lost(None)
+
+
+@pytest.mark.parametrize("prefix", [b"", b"\r\n\r\n"])
+async def test_first_request_is_parsed_only_when_its_headers_are_complete(prefix):
+    served = asyncio.Queue()
+
+    async def serve(request):
+        served.put_nowait(len(request.headers))
+        return web.Response()
+
+    connection, _ = _connect(serve)
+    before = sys.getallocatedblocks()
+    connection.data_received(prefix + HEAD)
+    assert sys.getallocatedblocks() - before < BLOCKS_PER_HEAD
+    connection.data_received(b"\r")
+    connection.data_received(b"\n")
+    assert await served.get() == 1001
+    await connection.shutdown()
