@@ -60,6 +60,6 @@ def test_dns_and_metrics_server_appear_as_pods_in_kube_system(cluster):
         "the DNS and metrics-server pods are listed as ready",
     )
     assert "control-plane" in cluster.kubectl("get", "node", "edge1")
-    assert "at 10.96.0.10" in cluster.kubectl(
+    assert "on 10.96.0.10" in cluster.kubectl(
         "-n", "kube-system", "logs", "-l", "k8s-app=kube-dns", "--tail=-1"
     )

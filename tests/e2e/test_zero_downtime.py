@@ -148,7 +148,10 @@ def test_first_connection_succeeds_to_a_service_whose_endpoints_are_loaded_on_de
     }
 
     def has_no_endpoints(node):
-        return "default/large:80: none" in lab.run(node, ["nft", "list", "table", "ip", "edgekube"]).stdout
+        return (
+            "default/large:80: no endpoints"
+            in lab.run(node, ["nft", "list", "table", "ip", "edgekube"]).stdout
+        )
 
     for node in lab.names:
         eventually(lambda node=node: has_no_endpoints(node), f"{node} has the Service without its endpoints")

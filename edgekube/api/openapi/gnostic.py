@@ -49,9 +49,9 @@ class _Schema(Message, frozen=True):
 
 
 class _SchemaItem(Message, frozen=True):
-    """The `AdditionalPropertiesItem`, `ItemsItem` and `SchemaItem` protobuf messages.
+    """The AdditionalPropertiesItem, ItemsItem and SchemaItem protobuf messages.
 
-    Each wraps a schema. Only `AdditionalPropertiesItem` can hold a boolean instead.
+    Each wraps a schema. Only AdditionalPropertiesItem can hold a boolean instead.
     """
 
     schema: Annotated[_Schema | None, 1] = None
@@ -64,7 +64,7 @@ class _NamedSchema(Message, frozen=True):
 
 
 class _NamedSchemas(Message, frozen=True):
-    """The `Definitions` and `Properties` protobuf messages, which both list named schemas."""
+    """The Definitions and `Properties` protobuf messages, which both list named schemas."""
 
     entries: Annotated[tuple[_NamedSchema, ...], 1] = ()
 
