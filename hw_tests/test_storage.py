@@ -27,7 +27,7 @@ def timed(board, script, *, root=False):
     return int(size), float(seconds)
 
 
-def test_root_file_system_is_writable(board, disk, note):
+def test_board_root_file_system_is_writable(board, disk, note):
     """Boot medium."""
     note(
         board.run(

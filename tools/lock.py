@@ -45,7 +45,10 @@ class Pin:
 
     @property
     def requirement(self) -> str:
-        """The entry without its hashes, such as `uvloop==0.21.0 ; sys_platform == 'linux'`."""
+        """The lock file entry without its hashes.
+
+        An example is `uvloop==0.21.0 ; sys_platform == 'linux'`.
+        """
         return f"{self.name}=={self.version}" + (f" ; {self.marker}" if self.marker else "")
 
     def __str__(self) -> str:
@@ -84,7 +87,10 @@ def resolve(output: Path, arguments: Sequence[str | Path]) -> list[Pin]:
 
 
 def write_lock_files(work: Path, upgrade: Sequence[str]) -> None:
-    """Resolve all requirements together in `work`, then write one lock file per group."""
+    """Resolve all requirements together, then write one lock file per dependency group.
+
+    `work` is the directory in which they are resolved.
+    """
     folder = TOP / "requirements"
     groups = tomllib.loads((TOP / "pyproject.toml").read_text())["dependency-groups"]
     everything = work / "everything.txt"

@@ -55,7 +55,7 @@ class Prose:
 
 @dataclass(frozen=True, order=True)
 class Reference:
-    """A name that the text at `path` and `line` mentions."""
+    """A name that a docstring, comment or document mentions, with its file and line."""
 
     path: str
     line: int

@@ -260,10 +260,11 @@ def _search(fields: Fields, zone: tzinfo, start: float, direction: _Direction) -
 
 
 def _cross_boundary(boundary: datetime, now: float, sign: int) -> float:
-    """Return the Unix time at which a cron search continues after it skips a month or day.
+    """Return the Unix time at which to continue searching for a cron schedule's run time.
 
-    `boundary` is the local midnight to skip to. A forward search (`sign` > 0) continues at that midnight. A
-    backward search continues one minute before it.
+    The search skips a whole month or day that does not match the schedule. `boundary` is the local midnight
+    to skip to. A forward search (`sign` > 0) continues at that midnight. A backward search continues one
+    minute before it.
     """
     instant = boundary.timestamp()
     if sign > 0:

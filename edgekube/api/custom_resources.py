@@ -73,11 +73,11 @@ class CustomKind:
     """A value that changes whenever the CustomResourceDefinition changes."""
 
     def prune(self, tree: JsonObject, embedded: PruneMetadata | None = None) -> list[str]:
-        """Remove the unknown fields of an object in place, and return their paths."""
+        """Remove from a custom resource the fields that its schema lacks, and return their paths."""
         return [] if self.preserve else structural.prune(tree, self.schema, embedded=embedded)
 
     def fill(self, tree: JsonObject) -> None:
-        """Set the default values of an object in place."""
+        """Fill a custom resource's missing fields with the defaults from its schema, in place."""
         structural.fill(tree, self.schema)
 
     def check(self, tree: JsonObject, old: JsonObject | None = None, *, subresource: str = "") -> list[Cause]:

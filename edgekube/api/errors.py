@@ -20,7 +20,7 @@ class Cause(NamedTuple):
     field: str = ""
 
     def tree(self) -> dict[str, Any]:
-        """Return the cause as a JSON object, without empty fields."""
+        """Return this cause of an API error as a JSON object, without empty fields."""
         return {
             k: v for k, v in (("reason", self.reason), ("message", self.message), ("field", self.field)) if v
         }

@@ -55,7 +55,7 @@ class JsonPath:
         return found
 
     def first(self, tree: Any) -> Any:
-        """Return the first value that the path selects, or None if there is none."""
+        """Return the first value that this JSONPath selects in `tree`, or None if there is none."""
         return next(iter(self.find(tree)), None)
 
 
@@ -88,7 +88,7 @@ def parse(text: str) -> JsonPath:
         if match is None or match.end() == at:
             if inner[at:] == ".":
                 break
-            raise JsonPathError(f"unrecognized character in {text!r} at {at}")
+            raise JsonPathError(f"unrecognized character in JSONPath {text!r} at position {at}")
         steps.append(_step(match, text))
         at = match.end()
     return JsonPath(text, tuple(steps))

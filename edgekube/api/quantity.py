@@ -84,7 +84,7 @@ def _canonical(text: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _read(text: str) -> tuple[int, str]:
-    """Return the amount in billionths, and the suffix family (decimal, binary or exponent)."""
+    """Parse a quantity into its amount in billionths and its format (decimal, binary, exponent)."""
     match = _SHAPE.fullmatch(text) if len(text) <= _MAX_LENGTH else None
     if match is None or not (match[2] or match[3]):
         raise InvalidQuantity(f"quantities must match the regular expression '{PATTERN}'")

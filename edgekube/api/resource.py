@@ -1,4 +1,8 @@
-"""Describes API resources by their group, version, kind, plural name, scope and durability."""
+"""Describes API resources by their group, version, kind, plural name and scope.
+
+Each resource also has a durability, which is how safely a write must be stored before the API server
+acknowledges it.
+"""
 
 from dataclasses import dataclass, field
 from enum import Enum
@@ -106,7 +110,7 @@ class Resource(Generic[T]):
 
     @property
     def list_kind(self) -> str:
-        """The kind of a list of these objects. A CustomResourceDefinition can override it."""
+        """The kind of this resource's lists, such as `PodList`. A CRD can override it."""
         return (self.custom and self.custom.list_kind) or f"{self.kind}List"
 
     def path(self, namespace: str = "", name: str = "", subresource: str = "") -> str:

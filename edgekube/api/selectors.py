@@ -143,7 +143,10 @@ class FieldMatcher:
         return frozenset(term.key for term in self.terms)
 
     def exact(self, key: str) -> str | None:
-        """Return the value that the selector requires for a field, or None if it requires no single value."""
+        """Return the value that this field selector requires the field `key` to equal.
+
+        The result is None if the selector does not require one exact value for that field.
+        """
         return next((term.value for term in self.terms if term.key == key and not term.negated), None)
 
     def matches(self, fields: Mapping[str, str]) -> bool:

@@ -16,8 +16,9 @@ from edgekube.lib.time_budget import TimeBudget
 class InProcessTransport:
     """Sends API calls directly to the request handler as `user`, without HTTP.
 
-    All instances in a server share `budget`, which limits how long they may run in each event loop iteration.
-    A burst of calls from controllers therefore cannot delay the requests of external clients for long.
+    All instances in a server share `budget`, a limit on how long their calls may run in each event loop
+    iteration. A burst of calls from controllers therefore cannot delay the requests of external clients for
+    long.
     """
 
     def __init__(self, handler: ApiHandler, user: User, *, budget: TimeBudget) -> None:
@@ -32,7 +33,7 @@ class InProcessTransport:
         return response.body
 
     async def watch(self, call: ApiRequest) -> AsyncIterator[RawWatchEvent]:
-        """Yield events until the server ends the watch."""
+        """Start a watch without HTTP, and yield its events until the server ends it."""
         response = await self._handler.dispatch(self._request(call))
         assert response.events is not None
         try:

@@ -160,7 +160,10 @@ class OpenApiHandler:
 async def _document_response(
     request: Request, compressed: bytes, digest: str, *, immutable: bool
 ) -> Response:
-    """Return a document, gzipped if the client accepts that, or 304 if the client's copy is current."""
+    """Return a response with an OpenAPI document, or status 304 if the client's copy is current.
+
+    The document is gzipped if the client accepts that.
+    """
     tag = f'"{digest}"'
     headers = [("ETag", tag), ("Vary", "Accept, Accept-Encoding")]
     if immutable:

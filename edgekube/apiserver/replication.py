@@ -45,10 +45,11 @@ class _ForwardedResponse(msgspec.Struct, frozen=True):
 class ReplicationMiddleware:
     """Keeps this API server consistent with the other servers that share its datastore.
 
-    Before a request is served, it waits until the other servers' writes are visible. It forwards some
-    requests to the elected leader server.
+    Most API requests wait until the other servers' writes are visible on this server. Some requests are
+    forwarded to the elected leader server.
 
-    `catch_up` returns the datastore's current revision, or raises StoreUnavailable.
+    The `catch_up` argument is a function that returns the datastore's current revision, or raises
+    StoreUnavailable.
     """
 
     def __init__(
@@ -121,7 +122,9 @@ class ReplicationMiddleware:
             with self._store.durable.fenced(leader.token):
                 return await serve_locally(request, address, access)
         if self._store.durable.is_fenced:
-            raise StoreUnavailable("this server is no longer the leader")
+            raise StoreUnavailable(
+                "cannot serve the request: this server is no longer the leader of the control plane"
+            )
         plain = msgspec.structs.replace(
             request, query=dict(request.query), headers=dict(request.headers), is_in_process=False
         )
@@ -155,8 +158,8 @@ def forwarding_methods(handler: ApiHandler) -> PeerMethods:
 def _must_catch_up(request: Request, access: AccessRequest) -> bool:
     """Return True if a request must wait until other servers' writes are visible on this server.
 
-    Writes from controllers in this process need not wait, because those controllers read their state from
-    this server's watch caches.
+    Write requests from controllers in this process do not wait, because those controllers read their state
+    from this server's watch caches.
     """
     if access.verb in READS:
         return request.query.get("resourceVersion") != "0" and access.plural != "componentstatuses"

@@ -118,10 +118,12 @@ class Monitoring:
 class ApiServer:
     """The Kubernetes API server.
 
-    `run` maintains the caches and runs the built-in controllers. `serve` handles HTTP requests on sockets.
+    The `run` method maintains the watch caches and runs the built-in controllers. The `serve` method handles
+    HTTP requests on sockets.
 
-    `extra_routes` maps `METHOD /path` to handlers outside the Kubernetes API. `middleware` creates the
-    middleware that runs around every request, which a replicated server requires.
+    The `extra_routes` argument maps `METHOD /path` to handlers outside the Kubernetes API. The `middleware`
+    argument creates a wrapper around every request, which a multi-server control plane needs to keep its
+    servers consistent.
     """
 
     def __init__(
@@ -219,7 +221,10 @@ class ApiServer:
         self.http.limits.users.close_all(user)
 
     async def run(self) -> None:
-        """Fill the caches, set `ready`, and run the caches and controllers until canceled."""
+        """Fill the watch caches and set the `ready` event.
+
+        Then keep the watch caches up to date and run the API server's built-in controllers until canceled.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self.caches.run(), name="caches")
             if self.config.auditor is not None:
@@ -239,9 +244,9 @@ class ApiServer:
             self.ready.set()
 
     async def load_service_addresses(self) -> None:
-        """Load the allocated cluster IPs and node ports, so that this server can allocate them.
+        """Load the cluster IPs and node ports in use, so that this server can allocate free ones.
 
-        Run `repair_service_addresses` afterward.
+        Afterward, run `repair_service_addresses`, which releases leaked allocations.
         """
         await self._addresses.load(await self._storage.all(SERVICES))
 
@@ -345,7 +350,7 @@ class ApiServer:
         )
 
     def _served_resources(self) -> Sequence[AnyResource]:
-        """Return all resources that this server serves, including those that are not stored."""
+        """Return all API resources of this server, including those without stored objects."""
         return (*self.scheme, *(entry.resource for entry in virtual_resources.NOT_STORED))
 
     def _schema_of(self, resource: AnyResource) -> JsonObject:

@@ -17,7 +17,10 @@ SummarySource = Callable[[str], bytes | Awaitable[bytes | None] | None]
 
 
 class UpstreamRouter:
-    """Selects the proxy for a request. To save memory, proxies are imported on first use."""
+    """Selects where to proxy an API request, such as an extension API server or a pod.
+
+    To save memory, the module of each proxy is imported on first use.
+    """
 
     def __init__(
         self,
@@ -37,7 +40,10 @@ class UpstreamRouter:
         self._streaming = PodStreamHandler(handler, gateway)
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        """Proxy a request and return the finished response, or None if this server must handle it."""
+        """Proxy an API request to an extension API server, a pod, a Service or a node.
+
+        Return the finished response, or None if this API server must handle the request itself.
+        """
         is_aggregated = self._aggregation.find(request.path) is not None
         if is_aggregated and (answer := await self._serve_aggregated(raw, request)) is not None:
             return answer

@@ -93,7 +93,7 @@ class PreflightFailure:
     """The node condition that is true while the check fails."""
 
     def describe(self) -> str:
-        """Format the failure as a few lines of terminal output."""
+        """Format this failed preflight check as a few lines of terminal output."""
         details = {"file": self.file, "line": self.line, "fix": self.fix, "undo": self.undo}
         lines = [f"     {name + ':':<5} {text}" for name, text in details.items() if text]
         return "\n".join([f"{'FAIL' if self.fatal else 'WARN'} {self.reason}: {self.problem}", *lines])
@@ -115,14 +115,17 @@ class Board(Protocol):
         ...
 
     async def wait_for_memory_growth(self, size: int) -> None:
-        """Wait until memory usage grows by `size` bytes.
+        """Wait until the machine's memory usage grows by `size` bytes.
 
         This never returns if the kernel does not support memory notifications.
         """
         ...
 
     def condition_failures(self) -> Sequence[PreflightFailure]:
-        """Run only the checks that set node conditions. They are cheap enough for every status update."""
+        """Run only the preflight checks that set Node conditions, and return the failed checks.
+
+        These checks are cheap enough to run for every Node status update.
+        """
         ...
 
     def preflight_failures(self) -> Sequence[PreflightFailure]:

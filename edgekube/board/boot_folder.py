@@ -83,7 +83,7 @@ def os_file(folder: Path, settings: Mapping[str, str], name: str) -> Path:
 
     Args:
         folder: The boot partition.
-        settings: The effective settings, as returned by `settings_of`.
+        settings: The config.txt settings that take effect on the board.
         name: The file name as it appears in config.txt.
     """
     prefix = settings.get("os_prefix", "").lstrip("/")

@@ -82,11 +82,11 @@ class FakeClock:
     synchronized: bool = False
 
     def now(self) -> float:
-        """Return the real time plus the offset."""
+        """Return the real time plus this fake clock's offset, in Unix seconds."""
         return time.time() + self.offset
 
     def is_synchronized(self) -> bool:
-        """Return the configured `synchronized` value."""
+        """Return whether this fake clock was configured to appear synchronized."""
         return self.synchronized
 
     def step(self, seconds: float) -> None:

@@ -133,7 +133,7 @@ def read_smart(device: Path) -> bytes:
     )
     with device.open("rb", buffering=0) as file:
         if status := fcntl.ioctl(file, NVME_IOCTL_ADMIN_CMD, bytearray(command)):
-            raise OSError(f"{device}: NVMe status {status:#x}")
+            raise OSError(f"cannot read the SMART log of {device}: NVMe status {status:#x}")
     return page.raw
 
 

@@ -95,7 +95,7 @@ def count_cpus(online: str) -> int:
 
 
 def memory(files: SystemFiles, *names: str) -> list[int]:
-    """Return entries of /proc/meminfo in bytes."""
+    """Return the values of the named /proc/meminfo fields, in bytes."""
     found = files.fields("/proc/meminfo", ":")
     return [int(found.get(name, "0 kB").split()[0]) * 1024 for name in names]
 

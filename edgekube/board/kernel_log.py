@@ -25,7 +25,10 @@ MAX_RECORDS = 20_000
 
 
 class Occurrences(NamedTuple):
-    """The number of times an event was logged, and the time of the last one in seconds since boot."""
+    """The number of times that an event appears in the kernel log, and when it last appeared.
+
+    The time is in seconds since boot.
+    """
 
     total: int = 0
     last: float = -float("inf")

@@ -48,13 +48,14 @@ class LinuxBoard:
         process: ProcessTraits = ProcessTraits(),
         now: Callable[[], float] = time.time,
     ) -> None:
-        """Create a board for the machine whose files are below `root`.
+        """Create an inspector for the machine whose /proc, /sys and /etc are below `root`.
 
         Args:
-            disk: A path on the file system to report, normally the agent's data directory.
-            images: A path on the file system that stores images.
-            not_before: The earliest plausible time in Unix seconds, which is the start of the CA's validity.
-            server: Whether to also check the requirements of a server, such as the broker.
+            disk: A path on the file system whose usage is reported, normally the agent's data directory.
+            images: A path on the file system that stores container images.
+            not_before: The earliest plausible time in Unix seconds, which is when the cluster's CA became
+                valid.
+            server: Whether to also check the requirements of a server, such as the MQTT broker.
         """
         self._files = SystemFiles(root)
         self._disk = disk or root
@@ -75,7 +76,7 @@ class LinuxBoard:
         )
 
     def stats(self, *, sensors: bool = True) -> BoardStats:
-        """Return the current resource usage."""
+        """Return the machine's current resource usage."""
         stats = read_stats(self._files, disk=self._disk, now=self._now(), images=self._images)
         return with_sensors(stats, self._files, disk=self._disk) if sensors else stats
 
@@ -84,7 +85,7 @@ class LinuxBoard:
         await wait_for_memory_growth(self._files, size)
 
     def condition_failures(self) -> Sequence[PreflightFailure]:
-        """Run the checks that set node conditions, and return the failures."""
+        """Run the preflight checks that set Node conditions, and return the failed checks."""
         return preflight_failures(self.check_inputs(), Depth.CONDITIONS)
 
     def preflight_failures(self) -> Sequence[PreflightFailure]:
@@ -92,10 +93,10 @@ class LinuxBoard:
         return preflight_failures(self.check_inputs(), Depth.START)
 
     def check_inputs(self) -> CheckInputs:
-        """Collect the inputs for the preflight checks.
+        """Collect the machine state that the preflight checks inspect.
 
-        If this object inspects a root directory other than `/`, the clock cannot be checked and counts as
-        synchronized.
+        If the machine's files are read from a root directory other than `/`, its clock cannot be checked and
+        counts as synchronized.
         """
         is_local = self._files.root == Path("/")
         return CheckInputs(

@@ -20,7 +20,10 @@ An earlier time must be wrong. A board without a real-time clock boots with the 
 
 
 class Depth(IntEnum):
-    """The thoroughness of a preflight run. Each level includes the checks of the lower levels."""
+    """How thorough a run of the preflight checks is.
+
+    Each level includes the checks of the lower levels.
+    """
 
     CONDITIONS = 1
     """A few reads from /sys, which run with every node status update."""
@@ -36,7 +39,7 @@ class Depth(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A preflight check and the level at which it runs."""
+    """A preflight check, and the lowest level of thoroughness (`depth`) that includes it."""
 
     name: str
     run: Callable[[CheckInputs], Iterable[PreflightFailure]]
@@ -68,7 +71,10 @@ CHECKS = (
 
 
 def preflight_failures(inputs: CheckInputs, depth: Depth) -> Sequence[PreflightFailure]:
-    """Run the preflight checks whose level is at most `depth`, and return the failures."""
+    """Run the preflight checks and return the failed checks.
+
+    `depth` selects how thorough the run is. Checks that belong to a more thorough level are skipped.
+    """
     checks = (check for check in CHECKS if check.depth <= depth and (inputs.agent or not check.for_pods))
     return [
         replace(failure, check=check.name, condition=check.condition)

@@ -14,7 +14,7 @@ class SystemFiles:
         self.root = root
 
     def path(self, name: str) -> Path:
-        """Return the absolute path `name` with `self.root` as its prefix."""
+        """Return the location of the absolute path `name` below the configured root directory."""
         return self.root / name.lstrip("/")
 
     def text(self, name: str) -> str:
@@ -25,7 +25,7 @@ class SystemFiles:
             return ""
 
     def first(self, *names: str) -> str:
-        """Return the text of the first file that is not empty, or "" if all are empty."""
+        """Return the text of the first non-empty file in `names`, or "" if all are empty."""
         return next((text for name in names if (text := self.text(name))), "")
 
     def exists(self, name: str) -> bool:
@@ -50,7 +50,7 @@ class SystemFiles:
 
 
 def read(path: Path) -> str:
-    """Return a file's stripped text, or "" if it cannot be read."""
+    """Return a file's text without surrounding whitespace, or "" if it cannot be read."""
     try:
         return path.read_text(errors="replace").strip("\0 \t\r\n")
     except OSError:

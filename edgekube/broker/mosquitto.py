@@ -145,8 +145,8 @@ def access(cluster: str, boards: Mapping[str, str], *, servers: Sequence[str] = 
 
     Args:
         cluster: The name of the cluster.
-        boards: The node name for the common name of each node's certificate.
-        servers: The addresses of the servers whose stream gateways may connect.
+        boards: A map from the common name of each node's certificate to the node's name.
+        servers: The addresses of the servers that may connect to relay log and exec streams.
     """
     gateways = "".join(f"\nuser {gateway_user(address)}\ntopic readwrite ek/#\n" for address in servers)
     return f"user {HUB}\ntopic readwrite ek/#\n\nuser {HUB_DOWN}\ntopic write ek/#\n{gateways}" + "".join(
@@ -228,9 +228,10 @@ class Broker:
         return removed
 
     def write_boards(self, boards: Mapping[str, str], authority: pki.KeyPair) -> Mapping[str, str]:
-        """Write the ACL and the revocation list as `set_boards` does, but do not reload Mosquitto.
+        """Write Mosquitto's ACL and certificate revocation list, so that only `boards` may connect.
 
-        This method blocks on disk writes, and may be called in a thread.
+        Unlike `set_boards`, this does not reload Mosquitto. The method blocks on disk writes, and may be
+        called in a thread.
         """
         with self._writing:
             removed = {identity: name for identity, name in self._boards.items() if identity not in boards}
@@ -305,7 +306,7 @@ class Broker:
     async def run(self) -> None:
         """Run Mosquitto until canceled, and restart it with backoff when it exits.
 
-        Call `set_boards` before this method.
+        First call `set_boards`, which writes the list of nodes that may connect.
         """
         loop = asyncio.get_running_loop()
         path = self.write()
@@ -353,7 +354,10 @@ class Broker:
             raise BrokerFailed(message) from error
 
     async def _watch(self) -> None:
-        """Set the `up` event when Mosquitto first accepts a connection, then manage TCP keep-alive."""
+        """Wait until Mosquitto accepts a connection, and then set the `up` event.
+
+        Afterward, manage TCP keep-alive on Mosquitto's connections.
+        """
         host = self._options.bind or "127.0.0.1"
         deadline = asyncio.get_running_loop().time() + START_TIMEOUT_SECONDS
         while True:

@@ -145,7 +145,7 @@ COMMANDS = (
     Command(
         FLEET,
         "top",
-        "show the load, temperature and resource budgets of boards ('top boards')",
+        "show the load, temperature and resource budgets of boards (run `edgekube top boards`)",
         "cluster.top",
     ),
     Command(FLEET, "dashboard", "open a web page that shows the health of the cluster", "cluster.dashboard"),

@@ -99,7 +99,7 @@ def run(program: Path, words: Sequence[str], *, command: str) -> int:
     On Unix, kubectl replaces this process, so it receives signals and the terminal directly.
 
     Args:
-        program: The result of `find`.
+        program: The path of the kubectl executable.
         words: All arguments, including the command.
         command: The name of the command in `words`.
 
@@ -131,8 +131,8 @@ def complete(program: Path, words: Sequence[str], *, command: str) -> dict[str, 
     This uses the hidden `__complete` command of the Cobra library. The result is empty if kubectl fails.
 
     Args:
-        program: The result of `find`.
-        words: All arguments, including the command. The last one may be incomplete.
+        program: The path of the kubectl executable.
+        words: All arguments, including the command. The last argument may be incomplete.
         command: The name of the command in `words`.
     """
     import subprocess  # noqa: PLC0415 - slow to import

@@ -149,7 +149,7 @@ def main() -> None:
 
 
 def _with_hints(message: str) -> str:
-    """Add a hint to an error message if the cluster on this machine may be stopped or recreated.
+    """Add a hint to an error message if the local cluster may have been stopped or recreated.
 
     Also rewrite the commands in the message so that they work when pasted into the user's shell.
     """

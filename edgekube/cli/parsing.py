@@ -101,14 +101,14 @@ class Parser(argparse.ArgumentParser):
         super().__init__(**{"allow_abbrev": False, "formatter_class": _HelpFormatter, **keywords})
 
     def error(self, message: str) -> NoReturn:
-        """Raise NotSupported instead of exiting the program."""
+        """Raise NotSupported for invalid arguments, where argparse would exit the program."""
         raise NotSupported(f"{message}\nSee '{self.prog} --help' for usage.")
 
     def parse(self, words: Sequence[str]) -> argparse.Namespace:
         """Parse the arguments of a command.
 
-        Arguments after `--` are stored as `command` if the parser has a default for it. Otherwise they are
-        positional arguments.
+        If the parser defines a default value named `command`, the arguments after `--` are stored in the
+        result's `command` attribute. Otherwise, they are parsed as positional arguments.
 
         Raises:
             UsageError: The arguments are invalid.
@@ -118,7 +118,7 @@ class Parser(argparse.ArgumentParser):
         if self.get_default("command") is None and command:
             # When it parses intermixed arguments, argparse would treat these as options despite the `--`.
             if option := next((word for word in command if word.startswith("-")), ""):
-                self.error(f"{option!r} is not a valid name")
+                self.error(f"{option!r} is not a valid name, because it starts with '-'")
             words = [*words, *command]
             command = []
         simple = not any(isinstance(action, argparse._SubParsersAction) for action in self._actions)  # noqa: SLF001
@@ -183,7 +183,7 @@ def add_kubeconfig_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_api_options(
-    parser: argparse.ArgumentParser, *, namespace_default: str = "the namespace of the context"
+    parser: argparse.ArgumentParser, *, namespace_default: str = "the namespace of the kubeconfig context"
 ) -> None:
     """Add kubectl's global options to the parser of a command that uses the API.
 

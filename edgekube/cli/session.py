@@ -48,7 +48,10 @@ def local_kubeconfig() -> Path:
 
 
 def kubeconfig_files(explicit: str, env: Mapping[str, str]) -> Sequence[Path]:
-    """Return the kubeconfig files that kubectl would use, or else this machine's kubeconfig."""
+    """Return the paths of the kubeconfig files that kubectl would use.
+
+    If the user has no kubeconfig, return that of the server or agent on this machine, if there is one.
+    """
     paths = kubeconfig.files(explicit, env, kubeconfig.home_directory(env))
     if not explicit and not env.get("KUBECONFIG") and not os.path.exists(paths[0]):  # noqa: PTH110 - Path.exists raises PermissionError
         return tuple(filter(os.path.exists, (local_kubeconfig(), BOARD)))[:1] or paths

@@ -49,11 +49,11 @@ class ApiTransport(Protocol):
     """
 
     async def do(self, call: ApiRequest) -> bytes:
-        """Send a request and return the JSON body of the successful response."""
+        """Send an API request and return the JSON body of the successful response."""
         ...
 
     def watch(self, call: ApiRequest) -> AsyncIterator[RawWatchEvent]:
-        """Yield events until the server closes the watch.
+        """Start an API watch, and yield its events until the server closes it.
 
         Raises:
             Expired: The requested resource version has been compacted.

@@ -51,7 +51,7 @@ class ApiResource(NamedTuple):
 
     @property
     def names(self) -> frozenset[str]:
-        """All names that users can type for this resource, without the group."""
+        """The names that users can type for this resource type, without the API group suffix."""
         return frozenset({self.plural, self.singular, self.kind.lower(), *self.short_names} - {""})
 
     def path(self, namespace: str = "", name: str = "", subresource: str = "") -> str:

@@ -52,7 +52,9 @@ def run_plugin(plugin: Mapping[str, Any], cluster: Mapping[str, Any], *, folder:
         status = json.loads(result.stdout)["status"]
     except (OSError, subprocess.SubprocessError) as error:
         hint = plugin.get("installHint") or ""
-        raise KubeconfigError(f"exec plugin {command!r}: {error} {hint}".strip()) from error
+        raise KubeconfigError(
+            f"cannot get credentials from the kubeconfig's exec plugin {command!r}: {error} {hint}".strip()
+        ) from error
     except (ValueError, KeyError, TypeError) as error:
         raise KubeconfigError(f"exec plugin {command!r} printed no ExecCredential") from error
     return _credentials(status)

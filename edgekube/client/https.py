@@ -66,11 +66,11 @@ class HttpsTransport:
     def session(self) -> aiohttp.ClientSession:
         """The open aiohttp session, which callers can use for WebSocket streams."""
         if self._session is None:
-            raise Unreachable("the client is not open")
+            raise Unreachable("cannot send a request to the API server, because the client is not open")
         return self._session
 
     async def do(self, call: ApiRequest) -> bytes:
-        """Send a request and return the body of the successful response."""
+        """Send an API request and return the body of the successful response."""
         return await self.raw(
             METHODS[call.verb], _path(call), call.query, call.body, accept="", content_type=call.content_type
         )
@@ -119,7 +119,7 @@ class HttpsTransport:
         return data
 
     async def watch(self, call: ApiRequest) -> AsyncIterator[RawWatchEvent]:
-        """Yield events until the server closes the watch."""
+        """Start an API watch, and yield its events until the server closes it."""
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_SECONDS)
         decoder = msgspec.json.Decoder(_Line)
         try:
@@ -137,7 +137,9 @@ class HttpsTransport:
                         raise from_tree(msgspec.json.decode(event.object))
                     yield RawWatchEvent(event.type, bytes(event.object))
         except msgspec.DecodeError as error:
-            raise Unreachable(f"{self.config.server}: invalid watch event: {error}") from error
+            raise Unreachable(
+                f"the API server {self.config.server} sent an invalid watch event: {error}"
+            ) from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Unreachable(f"{self.config.server}: {str(error) or type(error).__name__}") from error
 

@@ -50,7 +50,9 @@ class ClientConfig(NamedTuple):
         try:
             return self._ssl_context()
         except (ssl.SSLError, ValueError) as error:
-            raise KubeconfigError(f"cannot load the certificates for {self.server}: {error}") from error
+            raise KubeconfigError(
+                f"cannot load the kubeconfig's certificates for {self.server}: {error}"
+            ) from error
 
     def _ssl_context(self) -> ssl.SSLContext:
         context = ssl.create_default_context(cadata=self.authority.decode() if self.authority else None)
@@ -178,7 +180,9 @@ def parse(text: str, source: object) -> dict[str, Any]:
         and all(isinstance(entry, dict) for entry in tree.get(section) or ())
         for section in SECTIONS
     ):
-        raise KubeconfigError(f"{source}: not a kubeconfig")
+        raise KubeconfigError(
+            f"{source}: not a kubeconfig. Expected a mapping with lists of clusters, contexts and users"
+        )
     return tree
 
 
@@ -199,7 +203,10 @@ def _merge(paths: Sequence[Path]) -> dict[str, Any]:
             for entry in tree.get(section) or ():
                 merged[section].setdefault(entry.get("name"), (path.parent, entry))
     if not found:
-        raise KubeconfigError(f"no kubeconfig at {', '.join(map(str, paths))}")
+        raise KubeconfigError(
+            f"no kubeconfig at {', '.join(map(str, paths))}. Set KUBECONFIG to the path of your "
+            "kubeconfig file"
+        )
     return merged
 
 
@@ -207,7 +214,7 @@ def _named(merged: Mapping[str, Any], section: str, name: str, inner: str) -> di
     try:
         folder, entry = merged[section][name]
     except KeyError:
-        raise KubeconfigError(f"{inner} {name!r} does not exist") from None
+        raise KubeconfigError(f"{inner} {name!r} does not exist in the kubeconfig") from None
     return {"__folder__": folder, **(entry.get(inner) or {})}
 
 
@@ -227,7 +234,7 @@ def _read_credential(entry: Mapping[str, Any], name: str, *, suffix: str = "") -
         try:
             return path.read_bytes()
         except OSError as error:
-            raise KubeconfigError(f"{name} {path}: {error.strerror}") from error
+            raise KubeconfigError(f"cannot read the kubeconfig's {name} {path}: {error.strerror}") from error
     return b""
 
 

@@ -64,7 +64,7 @@ class RestClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connection. The next request opens a new one."""
+        """Close the connection to the API server. The next request opens a new connection."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None

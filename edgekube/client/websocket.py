@@ -60,7 +60,7 @@ class CommandStream:
             raise
 
     def close(self) -> None:
-        """Close the connection."""
+        """Close the WebSocket connection of the exec or attach session."""
         for each in (self._socket, self._wake, self._waker):
             each.close()
 
@@ -128,7 +128,11 @@ class CommandStream:
                     if event.body_finished:
                         raise error_of(refused, body)
             if not self._exchange():
-                raise error_of(refused, body) if refused else Unreachable("the server closed the connection")
+                raise (
+                    error_of(refused, body)
+                    if refused
+                    else Unreachable("the server closed the connection during the WebSocket handshake")
+                )
 
     def _exchange(self) -> bool:
         """Wait until the socket or queued input is ready, then send and receive data.

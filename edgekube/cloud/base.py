@@ -3,8 +3,8 @@
 It is a small version of k8s.io/cloud-provider. A provider returns None for a feature that it does not
 support.
 
-The Kubernetes API is the source of truth. After a restart, `adopt` passes in the addresses that Services
-already have, so a provider needs no storage of its own.
+The Kubernetes API is the source of truth. After a restart, the provider's `adopt` method receives the
+addresses that Services already have, so a provider needs no storage of its own.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -70,7 +70,7 @@ class InstanceMetadata:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadBalancer:
-    """The desired load balancer of a Service of the type LoadBalancer."""
+    """The desired state of the load balancer for a Service of type LoadBalancer."""
 
     uid: str
     name: str
@@ -132,7 +132,8 @@ class InstanceProvider(Protocol):
         """Return the metadata of a node's machine.
 
         Returns:
-            The metadata, or None if the machine no longer exists and the Node may be deleted.
+            The zone, region and type of the machine. None means that the machine no longer exists, so the
+            Node may be deleted.
 
         Raises:
             CloudError: The cloud cannot be queried.
@@ -144,9 +145,10 @@ class LoadBalancerProvider(Protocol):
     """The interface for load balancers, like cloud-provider's LoadBalancer."""
 
     def adopt(self, known: Iterable[LoadBalancer]) -> None:
-        """Restore the address assignments from the statuses of existing Services.
+        """Restore the load balancer address assignments from the statuses of existing Services.
 
-        This is called once, before `ensure`, with the oldest Service first.
+        This is called once, before any load balancer is created or updated. The oldest Service comes first in
+        `known`.
         """
         ...
 

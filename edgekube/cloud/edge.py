@@ -77,7 +77,7 @@ class AddressRange:
 
 @dataclass(frozen=True, slots=True)
 class AddressPools:
-    """The address ranges of the pools and the zones, by name."""
+    """The IP address ranges of each load balancer pool and each topology zone, by name."""
 
     pools: Mapping[str, tuple[AddressRange, ...]] = field(default_factory=dict)
     zones: Mapping[str, tuple[AddressRange, ...]] = field(default_factory=dict)
@@ -131,7 +131,7 @@ def _range(word: str) -> AddressRange:
 
 @dataclass(frozen=True, slots=True)
 class AddressAssignment:
-    """The addresses and ports that are assigned to one load balancer."""
+    """The IP addresses and ports that are assigned to one load balancer."""
 
     name: str
     addresses: tuple[str, ...]
@@ -167,7 +167,7 @@ def assign_addresses(
     )
     ranges = config.pools.get(pool)
     if ranges is None:
-        raise AddressUnavailable(f"there is no address pool {pool!r}")
+        raise AddressUnavailable(f"there is no address pool {pool!r} in ConfigMap kube-system/cloud-config")
     if balancer.requested_ip:
         ranges = tuple(_restrict_to_requested(balancer, ranges, pool))
     found = []
@@ -194,7 +194,10 @@ def _first_free(
         # Keep a current address even if a node claims it, because the node may report a false address.
         if address in balancer.machine_ips and address not in candidates:
             if address == balancer.requested_ip:
-                raise AddressUnavailable(f"{address} is the address of a node or server of the cluster")
+                raise AddressUnavailable(
+                    f"the requested load balancer IP {address} is the address of a node or server of "
+                    "the cluster. Request another IP"
+                )
             continue
         holders = [assignment for assignment in others if address in assignment.addresses]
         if all(
@@ -203,8 +206,13 @@ def _first_free(
         ):
             return address
         if address == balancer.requested_ip:
-            raise AddressUnavailable(f"{balancer.requested_ip} is taken by {holders[0].name}")
-    raise AddressUnavailable(f"address pool {pool!r} has no address left")
+            raise AddressUnavailable(
+                f"the requested load balancer IP {balancer.requested_ip} is taken by {holders[0].name}"
+            )
+    raise AddressUnavailable(
+        f"address pool {pool!r} has no address left. Add addresses to it in ConfigMap "
+        "kube-system/cloud-config"
+    )
 
 
 def _restrict_to_requested(
@@ -219,9 +227,13 @@ def _restrict_to_requested(
     try:
         address = ip_address(requested)
     except ValueError as error:
-        raise AddressUnavailable(f"{requested} is not an IP address") from error
+        raise AddressUnavailable(
+            f"the requested load balancer IP {requested} is not an IP address"
+        ) from error
     if not any(address in part for part in ranges):
-        raise AddressUnavailable(f"{requested} is not in address pool {pool!r}")
+        raise AddressUnavailable(
+            f"the requested load balancer IP {requested} is not in address pool {pool!r}"
+        )
     if f"IPv{address.version}" not in balancer.ip_families:
         raise AddressUnavailable(
             f"the requested IP {requested} is not an {' or '.join(balancer.ip_families)} address"
@@ -262,8 +274,9 @@ def _node_addresses(
         if (both := assignment.ports & balancer.ports) and set(addresses) & set(assignment.addresses):
             protocol, number = min(both)
             raise AddressUnavailable(
-                f"port {number}/{protocol} of the nodes is taken by {assignment.name}, "
-                "and there is no address pool"
+                f"port {number}/{protocol} of the nodes is taken by {assignment.name}, and there "
+                "is no address pool: add one to ConfigMap kube-system/cloud-config, or choose "
+                "another port"
             )
     return addresses
 
@@ -276,12 +289,12 @@ def _first(node: CloudNode, version: int) -> Address | None:
 class EdgeCloud:
     """The `edge` cloud provider, which assigns load balancer addresses on a LAN.
 
-    Assignments are kept in memory, and `adopt` restores them after a restart.
+    The assignments are kept in memory. After a restart, the `adopt` method restores them from the Services.
 
     Args:
-        published_address: The IP address of a proxy that forwards ports to the nodes, such as the host of a
-            cluster that runs in network namespaces. It becomes the external address of each node. It is also
-            the address of load balancers if there is no address pool.
+        published_address: The IP address of a proxy that forwards ports to the nodes. For a cluster that runs
+            in network namespaces, this is the host's address. It becomes the external address of each node.
+            Load balancers also use it if there is no address pool.
     """
 
     name = "edge"
@@ -294,18 +307,18 @@ class EdgeCloud:
 
     @property
     def instances(self) -> "EdgeCloud":
-        """This provider, which also implements the instances interface."""
+        """This `edge` cloud provider itself, which also implements InstanceProvider."""
         return self
 
     @property
     def load_balancers(self) -> "EdgeCloud":
-        """This provider, which also implements the load balancer interface."""
+        """This `edge` cloud provider itself, which also implements LoadBalancerProvider."""
         return self
 
     def configure(self, data: Mapping[str, str]) -> None:
-        """Apply new address pools and zones.
+        """Apply new address pools and zones from the ConfigMap kube-system/cloud-config.
 
-        A load balancer keeps its addresses until `ensure` is next called for it.
+        Each load balancer keeps its addresses until the `ensure` method next updates it.
         """
         self._config = parse_config(data)
 

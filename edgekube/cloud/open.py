@@ -11,7 +11,7 @@ OPENERS = "edgekube.cloud"
 
 
 def open_cloud(url: str) -> CloudProvider:
-    """Open the provider for a URL such as `edge://`.
+    """Create the cloud provider that a URL such as `edge://` selects.
 
     Raises:
         CloudError: No provider is installed for the URL's scheme, or the URL is invalid.

@@ -99,5 +99,5 @@ def is_copied(paths: AgentPaths, serial: str) -> bool:
 
 
 def mark_copied(paths: AgentPaths) -> None:
-    """Record on disk that the node's private key was created on a different machine."""
+    """Record on disk that the node's private key was copied from a different machine."""
     write_atomic(paths.key_serial, ANOTHER_BOARD.encode())

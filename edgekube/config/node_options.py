@@ -131,7 +131,7 @@ def log_files(text: str) -> int:
         ValueError: The text is not an integer of at least 2.
     """
     if int(text) < 2:
-        raise ValueError("the number of log files must be at least 2")
+        raise ValueError("the number of log files must be at least 2 per container")
     return int(text)
 
 
@@ -170,7 +170,7 @@ def resources(text: str) -> dict[str, str]:
     """Parse reserved resources such as `cpu=100m,memory=100Mi` into a dictionary.
 
     Raises:
-        ValueError: A resource cannot be reserved, or an amount is not a quantity.
+        ValueError: A resource name is not supported, or an amount is not a Kubernetes quantity.
     """
     found = _parse_pairs(text, "=")
     for name, amount in found.items():
@@ -213,7 +213,7 @@ def grace_periods(text: str) -> dict[str, float]:
 
 
 def _validate_signals(found: dict[str, str], *, values: bool = True) -> dict[str, str]:
-    """Validate the eviction signals, and also their amounts if `values` is True."""
+    """Validate kubelet eviction signal names, and also their amounts if `values` is True."""
     for signal, value in found.items():
         try:
             parse_amount(signal, value if values else "0")

@@ -144,7 +144,7 @@ class ServerOptions:
 
     @property
     def snapshot_schedule(self) -> str:
-        """The cron schedule for snapshots, or "" if scheduled snapshots are disabled."""
+        """The cron schedule for snapshots of the cluster's data, or "" if they are disabled."""
         schedule = self.snapshot_schedule_cron or ("0 */12 * * *" if self.is_replicated else "")
         return "" if schedule == "off" else schedule
 
@@ -155,7 +155,7 @@ class ServerOptions:
 
     @property
     def server_ports(self) -> frozenset[int]:
-        """The TCP ports that the server itself uses, such as those of the API, broker and dashboard."""
+        """The server's own TCP ports, such as those of the API, the MQTT broker and the dashboard."""
         shared = (self.peer_port, self.etcd_port, self.etcd_port + 1) if self.is_replicated else ()
         return frozenset(
             {*shared, self.port, self.broker_port, self.dashboard_port, self.dashboard_broker_port}
@@ -214,7 +214,7 @@ def _by_family(cidrs: str) -> tuple[ipaddress.IPv4Network | None, ipaddress.IPv6
     ipv6: ipaddress.IPv6Network | None = None
     for network in map(ipaddress.ip_network, cidrs.split(",")):
         if (ipv4 if network.version == 4 else ipv6) is not None:
-            raise ValueError(f"{cidrs}: at most one CIDR of each family")
+            raise ValueError(f"{cidrs}: specify at most one CIDR of each family (IPv4 and IPv6)")
         if isinstance(network, ipaddress.IPv4Network):
             ipv4 = network
         else:

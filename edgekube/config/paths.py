@@ -54,7 +54,7 @@ class ServerPaths:
 
     @property
     def tls(self) -> Path:
-        """The directory of keys and certificates."""
+        """The directory that holds the server's TLS keys and certificates."""
         return self.root / "tls"
 
     @property
@@ -64,7 +64,10 @@ class ServerPaths:
 
     @property
     def store(self) -> Path:
-        """The embedded SQLite store. The path is absolute, because a store URL cannot be relative."""
+        """The path of the SQLite database that holds the cluster's data.
+
+        The path is absolute because it becomes part of the database URL, which cannot be relative.
+        """
         return self.root.absolute() / "state.db"
 
     @property
@@ -127,7 +130,7 @@ class ServerPaths:
 
     @property
     def broker(self) -> Path:
-        """The directory for Mosquitto's configuration and log."""
+        """The directory for the configuration and log of the MQTT broker (Mosquitto)."""
         return self.root / "mosquitto"
 
 
@@ -154,22 +157,22 @@ class AgentPaths:
 
     @property
     def local_credentials(self) -> Path:
-        """The PEM file with the key, certificate and CA certificate for the node's local API.
+        """The PEM file with the TLS key, certificate and CA certificate for the agent's local API.
 
-        The local API and its only client both use this file.
+        The agent serves this API on its own node. The API and its only client both use this file.
         """
         return self.root / "tls" / "local-api.pem"
 
     @property
     def key_serial(self) -> Path:
-        """The file that holds the serial number of the board on which the node key was created."""
+        """The file with the serial number of the machine that created the node's private key."""
         return self.root / "tls" / "node.serial"
 
     @property
     def join_status(self) -> Path:
         """The file that reports why the node is still waiting to join the cluster.
 
-        It also holds the verification codes of the pending join request.
+        It also holds the verification codes that identify the node's pending join request.
         """
         return self.root / "join-status.json"
 

@@ -28,7 +28,7 @@ PER_START = {
 
 
 class OptionRefused(EdgekubeError):
-    """An option cannot be applied to the existing cluster."""
+    """A command-line option cannot be applied to the existing cluster."""
 
 
 class SavedOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,7 +50,7 @@ class SavedOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def save_options(options: UpOptions) -> None:
-    """Save the options in the cluster's data directory."""
+    """Save the options of `edgekube up` in the cluster's data directory for later runs."""
     names = SavedOptions.__struct_fields__
     values = {name: getattr(options, name) for name in names}
     saved = msgspec.convert(values | {"run_dir": str(options.run_dir.absolute())}, SavedOptions)

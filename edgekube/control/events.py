@@ -45,7 +45,7 @@ WARNING = "Warning"
 
 
 class EventToRecord(msgspec.Struct, frozen=True):
-    """A Kubernetes Event that decision logic returns, so that its caller can record it.
+    """A Kubernetes Event that a function without I/O returns for its caller to record.
 
     `type` is Normal or Warning.
     """
@@ -60,12 +60,12 @@ class InvolvedObject(Object, Protocol):
 
     @property
     def api_version(self) -> str:
-        """The apiVersion of the object."""
+        """The apiVersion of the object that an event is about."""
         ...
 
     @property
     def kind(self) -> str:
-        """The kind of the object."""
+        """The kind of the object that an event is about."""
         ...
 
 
@@ -90,7 +90,10 @@ class _WrittenEvent(msgspec.Struct, frozen=True, gc=False):
 
 
 class EventBroadcaster:
-    """A background writer for the events of all its recorders, like client-go's EventBroadcaster."""
+    """Writes the Events of all EventRecorders to the API server in the background.
+
+    It corresponds to client-go's EventBroadcaster.
+    """
 
     name = "events"
 
@@ -110,7 +113,11 @@ class EventBroadcaster:
         return EventRecorder(self, component)
 
     def record(self, event: EventKey) -> None:
-        """Queue an event. If the queue or rate limit is exceeded, drop it and count it in `dropped`."""
+        """Queue a Kubernetes Event to be written to the API server.
+
+        If the queue is full or the rate limit is exceeded, the Event is discarded and the counter `dropped`
+        is incremented.
+        """
         if event not in self._pending and (len(self._pending) >= QUEUE_SIZE or not self._allowed(event)):
             self.dropped += 1
             return
@@ -204,7 +211,7 @@ class EventBroadcaster:
 
 
 class EventRecorder:
-    """A recorder for the events of one component."""
+    """Records Kubernetes Events on behalf of one component, such as a controller."""
 
     def __init__(self, sink: EventBroadcaster, component: str) -> None:
         self._sink = sink

@@ -120,9 +120,9 @@ class Informer(ObjectCache[T], Generic[T]):
             await asyncio.sleep(delay * (0.5 + self._jitter()))
 
     def observe_write(self, obj: T) -> None:
-        """Store the result of a write before the watch delivers it.
+        """Cache the object that an API write returned, before the watch delivers the same change.
 
-        The object is ignored if the watch has already passed its resource version.
+        The object is ignored if the watch has already reached its resource version.
         """
         version = _number(obj.metadata.resource_version)
         if version <= self._last_revision:
@@ -153,7 +153,7 @@ class Informer(ObjectCache[T], Generic[T]):
         return since
 
     def _has_caught_up(self, key: Key, since: str) -> bool:
-        """Return whether the watch has caught up with this process's last write to `key`."""
+        """Return whether the informer's watch has delivered this process's last write to an object."""
         ahead = self._unconfirmed_writes.get(key)
         if ahead is not None and _number(ahead.metadata.resource_version) > _number(since):
             return False
@@ -253,7 +253,11 @@ class Informers:
         return informer
 
     def index(self, resource: Resource[T], values: Callable[[T], Iterable[V]]) -> Index[T, V]:
-        """Return an index of a resource by `values`. Callers that pass the same function share it."""
+        """Return an index of the cached objects of a resource type.
+
+        `values` is a function that returns the values under which an object is indexed. Callers that pass the
+        same function share the index.
+        """
         informer = self.of(resource)
         found = self._indexes.get((id(informer), values))
         if found is None:

@@ -41,9 +41,9 @@ class Lister(Protocol[T_co]):
 
 
 class ObjectCache(Generic[T]):
-    """A mapping from keys to objects that calls handlers on each change.
+    """An in-memory cache of API objects by key, which calls handlers on each change.
 
-    Its owner fills it with `set`, `delete` and `replace`.
+    The code that creates the cache fills it with the methods `set`, `delete` and `replace`.
     """
 
     def __init__(self, objects: Iterable[T] = (), *, synced: asyncio.Event | None = None) -> None:
@@ -119,7 +119,10 @@ class Subset(ObjectCache[T]):
 
 
 def _call(handler: ChangeHandler[T], old: T | None, new: T | None) -> None:
-    """Call a handler and log any exception, so that the cache and other handlers keep working."""
+    """Call one of the cache's change handlers, and log any exception that it raises.
+
+    The cache and the other handlers therefore keep working.
+    """
     try:
         handler(old, new)
     except Exception:

@@ -16,7 +16,10 @@ def _durations() -> Histogram:
 
 @dataclass(slots=True)
 class QueueMetrics:
-    """The counters and histograms of one queue. Times are seconds on any monotonic clock."""
+    """The Prometheus counters and histograms of one work queue.
+
+    Times are seconds on any monotonic clock.
+    """
 
     adds: int = 0
     retries: int = 0
@@ -34,12 +37,12 @@ class QueueMetrics:
         self.queued[key] = now
 
     def began(self, key: Hashable, now: float) -> None:
-        """Record that a worker took a key, and how long the key was queued."""
+        """Record that a worker took a key from the work queue, and how long the key had waited."""
         self.queue_duration.observe(now - self.queued.pop(key, now))
         self.taken[key] = now
 
     def ended(self, key: Hashable, now: float) -> None:
-        """Record that a worker finished a key, and how long the processing took."""
+        """Record that a worker finished a work queue key, and how long the processing took."""
         self.work_duration.observe(now - self.taken.pop(key, now))
 
 
@@ -75,7 +78,10 @@ VALUES: Sequence[
 
 
 def collect_metrics(queues: Iterable[tuple[str, int, QueueMetrics]], now: float) -> Iterator[MetricFamily]:
-    """Yield the metric families for queues, each given as its name, depth and metrics."""
+    """Yield the Prometheus metric families of the work queues.
+
+    Each item of `queues` holds a queue's name, depth and metrics.
+    """
     all_queues = list(queues)
     for metric, kind, text, value in VALUES:
         samples = [Sample((name,), value(depth, queue, now)) for name, depth, queue in all_queues]

@@ -39,7 +39,7 @@ class TerminalError(EdgekubeError):
 
 
 class Reconciler(Protocol[K_contra]):
-    """The logic of one controller."""
+    """The interface that a controller implements to reconcile objects by key."""
 
     async def reconcile(self, key: K_contra) -> float | None:
         """Move the actual state of one object toward its desired state.
@@ -87,9 +87,10 @@ class Controller(Generic[K]):
         self.wait_for(reader)
 
     def add_batched(self, key: K, size: int) -> None:
-        """Enqueue a key whose reconciliation reads `size` objects.
+        """Enqueue a key after a delay, so that one reconcile can handle several changes.
 
-        The larger the size, the longer the key is delayed, so that more changes are handled together.
+        `size` is the number of objects that reconciling the key reads. A larger size gives a longer delay.
+        There is no delay if `size` is at most `MAX_UNBATCHED_OBJECTS`.
         """
         if size <= MAX_UNBATCHED_OBJECTS:
             self.queue.add(key)
@@ -97,7 +98,7 @@ class Controller(Generic[K]):
             self.queue.add_within(key, min(size * BATCH_SECONDS_PER_OBJECT, MAX_BATCH_SECONDS))
 
     def wait_for(self, reader: Lister[T]) -> None:
-        """Delay the start of the workers until a cache has synced."""
+        """Delay the controller's workers until the given informer cache has synced."""
         self._synced.append(reader.synced)
 
     async def run(self) -> None:

@@ -16,9 +16,10 @@ Empty strings mean any namespace or no required label.
 
 
 class SelectorIndex(Generic[K]):
-    """An index of selectors by their namespace and one of their required labels.
+    """An index of label selectors by namespace and by one label that each selector requires.
 
-    `candidates` may return selectors that do not match, so the caller must still evaluate them.
+    The `candidates` method may return selectors that do not match an object, so the caller must still
+    evaluate them.
     """
 
     def __init__(self) -> None:
@@ -41,7 +42,7 @@ class SelectorIndex(Generic[K]):
         self._keys_by_bucket.setdefault(bucket, {})[key] = None
 
     def drop(self, key: K) -> None:
-        """Remove a selector, if it exists."""
+        """Remove a label selector from the index, if it is there."""
         bucket = self._bucket_by_key.pop(key, None)
         if bucket is not None:
             keys = self._keys_by_bucket[bucket]

@@ -26,7 +26,7 @@ _META = {"$ref": "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"}
 
 
 class PolicyStatus(msgspec.Struct, frozen=True, rename="camel"):
-    """The fields of a policy's status that this controller reads."""
+    """The fields of a ValidatingAdmissionPolicy's status that its status controller reads."""
 
     observed_generation: int = 0
 
@@ -107,7 +107,7 @@ class AdmissionPolicyStatusReconciler:
         return Schemas.load()
 
     async def reconcile(self, key: Key) -> float | None:
-        """Type-check one policy and write the warnings to its status."""
+        """Type-check one ValidatingAdmissionPolicy and write the warnings to its status."""
         policy = self.policies.get(key)
         if policy is None or (policy.metadata.generation or 0) <= policy.status.observed_generation:
             return None

@@ -105,9 +105,9 @@ class Runnable(Protocol):
 
     @property
     def name(self) -> str:
-        """The name used in log messages and for the asyncio task."""
+        """The name of this background task, which is used in log messages and for its asyncio task."""
         ...
 
     async def run(self) -> None:
-        """Run until the task is canceled."""
+        """Run this background task of the server until it is canceled."""
         ...

@@ -46,9 +46,10 @@ def is_controlled_by(obj: Object, owner: Object) -> bool:
 
 
 def owner_or_namespace(obj: Object) -> Iterable[str]:
-    """Return an object's index key: the UID of its controller, or its namespace if it has none.
+    """Return the key under which an object is indexed by owner.
 
-    The two kinds of key never collide, so one index finds both owned objects and orphans.
+    The key is the UID of the object's controller, or the object's namespace if it has no controller. A UID
+    never equals a namespace, so one index finds both owned objects and orphans.
     """
     reference = get_controller_of(obj)
     return [reference.uid if reference else obj.metadata.namespace]
@@ -76,7 +77,10 @@ def count_owned(owners: Lister[Object], owned: Index[Any, str], key: Key) -> int
 
 
 def owner_keys(obj: Object, kind: str) -> Iterable[Key]:
-    """Return a list with the key of an object's controller, or an empty list if it is not a `kind`."""
+    """Return a list with the key of the workload that controls an object.
+
+    The list is empty if the object has no controller of the given kind.
+    """
     reference = get_controller_of(obj)
     return [Key(obj.metadata.namespace, reference.name)] if reference and reference.kind == kind else []
 

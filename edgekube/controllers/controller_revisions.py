@@ -40,12 +40,12 @@ class RevisionedSpec(Protocol):
 
     @property
     def template(self) -> core_v1.PodTemplateSpec:
-        """The pod template that revisions record."""
+        """The workload's pod template, which its ControllerRevisions record."""
         ...
 
     @property
     def revision_history_limit(self) -> int | None:
-        """The number of old revisions to keep. None means 10."""
+        """The number of old ControllerRevisions to keep. None means the default of 10."""
         ...
 
 
@@ -60,7 +60,7 @@ class RevisionedWorkload(InvolvedObject, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RevisionHistory:
-    """A workload's ControllerRevisions, split into the current one and the older ones."""
+    """A workload's ControllerRevisions, split into the current revision and older revisions."""
 
     current: apps_v1.ControllerRevision
     """The revision of the current template. It has the highest `revision` number."""
@@ -80,7 +80,7 @@ def template_patch(template: core_v1.PodTemplateSpec) -> dict[str, Any]:
 
 
 def revision_template(revision: apps_v1.ControllerRevision) -> core_v1.PodTemplateSpec:
-    """Return the pod template that a revision records."""
+    """Return the pod template that a ControllerRevision records."""
     tree = {name: value for name, value in revision.data["spec"]["template"].items() if name != "$patch"}
     return msgspec.convert(tree, core_v1.PodTemplateSpec)
 
@@ -151,7 +151,7 @@ def _new_revision(
 
 
 class ControllerRevisions:
-    """Reads and writes the revision histories of one kind of workload."""
+    """Reads and writes the ControllerRevisions of one kind of workload, such as DaemonSets."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.reader = context.informers.of(apps.CONTROLLER_REVISIONS)

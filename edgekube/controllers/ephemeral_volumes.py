@@ -20,14 +20,20 @@ from edgekube.controllers.pods import is_active
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The claims to create for a pod, and the names of existing claims that the pod does not own."""
+    """The PVCs to create for a pod's generic ephemeral volumes.
+
+    It also holds the names of the required PVCs that already exist but do not belong to the pod.
+    """
 
     create: tuple[core_v1.PersistentVolumeClaim, ...]
     foreign: tuple[str, ...]
 
 
 def ephemeral_volumes_of(pod: core_v1.Pod) -> Iterable[core_v1.Volume]:
-    """Return a pod's generic ephemeral volumes, or none if the pod is finished or terminating."""
+    """Return a pod's generic ephemeral volumes.
+
+    The result is empty if the pod is finished or terminating.
+    """
     if not is_active(pod):
         return ()
     return [
@@ -36,7 +42,10 @@ def ephemeral_volumes_of(pod: core_v1.Pod) -> Iterable[core_v1.Volume]:
 
 
 def plan(pod: core_v1.Pod, claims: dict[str, core_v1.PersistentVolumeClaim]) -> Plan:
-    """Decide which claims to create for a pod, given the existing claims by name."""
+    """Decide which PVCs to create for a pod's generic ephemeral volumes.
+
+    `claims` holds the existing PVCs by name.
+    """
     create = []
     foreign = []
     for volume in ephemeral_volumes_of(pod):

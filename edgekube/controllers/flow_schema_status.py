@@ -18,7 +18,10 @@ DANGLING = "Dangling"
 
 
 class FlowControlObject(msgspec.Struct, frozen=True, kw_only=True):
-    """The fields of a FlowSchema or PriorityLevelConfiguration that this controller reads."""
+    """The fields that the FlowSchema status controller reads from an API object.
+
+    The object is a FlowSchema or a PriorityLevelConfiguration.
+    """
 
     metadata: meta_v1.ObjectMeta = meta_v1.ObjectMeta()
     spec: JsonObject = {}

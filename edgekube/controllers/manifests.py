@@ -50,7 +50,7 @@ class _ObjectHeader(msgspec.Struct, rename="camel"):
 
 
 class _ObjectRef(NamedTuple):
-    """Identifies an object independently of its API version."""
+    """Identifies a Kubernetes object in a manifest file, independently of its API version."""
 
     group: str
     kind: str
@@ -107,7 +107,7 @@ class ManifestDeployer:
             del self._due[name]
 
     def _scan_files(self) -> dict[str, object]:
-        """Return the modification time, size and inode of each manifest, keyed by its relative path."""
+        """Return each manifest file's modification time, size and inode, keyed by relative path."""
         found: dict[str, object] = {}
         for path in self._folder.rglob("*"):
             name = str(path.relative_to(self._folder))

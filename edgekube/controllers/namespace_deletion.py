@@ -74,7 +74,7 @@ def conditions(
 
 
 def _deletion_conditions(remaining: RemainingContent) -> Iterator[tuple[str, str, str, str]]:
-    """Yield the type, status, reason and message of each deletion condition."""
+    """Yield the type, status, reason and message of each condition of a terminating namespace."""
     content = ", ".join(
         f"{name} has {count} resource instances" for name, count in sorted(remaining.objects.items())
     )

@@ -65,7 +65,10 @@ class ServiceAccountTokenReconciler:
     async def _patch_to_complete(
         self, secret: core_v1.Secret, account: core_v1.ServiceAccount
     ) -> object | None:
-        """Return a patch that adds the missing data to a Secret, or None if nothing is missing."""
+        """Return a patch that adds the missing data to a ServiceAccount token Secret.
+
+        Return None if nothing is missing.
+        """
         requested = {"namespace": secret.metadata.namespace}
         if self._root_ca:
             requested["ca.crt"] = self._root_ca

@@ -30,11 +30,11 @@ class ObjectSink(Protocol):
     """
 
     async def keys(self) -> Sequence[Key]:
-        """Return the keys of all objects."""
+        """Return the keys of all objects of this read-only kind in the API server's storage."""
         ...
 
     async def put(self, key: Key, obj: Object | None) -> None:
-        """Create or replace an object, or delete it if `obj` is None."""
+        """Create or replace an object in the API server's storage, or delete it if `obj` is None."""
         ...
 
 
@@ -67,7 +67,10 @@ class ApiPublisher(Generic[T]):
         cache.subscribe(self._changed)
 
     async def run(self) -> None:
-        """Copy changes from the cache to the API server's storage until canceled."""
+        """Copy changes of computed objects, such as node health summaries, to the API storage.
+
+        This method runs until it is canceled.
+        """
         await self._cache.synced.wait()
         # Also reconcile the objects that remain from this server's previous term as the leader.
         for key in await self._sink.keys():

@@ -55,7 +55,10 @@ class UsageHistory:
             self.sample()
 
     def sample(self) -> None:
-        """Add a sample for each node, and drop expired samples and the history of deleted nodes."""
+        """Add a metrics sample to each node's history.
+
+        Expired samples and the histories of deleted nodes are dropped.
+        """
         self._sampled_at = asyncio.get_running_loop().time()
         self._rows = {
             board.metadata.uid: self._with_newest(board)[-STEPS * ROW.size :] for board in self._boards

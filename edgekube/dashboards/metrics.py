@@ -34,7 +34,7 @@ USAGE_METRICS: Mapping[str, tuple[str, Callable[[BoardUsage, NodeStats], float |
         lambda usage, _: usage.memory_percent / 100,
     ),
     "disk_usage_ratio": (
-        "Fraction of the agent's file system in use.",
+        "Fraction in use of the file system that holds the agent's data.",
         lambda usage, _: usage.disk_percent / 100,
     ),
     "temperature_celsius": (
@@ -111,7 +111,7 @@ def collect_metrics(boards: Iterable[Board], samples: Mapping[str, StatsSample])
     yield MetricFamily(
         f"{PREFIX}problem",
         "gauge",
-        "1 while the node has the problem that the type label names.",
+        "1 while the node has the problem given in the 'type' label.",
         ("node", "type", "severity", "remedy"),
         [
             Sample((name, each.type, each.severity, f"{each.remedy} {each.command}".strip()), 1)

@@ -199,7 +199,10 @@ def _capacity(node: core_v1.Node, name: str) -> int:
 
 
 def _model(node: core_v1.Node) -> str:
-    """Return the model name, such as "Raspberry Pi 4 Model B" for raspberry-pi-4-model-b-rev-1.5."""
+    """Return a node's hardware model in readable form.
+
+    For example, raspberry-pi-4-model-b-rev-1.5 becomes "Raspberry Pi 4 Model B".
+    """
     return node.metadata.labels.get(BOARD_MODEL, "").partition("-rev-")[0].replace("-", " ").title()
 
 
@@ -226,7 +229,10 @@ def _workloads(pods: Iterable[core_v1.Pod]) -> tuple[BoardWorkload, ...]:
 
 
 def _unready(pod: core_v1.Pod) -> tuple[str, str, str] | None:
-    """Return (pod name, reason, not ready since) for an unready pod, or None for a ready pod."""
+    """Return an unready pod's name, the reason, and the time since which it has been unready.
+
+    Return None for a ready pod.
+    """
     since = not_ready_since(pod)
     if since is None:
         return None

@@ -197,7 +197,10 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Over budget",
         "has used up today's data or disk write budget",
         "boards have used up today's data or disk write budget",
-        "Wait until midnight or raise the budget. Show today's usage:",
+        (
+            "Wait until midnight, or raise the node's daily budget for network traffic or disk "
+            "writes. Show today's usage:"
+        ),
         "edgekube top boards {name}",
     ),
     "WeakWifi": Remedy(
@@ -251,7 +254,7 @@ class WorkloadRemedy:
         summary: A short description, which is shown after the workload's name.
         remedy: What the user should do. Its last sentence introduces a suggested kubectl command.
         arguments: The arguments of that command. `{target}` is replaced with the failing pod as pod/NAME, or
-            with the workload if no pod is failing. `{container}` and `{claim}` are replaced with the names of
+            with the workload if no pod is named. `{container}` and `{claim}` are replaced with the names of
             the affected container and PersistentVolumeClaim.
     """
 
@@ -274,7 +277,7 @@ WORKLOADS: Mapping[str, WorkloadRemedy] = {
     ),
     "CrashLoopBackOff": WorkloadRemedy(
         summary="keeps restarting",
-        remedy="Read the log of the run that failed:",
+        remedy="Read the log of the container's previous run, which failed:",
         arguments="logs {target} -c {container} --previous",
     ),
     "OOMKilled": WorkloadRemedy(

@@ -18,7 +18,10 @@ MAX_METRIC_VALUE = 10**9
 
 
 class _Part(msgspec.Struct, frozen=True, rename="camel"):
-    """The fields read from `cpu`, `memory`, `network` and `fs` in the kubelet's /stats/summary."""
+    """The fields that are read from one section of the kubelet's /stats/summary response.
+
+    The sections are `cpu`, `memory`, `network` and `fs`.
+    """
 
     usage_nano_cores: Amount = 0
     working_set_bytes: Amount = 0
@@ -47,7 +50,7 @@ class _Today(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class NodeStats(msgspec.Struct, frozen=True):
-    """The `node` object of a statistics summary."""
+    """The `node` object in the kubelet's /stats/summary response."""
 
     cpu: _Part
     memory: _Part

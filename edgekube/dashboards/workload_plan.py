@@ -68,7 +68,7 @@ class ObservedWorkload:
         return self.nodes.get(Key("", pod.spec.node_name))
 
     def counts(self) -> tuple[int, int]:
-        """Return the number of ready pods and the number of desired pods."""
+        """Return the workload's number of ready pods and its number of desired pods."""
         owner = self.owner
         active = self.active_pods
         ready = sum(not_ready_since(pod) is None for pod in active)
@@ -91,7 +91,10 @@ def problem_key(key: WorkloadKey) -> Key:
 
 
 def plan_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
-    """Return the most specific problem of a workload, or None if it works or may still be starting."""
+    """Return the most specific problem of a workload.
+
+    Return None if the workload is healthy or may still be starting.
+    """
     if workload.owner is not None and workload.owner.metadata.deletion_timestamp:
         return None
     if isinstance(workload.owner, batch_v1.Job) and (failed := _job_condition(workload.owner, "Failed")):
@@ -108,7 +111,10 @@ def plan_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
 
 
 def _container_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
-    """Return a problem if pods fail on nodes that are Ready. The status of other pods may be stale."""
+    """Return a workload problem if its pods fail on nodes that are Ready.
+
+    Pods on other nodes are ignored, because their status may be stale.
+    """
     failing = [
         (pod.spec.node_name, found)
         for pod in workload.active_pods
@@ -197,7 +203,7 @@ def _job_failure(
 
 
 def _pod_failure(workload: ObservedWorkload) -> Failure | None:
-    """Return the failure of a pod that has no controller to replace it."""
+    """Return why a pod without a controller is in the Failed phase, or None for other workloads."""
     pod = next(iter(workload.pods), None) if workload.key.kind == "Pod" else None
     if pod is None or pod.status.phase != "Failed" or pod.metadata.deletion_timestamp:
         return None
@@ -249,7 +255,10 @@ def _creation_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
 
 
 def _node_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
-    """Return a problem if pods are not ready because their nodes are NotReady. Ignore static pods."""
+    """Return a workload problem if its pods are not ready because their nodes are NotReady.
+
+    Static pods are ignored.
+    """
     ready, desired = workload.counts()
     nodes = {
         node.metadata.name: node
@@ -324,7 +333,7 @@ def _with_stall_note(workload: ObservedWorkload, failure: Failure) -> Failure:
 
 
 def _slow_start(workload: ObservedWorkload) -> Failure | None:
-    """Return a failure if a pod has been unready for too long, or if no pod was ever created.
+    """Return a failure if a pod has been unready for too long, or if the workload still has no pods.
 
     The limit is `STARTUP_GRACE_SECONDS`. Pods on nodes that have an outage are ignored. Return None if
     neither case applies.

@@ -36,7 +36,7 @@ def _workloads_of(pod: core_v1.Pod) -> Iterable[WorkloadKey]:
 
 
 class WorkloadController:
-    """The controller that diagnoses workloads and stores the results in `problems`."""
+    """The controller that finds out why workloads fail, and caches the results in `problems`."""
 
     name = "workload-problems"
 
@@ -65,7 +65,7 @@ class WorkloadController:
             cache.subscribe(partial(self._owner_changed, kind))
 
     async def run(self) -> None:
-        """Diagnose workloads until canceled."""
+        """Check workloads for problems, such as failing pods, until canceled."""
         self.problems.synced.set()
         await self._controller.run()
 

@@ -65,7 +65,7 @@ class EtcdOptions:
     flags: tuple[str, ...] = ()
 
     def client(self, *, timeout: float = TIMEOUT_SECONDS) -> EtcdClient:
-        """Return a client that connects only to this etcd member."""
+        """Return an etcd client that connects only to this server's etcd member."""
         return EtcdClient([(self.address, self.port)], self.tls, timeout=timeout)
 
 

@@ -13,10 +13,10 @@ MAX_SKEW_SECONDS = 60
 
 
 class ServerHealth(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """The health of one server.
+    """The health of one control plane server.
 
-    `is_ready` is whether it can reach etcd and the leader of the control plane. `time` is the server's clock
-    in Unix seconds.
+    `is_ready` is True if the server can reach both etcd and the server that leads the control plane. `time`
+    is the server's clock in Unix seconds.
     """
 
     is_ready: bool

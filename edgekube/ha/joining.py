@@ -55,7 +55,10 @@ The last one records the nodes that were removed.
 
 
 class ServerJoinRequest(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """A server's request to join. `settings` holds the cluster settings that its flags specify."""
+    """A new server's request to join the control plane.
+
+    `settings` holds the cluster-wide settings that the new server's command-line flags specify.
+    """
 
     name: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9][a-z0-9.-]{0,52}\Z")]
     address: str
@@ -145,7 +148,7 @@ async def call_server(
 async def peer_generations(paths: ServerPaths, state: MemberState) -> dict[str, int]:
     """Return the cluster generation that each responding server reports, keyed by address.
 
-    A higher generation means that the cluster has since been reset or restored.
+    The generation is a counter that increases whenever the etcd cluster is reset or restored from a snapshot.
     """
     answers = await asyncio.gather(
         *(
@@ -157,7 +160,10 @@ async def peer_generations(paths: ServerPaths, state: MemberState) -> dict[str, 
 
 
 async def is_superseded(paths: ServerPaths, state: MemberState) -> bool:
-    """Return True if the cluster has since been reset or restored on another server."""
+    """Return True if another server reset or restored etcd after this server saved `state`.
+
+    `state` is this server's record of its etcd membership.
+    """
     return max((await peer_generations(paths, state)).values(), default=0) > state.generation
 
 
@@ -166,12 +172,15 @@ async def _join_with_certificate(
 ) -> ServerJoinAnswer:
     """Rejoin the control plane, authenticating with this server's existing peer certificate.
 
-    The request is sent only to servers with the newest cluster generation, so that it does not reach a server
-    that missed a reset or restore of the cluster.
+    Each reset or restore of the etcd cluster increases a generation number. The join request is sent only to
+    the servers with the highest generation, so that it does not reach a server that missed a reset or
+    restore.
     """
     generations = await peer_generations(paths, state)
     newest = max([state.generation, *generations.values()])
-    failure = StoreUnavailable(f"none of the other servers responds ({', '.join(state.peers)})")
+    failure = StoreUnavailable(
+        f"cannot rejoin the control plane: none of the other servers responds ({', '.join(state.peers)})"
+    )
     for address in [address for address, generation in generations.items() if generation == newest]:
         try:
             return await call_peer(

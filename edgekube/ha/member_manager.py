@@ -45,7 +45,10 @@ class Roster:
         self._changing = asyncio.Lock()
 
     async def admit(self, request: ServerJoinRequest) -> ServerJoinAnswer:
-        """Add a server to the cluster, replacing any offline server with the same name or address."""
+        """Add a joining server to the control plane.
+
+        It replaces any offline server that has the same name or address.
+        """
         options = self._options
         new = ServerIdentity(request.name, request.address)
         _check_request(request, options)
@@ -83,7 +86,7 @@ class Roster:
         )
 
     async def remove(self, name: str) -> None:
-        """Remove the server that has this name or address from the cluster."""
+        """Remove the server that has this name or address from the control plane and from etcd."""
         async with self._changing:
             await self._store.revision()
             all_members = await self._members()
@@ -95,7 +98,7 @@ class Roster:
                     f"there is no server {name!r}. To list the servers, run: edgekube etcd member-list"
                 )
             if self._election.identity in servers:
-                raise Conflict(f"{name} is the only server that is running")
+                raise Conflict(f"{name} is the only server that is running, so it cannot be removed")
             if not all_members and any(each in self._election.alive for each in servers):
                 raise Conflict(f"server {name} is running. Stop it before you remove it")
             for member in leaving:
@@ -198,7 +201,8 @@ class Roster:
             if old.address in {new.address, *(each.address for each in replaced)}:
                 if await members.probe(self._client, old):
                     raise ServiceUnavailable(
-                        f"the etcd member {old.name} at {old.address} is running. Stop it first"
+                        f"cannot add the new server, because the etcd member {old.name} at "
+                        f"{old.address} is running. Stop it first"
                     )
                 await members.remove(self._client, old)
         url = peer_url(new.address, self._options.etcd_port)

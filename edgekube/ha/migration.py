@@ -94,7 +94,7 @@ async def import_embedded_store(paths: ServerPaths, state: MemberState, *, store
 
 
 def set_store_aside(paths: ServerPaths) -> None:
-    """Rename the embedded store to `state.db.before-etcd`, because the server now uses etcd."""
+    """Rename the SQLite database to `state.db.before-etcd`, because the server now uses etcd."""
     if paths.store.exists():
         paths.store.replace(paths.store.with_name(f"{paths.store.name}.before-etcd"))
 
@@ -128,9 +128,9 @@ def to_sqlite(paths: ServerPaths) -> list[str]:
     state = _load_local_member(paths)
     if state.peers and state.phase is not Phase.FOUNDING:
         raise MembershipError(
-            f"the cluster has more servers ({', '.join(state.peers)}). Remove them first with "
-            "`edgekube etcd leave NAME`. If they are permanently lost, run `edgekube server "
-            "--cluster-reset`"
+            "cannot move the cluster state from etcd to SQLite, because the cluster has more "
+            f"servers ({', '.join(state.peers)}). Remove them first with `edgekube etcd leave "
+            "NAME`. If they are permanently lost, run `edgekube server --cluster-reset`"
         )
     _export(paths, state)
     paths.member.unlink()
@@ -169,16 +169,25 @@ def restoring(paths: ServerPaths) -> Iterator[None]:
         _export(paths, state)
     except EdgekubeError as error:
         # Damaged data is a common reason for a restore, so it is not an error. The data is kept.
-        log.warning("the cluster state that this restore replaces cannot be read from etcd: %s", error)
+        log.warning(
+            "the current cluster state cannot be read from etcd, and the snapshot is restored anyway: %s",
+            error,
+        )
     yield
     _begin_generation(paths, state)
 
 
 def _load_local_member(paths: ServerPaths) -> MemberState:
-    """Return the state of a stopped server that has its own etcd member, or raise an error."""
+    """Load the etcd membership record of a stopped server that runs etcd itself.
+
+    Raise an error if the server has no etcd member, was removed from its cluster, or is still running.
+    """
     state = load_state(paths)
     if state is None or state.is_external:
-        raise MembershipError(f"the server in {paths.root} has no etcd member of its own")
+        raise MembershipError(
+            f"the server in {paths.root} has no etcd member of its own. This operation requires a "
+            "server that runs etcd itself"
+        )
     if state.phase is Phase.REMOVED:
         raise MembershipError(
             f"the server in {paths.root} was removed from its cluster. Use a server that is still a member"
@@ -207,7 +216,8 @@ def _export(paths: ServerPaths, state: MemberState) -> None:
         return
     if not has_etcd_data(paths):
         raise MembershipError(
-            f"{paths.etcd} has no data. Use another server, or run: sudo edgekube snapshot restore FILE"
+            f"cannot export the cluster state from etcd: {paths.etcd} has no data. Use another "
+            "server, or run: sudo edgekube snapshot restore FILE"
         )
     folder = paths.root / "etcd.export"
     with locked(paths.store):

@@ -24,7 +24,10 @@ ACCEPT_RETRY_SECONDS = 0.1
 
 
 class PeerService:
-    """Calls other servers, and accepts calls from clients that have a server's peer certificate."""
+    """Makes remote calls to the other control plane servers, and accepts calls from them.
+
+    A caller must authenticate with a server's TLS peer certificate.
+    """
 
     def __init__(self, options: ServerOptions) -> None:
         self._options = options
@@ -32,7 +35,10 @@ class PeerService:
         self._limits = ConnectionLimits(MAX_HANDSHAKES)
 
     async def connect(self, server: ServerIdentity) -> PeerConnection:
-        """Open a new connection to a server. Raise StoreUnavailable if that fails."""
+        """Open a new connection to another control plane server's peer port.
+
+        Raise StoreUnavailable if the connection fails.
+        """
         return await PeerConnection.open((server.address, self._options.peer_port), self._tls.context())
 
     async def call(self, server: ServerIdentity, method: str, *, argument: object, returns: type[T]) -> T:

@@ -77,7 +77,7 @@ def _route(shape: Any, handler: Callable[[Any], Awaitable[object]]) -> ExtraRout
 def _for_administrators(route: ExtraRoute) -> ExtraRoute:
     async def guarded(body: bytes, headers: Mapping[str, str], user: User | None) -> tuple[int, str, bytes]:
         if user is None or MASTERS not in user.groups:
-            raise Forbidden(f"only {MASTERS} may manage servers")
+            raise Forbidden(f"only {MASTERS} may manage servers. Use the credentials of a user in that group")
         return await route(body, headers, user)
 
     return guarded

@@ -27,14 +27,20 @@ HINT = "create one on a server: edgekube token create --role server"
 
 
 class ServerTokenRequest(msgspec.Struct, frozen=True):
-    """A request for a server token. `seconds` is its lifetime, and 0 means that it never expires."""
+    """A request for a token with which an additional server can join the control plane.
+
+    `seconds` is the token's lifetime, and 0 means that the token never expires.
+    """
 
     seconds: Annotated[float, msgspec.Meta(ge=0, le=1e10)]
     description: str = ""
 
 
 class ServerTokens:
-    """Creates and verifies server tokens. `authority` is the CA of the API servers."""
+    """Creates and verifies the tokens with which additional servers join the control plane.
+
+    `authority` is the CA of the API servers.
+    """
 
     def __init__(self, client: Client, authority: pki.KeyPair) -> None:
         self._client = client
@@ -66,7 +72,7 @@ class ServerTokens:
         return str(token)
 
     async def check(self, text: str) -> None:
-        """Raise Forbidden unless `text` is a valid server token that has not expired."""
+        """Raise Forbidden unless `text` is a valid, unexpired token for joining as a server."""
         refusal = Forbidden(
             "the join token is not valid for a server: it is a node token, or is expired, deleted "
             f"or wrong; {HINT}"
@@ -82,7 +88,7 @@ class ServerTokens:
         ):
             raise refusal
         if expiration and parse_datetime(expiration) <= utcnow():
-            raise Forbidden(f"the token expired on {expiration}; {HINT}")
+            raise Forbidden(f"the token expired on {expiration}, so this server cannot join with it; {HINT}")
 
     def _proof(self, token: JoinToken, expiration: str) -> str:
         return hmac.new(

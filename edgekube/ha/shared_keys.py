@@ -2,9 +2,9 @@
 
 The keys are sent directly between servers over TLS. They are never stored in etcd.
 
-The leader rotates a key in three rounds, and every server must confirm each round. First, all servers add the
-new key. Second, they start to encrypt with it. Third, after all Secrets are re-encrypted, they erase the old
-keys. It is safe to interrupt a rotation at any point.
+The server that is the elected leader rotates a key in three rounds, and every server must confirm each round.
+First, all servers add the new key. Second, they start to encrypt with it. Third, after all Secrets are
+re-encrypted, they erase the old keys. It is safe to interrupt a rotation at any point.
 """
 
 import asyncio
@@ -34,16 +34,16 @@ class SharedSecretsEncryption(SecretsEncryption):
 
     @property
     def methods(self) -> PeerMethods:
-        """The methods that other servers call."""
+        """The RPC methods with which other servers rotate or set the Secret encryption keys."""
         return {
             "rotate-keys": (None, lambda _peer, _nothing: self.rotate()),
             "set-keys": (tuple[int, Keys], self._set_keys),
         }
 
     async def run(self) -> None:
-        """Rotate the key whenever old values of Secrets may be on disk, until canceled.
+        """Rotate the Secret encryption key whenever old values of Secrets may remain on disk.
 
-        This also completes an interrupted rotation.
+        This method also completes an interrupted rotation. It runs until it is canceled.
         """
         await self._rotate_regularly()
 
@@ -74,7 +74,7 @@ class SharedSecretsEncryption(SecretsEncryption):
             return count
 
     async def _distribute_keys(self, servers: Sequence[ServerIdentity], keys: Keys, *, term: Term) -> None:
-        """Send the keys to all servers, and wait until each one has saved them."""
+        """Send the Secret encryption keys to all servers, and wait until each server has saved them."""
         await self._replicated.revision()
         if self._election.known != servers:
             raise StoreUnavailable("a server joined or left during the key rotation. Try again")

@@ -31,18 +31,20 @@ async def check_virtual_ip(options: ServerOptions) -> None:
         return
     writer.close()
     raise MembershipError(
-        "--virtual-ip: a server answers there already, and this server would create a second "
-        "cluster. To join the existing one, omit --cluster-init and pass --server "
+        "--virtual-ip: a server answers there already, so starting this server would create a "
+        "second cluster. To join the existing cluster, omit --cluster-init and pass --server "
         f"https://{url_host(options.virtual_ip)}:{options.port} --token-file FILE"
     )
 
 
 async def yield_to_newer_cluster(options: ServerOptions, state: MemberState) -> MemberState:
-    """Cancel this server's pending reset or restore if another server has already completed one.
+    """Cancel this server's pending cluster reset or restore if another server has completed one.
+
+    Every reset or restore increases the cluster's generation number.
 
     Returns:
-        `state` if no former peer runs with a newer generation. Otherwise, the saved state of an ordinary
-        member of the previous generation.
+        `state` unchanged if none of this server's former peers runs with a newer generation. Otherwise, the
+        newly saved state, in which this server is an ordinary member of the previous generation.
     """
     paths = ServerPaths(options.data_dir)
     previous = msgspec.structs.replace(

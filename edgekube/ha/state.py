@@ -97,7 +97,7 @@ def load_state(paths: ServerPaths) -> MemberState | None:
 
 
 def save_state(paths: ServerPaths, state: MemberState, **changes: Any) -> MemberState:
-    """Apply `changes` to the fields of the state, write it to disk and return the new state."""
+    """Apply `changes` to the server's membership state, save it to disk, and return the result."""
     state = msgspec.structs.replace(state, **changes)
     write_changed(paths.member, msgspec.json.encode(state))
     return state
@@ -109,13 +109,13 @@ def own_name(options: ServerOptions) -> str:
 
 
 def settings_of(options: ServerOptions) -> dict[str, Any]:
-    """Return the options listed in SETTINGS whose values differ from the defaults."""
+    """Return the cluster-wide server options (those in SETTINGS) that differ from the defaults."""
     default = ServerOptions()
     return {name: value for name in SETTINGS if (value := getattr(options, name)) != getattr(default, name)}
 
 
 def flag_of(name: str, value: Any) -> str:
-    """Format a setting as a command-line flag."""
+    """Format a cluster-wide server setting as a command-line flag."""
     if value is True:
         return f"--{name.replace('_', '-')}"
     if value is False:
@@ -127,7 +127,7 @@ def flag_of(name: str, value: Any) -> str:
 
 
 def effective_options(options: ServerOptions, state: MemberState) -> ServerOptions:
-    """Return the options, combined with the cluster's settings and this member's saved address.
+    """Combine a server's options with the cluster's settings and the server's saved address.
 
     Raises:
         MembershipError: `--advertise` or `--store` conflicts with the saved state.

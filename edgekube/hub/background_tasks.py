@@ -1,4 +1,4 @@
-"""Lets synchronous message handlers start tasks in the hub's task group."""
+"""Lets the synchronous handlers of node messages start background tasks in a task group."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -6,7 +6,10 @@ from contextlib import asynccontextmanager
 
 
 class BackgroundTasks:
-    """Holds the hub's task group for components that are constructed before the hub runs."""
+    """Holds the task group for background tasks, which exists only while the hub runs.
+
+    Components can keep a reference to this holder before the task group is created.
+    """
 
     def __init__(self) -> None:
         self.group: asyncio.TaskGroup | None = None
@@ -14,7 +17,10 @@ class BackgroundTasks:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[asyncio.TaskGroup]:
-        """Create the group, and accept new tasks until the body of the `async with` statement exits."""
+        """Create the task group for background tasks.
+
+        The group accepts new tasks until the body of the `async with` statement exits.
+        """
         async with asyncio.TaskGroup() as group:
             self.group = group
             try:

@@ -1,4 +1,7 @@
-"""Composes and runs the parts of the hub. The package docstring gives an overview."""
+"""Composes and runs the hub, which is the server component that talks to agents over MQTT.
+
+The package docstring gives an overview.
+"""
 
 import asyncio
 import time
@@ -66,15 +69,17 @@ Report = TypeVar("Report")
 
 
 class Hub:
-    """Sends nodes their objects and writes their reports. The caller runs the transports and the informers.
+    """The server component that sends nodes their API objects and writes their reports to the API.
+
+    The caller runs the MQTT transports and the informers.
 
     Args:
-        transport: The connection on which the messages of nodes arrive. Its MQTT will message should be an
-            empty message on `topics.hub_will`.
+        transport: The MQTT connection on which the messages of nodes arrive. Its MQTT will message should be
+            an empty message on `topics.hub_will`.
         client: The API client for the hub's own writes.
-        informers: The caches from which the hub reads.
+        informers: The caches from which the hub reads API objects.
         topics: The MQTT topics of the cluster.
-        epoch: A value that is unique to this run of the hub. It must not contain a period.
+        epoch: An ID that is unique to this run of the hub. It must not contain a period.
         clients: Returns the API client of a node. Reports are written with the node's own permissions.
         system_clock: The clock that nodes synchronize with.
         clock: Returns the Unix time in seconds, for timestamps in objects.
@@ -83,10 +88,10 @@ class Hub:
             connection, the broker's acknowledgments can be delayed by thousands of incoming reports.
 
     Attributes:
-        presence: Knows which nodes are connected.
+        presence: Tracks which nodes are connected.
         summaries: The newest metrics summary of each node.
-        requests: Answers the requests of nodes. Other components can register further subjects.
-        messenger: Sends notices to nodes.
+        requests: Answers the requests of nodes. Other components can register further request types.
+        messenger: Sends notifications to nodes.
     """
 
     name = "hub"
@@ -171,7 +176,10 @@ class Hub:
 
     @property
     def controllers(self) -> Sequence[Controller[Any]]:
-        """The control loops that `run` runs."""
+        """The controllers that send API objects to nodes and write the reports of nodes to the API.
+
+        `run` starts these controllers.
+        """
         parts = (
             self.downlink,
             self._pod_reports,
@@ -185,14 +193,14 @@ class Hub:
         return [part.controller for part in parts]
 
     def serve_tunnels(self, relay: TunnelRelay) -> None:
-        """Let nodes at different sites reach each other through `relay`."""
+        """Let nodes on separate networks reach each other through the WireGuard relay `relay`."""
         notify = partial(self.messenger.notify, message=(MessageKind.TUNNEL_CHANGED, TunnelChanged()))
         tunnels = TunnelDirectory(relay, is_connected=self.presence.is_connected, notify=notify)
         self.requests.register(TUNNEL_REQUEST, tunnels.handle)
         self._nodes.subscribe(tunnels.node_changed)
 
     async def run(self) -> None:
-        """Run all parts until canceled."""
+        """Run all parts of the hub (the server component that talks to agents) until canceled."""
         async with self._tasks.open() as group:
             for controller in self.controllers:
                 group.create_task(controller.run(), name=controller.name)
@@ -223,5 +231,5 @@ class Hub:
 
 
 def _report_handler(enqueue: Callable[[str, int, Report], None]) -> MessageHandler:
-    """Return a handler that passes a report to its writer, with the sequence number to confirm."""
+    """Return a message handler that calls `enqueue(node, sequence_number, report)`."""
     return lambda node, envelope, report: enqueue(node, envelope.seq, report)

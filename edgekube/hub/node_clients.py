@@ -1,4 +1,4 @@
-"""Defines the API clients with which the hub writes on behalf of a node.
+"""Defines the API clients with which the server writes a node's reports on its behalf.
 
 Each client acts as its node, so the Node authorizer and the NodeRestriction admission plugin limit what the
 node's reports can write.
@@ -42,7 +42,7 @@ class RejectionLog:
     _counts: dict[str, int] = field(default_factory=dict)
 
     def add(self, node: str, error: Exception) -> None:
-        """Count a rejected request of the node, and log it if the count is a power of two."""
+        """Count a node's rejected API request, and log it if the node's count is a power of two."""
         count = self._counts[node] = self._counts.get(node, 0) + 1
         if count & (count - 1) == 0:
             log.warning(

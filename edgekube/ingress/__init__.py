@@ -2,7 +2,7 @@
 
 `controller` watches Ingresses, Services, EndpointSlices and TLS Secrets. `plan` turns them into a routing
 table, `haproxy` renders the table as a configuration file, and `haproxy_process` applies it to the running
-proxy. `refusals` leaves out any Ingress that HAProxy rejects.
+proxy. `rejected` leaves out any Ingress that HAProxy rejects.
 
 Read `plan` first, and then `controller`.
 """

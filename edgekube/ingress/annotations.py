@@ -89,9 +89,9 @@ def _protocol(text: str) -> str:
 
 
 def _merged(value: Any, earlier: Any) -> Any:
-    """Combine two annotations for the same setting by taking the larger value.
+    """Combine the values of two Ingress annotations for the same setting by taking the larger.
 
-    Two CIDR lists must be equal, because it is not safe to ignore either of them.
+    If the values are CIDR lists, they must be equal, because it is not safe to ignore either list.
     """
     if isinstance(value, tuple) and set(value) != set(earlier):
         raise ValueError("another annotation for the same setting lists different CIDRs")
@@ -136,8 +136,8 @@ def read_annotations(annotations: Mapping[str, str]) -> IngressAnnotations:
     unsupported_security = {key for key in errors if re.fullmatch(SECURITY_ANNOTATIONS, known[key])}
     outcome = {
         True: (
-            "this annotation may be meant to protect the site, so the site returns 503 until the "
-            "annotation is removed"
+            "this annotation may be meant to restrict access, so the Ingress returns 503 until "
+            "the annotation is removed"
         ),
         False: "it is ignored",
     }

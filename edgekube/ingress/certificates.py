@@ -77,7 +77,10 @@ def _load(context: ssl.SSLContext, pem: bytes) -> None:
 
 
 def _handshake(server: ssl.SSLContext, certificate: bytes) -> None:
-    """Perform a handshake with a client that trusts the certificate. Raise SSLError on failure."""
+    """Perform an in-memory TLS handshake between `server` and a client that trusts `certificate`.
+
+    Raise SSLError if the handshake fails.
+    """
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -82,7 +82,7 @@ class Proxy(Protocol):
     """A reverse proxy that serves a routing table."""
 
     async def check(self, table: RoutingTable) -> str:
-        """Return the reason why the proxy would reject a table, or "" if it is valid."""
+        """Return the reason why the proxy would reject a routing table, or "" if the table is valid."""
         ...
 
     async def serve(self, table: RoutingTable) -> None:
@@ -242,7 +242,7 @@ class _CheckedCertificates:
         self._known: dict[tuple[bytes, bytes, int], CertificateProblem | None] = {}
 
     async def problems(self, inputs: IngressInputs) -> dict[Key, CertificateProblem]:
-        """Return the problem of each faulty certificate, by the key of its Secret."""
+        """Return the problem with each invalid TLS certificate, keyed by the Secret that holds it."""
         period = int(self._clock() // CERTIFICATE_CHECK_SECONDS)
         known = self._known
         found = {}

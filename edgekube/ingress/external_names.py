@@ -28,10 +28,10 @@ It raises EdgekubeError if there is no such address.
 
 
 class ExternalNames:
-    """Resolves external names one after another, starting with the least recently queried.
+    """Resolves the DNS names of ExternalName Services, starting with the least recently queried.
 
-    If a lookup fails, the name keeps its previous address. `cluster_cidrs` also excludes the pod addresses of
-    nodes that join later.
+    The names are resolved one after another. If a lookup fails, the name keeps its previous address.
+    Addresses in `cluster_cidrs` are rejected, which also covers the pod addresses of nodes that join later.
     """
 
     def __init__(self, client: Client, resolve: Resolve | None, *, cluster_cidrs: Iterable[str] = ()) -> None:
@@ -44,7 +44,9 @@ class ExternalNames:
         self._listed_at = -math.inf
 
     async def look_up(self, names: Collection[str], services: Iterable[core_v1.Service]) -> dict[str, str]:
-        """Resolve `names` and return the addresses that are outside the cluster, by name.
+        """Resolve the DNS names of ExternalName Services, and return their IP addresses by name.
+
+        Only addresses outside the cluster are returned.
 
         Raises:
             StatusError: The Nodes cannot be listed.

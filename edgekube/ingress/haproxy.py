@@ -1,7 +1,7 @@
-"""Renders a routing table as a configuration for HAProxy 2.4 or newer (configuration.txt).
+"""Renders a routing table as a configuration for HAProxy 2.4 or newer.
 
-Host names are validated and paths use only safe characters, so no value can break out of its word in the
-configuration.
+The format is described in HAProxy's configuration.txt. Host names are validated and paths use only safe
+characters, so no value from an Ingress can inject configuration directives.
 """
 
 from collections.abc import Collection, Iterator
@@ -90,15 +90,17 @@ def servers_of(table: RoutingTable) -> dict[str, str]:
 
 
 def server_commands(old: RoutingTable, new: RoutingTable, *, draining: Collection[str]) -> list[str] | None:
-    """Return the admin socket commands that change HAProxy's servers from `old` to `new`.
+    """Return the admin socket commands that change HAProxy's backend servers from `old` to `new`.
 
     Args:
-        old: The table that HAProxy currently serves.
-        new: The desired table.
-        draining: The servers that are disabled but not yet deleted. They only need to be enabled again.
+        old: The routing table that HAProxy currently serves.
+        new: The desired routing table.
+        draining: The backend servers that are disabled but not yet deleted. They only need to be enabled
+            again.
 
     Returns:
-        The commands, or None if the tables differ in more than their servers, which requires a reload.
+        The commands, or None if the tables differ in more than their backend servers, which requires a
+        reload.
     """
     if (
         old.backends.keys() != new.backends.keys()
@@ -243,7 +245,10 @@ def _bind_address(address: str, options: ProxyOptions) -> str:
 
 
 def _site_condition(site: VirtualHost) -> str:
-    """Return the condition that matches requests for this host that no earlier host matched."""
+    """Return the HAProxy condition that matches requests for a virtual host.
+
+    Requests that an earlier virtual host has already matched are excluded.
+    """
     unassigned = " if !{ var(txn.site) -m found }"
     if site.host == ANY:
         return unassigned

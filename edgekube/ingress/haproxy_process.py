@@ -74,7 +74,7 @@ class HaProxy:
             await asyncio.sleep(self._restarts.next(""))
 
     async def check(self, table: RoutingTable) -> str:
-        """Validate a table with `haproxy -c`, and return the errors, or "" if there are none.
+        """Validate a routing table with `haproxy -c`. Return the errors, or "" if there are none.
 
         The configuration in use is not affected.
         """
@@ -90,10 +90,10 @@ class HaProxy:
         return ""
 
     async def serve(self, table: RoutingTable) -> None:
-        """Write the configuration for a table and make HAProxy use it.
+        """Write the configuration for a routing table and make HAProxy use it.
 
         Raises:
-            IngressFailed: HAProxy did not accept the configuration. It keeps serving the previous one.
+            IngressFailed: HAProxy rejected the configuration, and keeps serving the previous configuration.
         """
         if replace(table, problems=()) != self._checked and (error := await self.check(table)):
             raise IngressFailed(error)
@@ -107,7 +107,11 @@ class HaProxy:
         self._restarts.forget("")
 
     async def _change_servers(self, old: RoutingTable, new: RoutingTable) -> bool:
-        """Apply server changes through the admin socket. Return False if a reload is required."""
+        """Change HAProxy's backend servers through its admin socket.
+
+        Returns:
+            True on success, or False if HAProxy must be reloaded instead.
+        """
         commands = server_commands(old, new, draining=self._draining)
         if commands is None:
             return False

@@ -50,9 +50,10 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class VirtualHost:
-    """The routes of a host name, a wildcard such as `*.example.com`, or ANY.
+    """The Ingress routes of one host.
 
-    If `redirect` is true, HTTP requests are redirected to HTTPS.
+    `host` is a host name, a wildcard such as `*.example.com`, or the constant ANY for all hosts. If
+    `redirect` is true, HTTP requests are redirected to HTTPS.
     """
 
     host: str
@@ -121,9 +122,9 @@ def is_for_this_controller(
 
 
 def plan(inputs: IngressInputs) -> RoutingTable:
-    """Build the routing table for all Ingresses of this controller.
+    """Build the proxy's routing table from all Ingresses that this ingress controller serves.
 
-    If two Ingresses claim the same path, the older one wins, as Kubernetes recommends.
+    If two Ingresses claim the same path, the older Ingress wins, as Kubernetes recommends.
     """
     builder = _TableBuilder(inputs)
     for ingress in ingresses_to_serve(inputs):
@@ -132,7 +133,7 @@ def plan(inputs: IngressInputs) -> RoutingTable:
 
 
 def ingresses_to_serve(inputs: IngressInputs) -> Sequence[networking_v1.Ingress]:
-    """Return the Ingresses of this controller, starting with the oldest."""
+    """Return the Ingresses that this ingress controller must serve, starting with the oldest."""
     chosen = [item for item in inputs.ingresses if is_for_this_controller(item, inputs.classes)]
     return sorted(chosen, key=lambda item: (item.metadata.creation_timestamp or "", key_of(item)))
 
@@ -215,9 +216,20 @@ class _TableBuilder:
             )
 
     def _backend(self, ingress: networking_v1.Ingress, desired: networking_v1.IngressBackend) -> str:
-        """Add a backend if needed and return its name. The backend "nowhere" always returns 503."""
+        """Add an Ingress backend to the routing table, and return its HAProxy backend name.
+
+        Return "nowhere" if the backend names no Service port, or if the Ingress is blocked because of its
+        annotations. That is a built-in backend that always responds with status 503.
+        """
         if desired.service is None or desired.service.port is None:
-            self._add_problem(ingress, "BadBackend", "resource backends are not supported")
+            self._add_problem(
+                ingress,
+                "BadBackend",
+                (
+                    "resource backends are not supported. Set backend.service with a name and a port in "
+                    "the Ingress"
+                ),
+            )
             return "nowhere"
         if self._annotations.closed:
             return "nowhere"
@@ -312,15 +324,21 @@ class _TableBuilder:
         self._certificates[name] = (b"\n".join(parts) + b"\n", merged)
 
     def _claims(self, ingress: networking_v1.Ingress, host: str, secret: Key) -> bool:
-        """Claim a host for a Secret's certificate, and return whether the claim succeeded.
+        """Assign the TLS certificate in a Secret to a host, and return whether that succeeded.
 
-        The oldest Ingress wins. Otherwise, any user could replace the certificate of a host.
+        If several Ingresses name the same host, the oldest Ingress wins. Otherwise, any user could replace
+        the certificate of a host.
         """
         owner = self._secret_by_host.setdefault(host, secret)
         if owner != secret:
             # Do not name the older Ingress, because it may be in another namespace.
             self._add_problem(
-                ingress, "HostTaken", f"{host} already uses the certificate of an older Ingress"
+                ingress,
+                "HostTaken",
+                (
+                    f"{host} already uses the certificate of an older Ingress, so this Ingress's "
+                    "certificate is not used for that host"
+                ),
             )
         return owner == secret
 
@@ -329,7 +347,7 @@ class _TableBuilder:
 
 
 def certificate_name(secret: Key) -> str:
-    """Return the name of a Secret's certificate, which is short enough for a file name."""
+    """Return a name for a TLS Secret's certificate that is short enough to be a file name."""
     name = f"{secret.namespace}_{secret.name}"
     return (
         name
@@ -368,5 +386,8 @@ def _ready_endpoints(
 
 
 def _rank(host: str) -> tuple[int, int, str]:
-    """Return a sort key that puts exact hosts first, then wildcards (longest first), then ANY."""
+    """Return a sort key for the host of an Ingress rule.
+
+    Exact host names come first, then wildcards (longest first), and then ANY, which matches all hosts.
+    """
     return (2 if host == ANY else 1 if host.startswith("*.") else 0, -len(host), host)

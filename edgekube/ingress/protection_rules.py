@@ -30,10 +30,11 @@ TABLES = ("connections", "requests", "all-requests")
 
 
 def share_rules(connections: int) -> Iterator[str]:
-    """Yield frontend rules that reserve the last quarter of `connections` for light clients.
+    """Yield HAProxy rules that keep a few clients from using up all `connections`.
 
-    Below that threshold, no client is rejected, because all clients behind a tunnel or router share one
-    address. An IPv6 /64 network counts as one client.
+    Once three quarters of the connections are in use, clients that already have many connections are
+    rejected. Below that threshold no client is rejected, because all clients behind a tunnel or router share
+    one IP address. An IPv6 /64 network counts as one client.
     """
     steps = ((connections * 3 // 4, max(2, connections // 100)), (connections * 17 // 20, 2))
     yield "  tcp-request connection track-sc0 src table connections if { src 0.0.0.0/0 }"
@@ -52,7 +53,10 @@ def share_rules(connections: int) -> Iterator[str]:
 
 
 def share_tables(connections: int) -> Iterator[str]:
-    """Yield the stick table sections in which `share_rules` counts connections and requests."""
+    """Yield the HAProxy stick table sections that count each client's connections and requests.
+
+    The HAProxy rules that `share_rules` generates use these tables.
+    """
     for name in TABLES:
         yield from (
             "",
@@ -62,14 +66,14 @@ def share_tables(connections: int) -> Iterator[str]:
 
 
 def spelling_rules(table: RoutingTable, site: VirtualHost, *, number: int) -> Iterator[str]:
-    """Yield the rules that reject alternative spellings of a host's restricted paths.
+    """Yield HAProxy rules that reject alternative spellings of a host's restricted URL paths.
 
     Applications treat //admin, /%61dmin, /Admin, /admin;x and /x/../admin as /admin. Without these rules, an
     unrestricted route for / would let any client reach those paths.
 
     Args:
         site: The virtual host to protect.
-        number: The index of the virtual host in the table.
+        number: The index of the virtual host in the routing table.
     """
     restricted = [
         route for route in site.routes if path_condition(route) and _is_restricted(table, route.backend)

@@ -16,7 +16,10 @@ Check = Callable[[RoutingTable], Awaitable[str]]
 
 
 class RefusedIngresses:
-    """Finds rejected Ingresses by bisection, and excludes each one until it changes."""
+    """Finds the Ingresses that HAProxy rejects, by bisection.
+
+    A rejected Ingress is left out of the routing table until that Ingress changes.
+    """
 
     def __init__(self, check: Check) -> None:
         self._check = check
@@ -28,7 +31,8 @@ class RefusedIngresses:
     async def table(self, inputs: IngressInputs) -> RoutingTable:
         """Return the routing table of all Ingresses that the proxy accepts.
 
-        If two Ingresses are valid only separately, the older one is included.
+        If the proxy accepts each of two Ingresses alone but not both together, only the older Ingress is
+        included.
         """
         before = self._refused
         items = {key_of(item): item for item in ingresses_to_serve(inputs)}
@@ -53,7 +57,10 @@ class RefusedIngresses:
         before: list[networking_v1.Ingress],
         candidates: Sequence[networking_v1.Ingress],
     ) -> list[networking_v1.Ingress]:
-        """Return the accepted Ingresses in `before`, plus the candidates that the proxy accepts too."""
+        """Return the Ingresses in `before`, plus those `candidates` that HAProxy also accepts.
+
+        `before` holds Ingresses that HAProxy has already accepted.
+        """
         table = plan(replace(inputs, ingresses=[*before, *candidates]))
         error = await self._check(table) if table != self._accepted else ""
         if not error:

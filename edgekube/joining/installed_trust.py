@@ -29,14 +29,14 @@ def is_member(settings: Settings, root: Path = Path("/")) -> bool:
 def conflicts(
     settings: Settings, token: JoinToken | None, *, root: Path = Path("/")
 ) -> list[PreflightFailure]:
-    """Return a failure for each setting that refers to a cluster other than the machine's own.
+    """Return an error for each setting that names a different cluster than the machine joined.
 
-    On a running machine, this connects to the configured server. That takes up to three seconds if the server
-    is offline.
+    On a running machine, this function connects to the configured server. That takes up to three seconds if
+    the server is offline.
 
     Args:
         settings: The installed settings, or those that are about to be installed.
-        token: The token that goes with the settings, if there is one.
+        token: The join token that goes with the settings, or None if there is no token.
         root: The directory where the machine's file system is mounted.
     """
     agent = _agent_paths(settings, root)

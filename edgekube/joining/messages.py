@@ -32,7 +32,7 @@ class JoinRequest(msgspec.Struct, frozen=True, rename="camel", omit_defaults=Tru
 class JoinPending(msgspec.Struct, frozen=True, tag="pending"):
     """The server's response while a join request waits for an administrator's approval.
 
-    The node derives its short verification code from `nonce`.
+    From `nonce`, the node derives the short verification code that it shows to the user.
     """
 
     nonce: str

@@ -1,7 +1,7 @@
 """Remove a node's pods, mounts, network interfaces and nftables rules from a real machine.
 
 Pods keep running when the agent stops, so that the agent can be restarted without disruption. `edgekube down`
-must therefore terminate them itself, unless the node runs in a sandbox.
+must therefore terminate them itself, unless the whole node runs in its own Linux namespaces.
 """
 
 import asyncio
@@ -73,7 +73,10 @@ def terminate_pods(cgroup: str, *, seconds: float) -> None:
 
 
 def _processes(podman: Path | None, cgroup: str) -> Iterator[int]:
-    """Yield the PIDs of the pods' processes, and of conmon processes that use the `podman` path."""
+    """Yield the PIDs of the pods' processes and of their container monitors (conmon).
+
+    A conmon process is included if one of its arguments starts with the path `podman`.
+    """
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             cgroups = [line.split(":", 2)[2] for line in (entry / "cgroup").read_text().splitlines()]

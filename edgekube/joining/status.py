@@ -1,4 +1,4 @@
-"""Show why a node has not joined yet, along with its verification code.
+"""Show why a node has not joined a cluster yet, and its join request's verification code.
 
 The status appears in the log, in `edgekube status`, on the console login screen, and in a file on the SD
 card's boot partition.
@@ -26,12 +26,14 @@ CARD_FILE = "edgekube-join.txt"
 
 
 class JoinStatus:
-    """Writes the join status to the log and to the status files whenever it changes.
+    """Shows why this node has not joined yet, in the log and in status files.
+
+    The message is written again whenever it changes.
 
     Args:
         paths: The paths of the agent's files.
-        root: The root of the machine's file system. If it is None, nothing is written to the login screen or
-            the boot partition.
+        root: The root of the machine's file system. If it is None, nothing is written to the console's login
+            screen or the boot partition.
     """
 
     def __init__(self, paths: AgentPaths, root: Path | None) -> None:
@@ -42,7 +44,12 @@ class JoinStatus:
         self._writes = TokenBucket(1 / 120, 30)
 
     def show(self, text: str, codes: Sequence[str]) -> None:
-        """Show the status `text`, which contains the verification `codes`, if it has changed."""
+        """Show the user why this node has not joined yet, unless the same text is already shown.
+
+        Args:
+            text: The status message.
+            codes: The verification codes of the node's join requests, which also appear in `text`.
+        """
         if text == self._shown or not self._writes.take(time.monotonic()):
             return
         self._shown = text
@@ -64,7 +71,10 @@ def read(paths: AgentPaths) -> str:
 
 
 def clear(paths: AgentPaths, root: Path | None = Path("/")) -> None:
-    """Remove the join status from the data directory, the login screen and the boot partition."""
+    """Remove the message that explains why this node has not joined a cluster yet.
+
+    The message is removed from the data directory, the console's login screen and the boot partition.
+    """
     if not paths.join_status.exists():
         return
     files = [paths.join_status]

@@ -38,12 +38,15 @@ def stored_ca_hash(certificate: Path) -> str:
 
 
 def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
-    """Return a fatal failure if the token is for a different cluster, and None otherwise.
+    """Check that a join token is for the cluster that this machine already belongs to.
 
     Args:
-        token: The token that the owner provided.
+        token: The join token that the machine's owner provided.
         certificate: The server CA certificate that the machine stored when it joined or created its cluster.
         data_dir: The data directory that contains `certificate`. It appears in the suggested fix.
+
+    Returns:
+        A fatal error if the token is for a different cluster, or else None.
     """
     stored = stored_ca_hash(certificate)
     if stored in {"", token.authority}:

@@ -1,13 +1,13 @@
 """The lab: a simulated multi-node cluster on one machine, for tests and experiments.
 
-Each lab machine is a sandbox (see `edgekube.machine.sandbox`). One is the switch, which holds a bridge for
-each LAN. The others are servers, nodes and clients, and each node has its own podman. A router connects the
-LANs if there are several. No machine has a route to the outside unless the lab is online. Killing a machine's
-supervisor simulates a power cut.
+Each simulated machine is a group of processes in its own Linux namespaces (see `edgekube.machine.sandbox`).
+One machine is the switch, which holds a bridge for each LAN. The others are servers, nodes and clients, and
+each node has its own podman. A router connects the LANs if there are several. No machine has a route to the
+outside unless the `online` option is set. Killing a machine's supervisor process simulates a power cut.
 
 `topology` computes the machines and addresses from the options, `machines` starts them, and `machine_links`
 connects them and injects network faults. Read `lab` first, because its class `Lab` is the interface to all of
-these.
+these modules.
 """
 
 from edgekube.lab.lab import Lab

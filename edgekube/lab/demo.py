@@ -62,7 +62,7 @@ class DemoEndpoint:
 
     @property
     def url(self) -> str:
-        """The URL of the demo's page."""
+        """The URL of the demo application's web page."""
         return f"http://{url_host(self.address)}:{self.port}/"
 
 
@@ -80,14 +80,16 @@ def run(options: UpOptions, report: ProgressReporter) -> DemoEndpoint:
     if not address:
         machine = sandbox.find(options.run_dir, options.name)
         if machine is None:
-            raise UpError("the cluster has stopped")
+            raise UpError("cannot test the demo Service, because the cluster has stopped")
         enter = partial(sandbox.enter, machine)
     report(f"Service {NAME} responds: {_fetch(endpoint.url, enter)}")
     return endpoint
 
 
 def run_in_lab(lab: "Lab", report: ProgressReporter) -> DemoEndpoint:
-    """Deploy the demo on a lab whose nodes already have the image, and wait until it responds.
+    """Deploy the demo application on a simulated cluster, and wait until it responds.
+
+    The nodes must already have the demo's container image.
 
     Raises:
         UpError: The demo could not be deployed or does not respond.
@@ -100,7 +102,10 @@ def run_in_lab(lab: "Lab", report: ProgressReporter) -> DemoEndpoint:
 
 
 def _deploy(api: Api, report: ProgressReporter, *, host_address: str, node_address: str) -> DemoEndpoint:
-    """Apply the manifests. `host_address` is where the host reaches node ports, or "" if it cannot."""
+    """Apply the manifests of the demo application.
+
+    `host_address` is the IP address at which the host can reach NodePorts, or "" if it cannot reach them.
+    """
     services = api.json("GET", "/api/v1/services")["items"]
     port = _choose_node_port(services, host_address)
     exposed = service()
@@ -116,7 +121,7 @@ def _deploy(api: Api, report: ProgressReporter, *, host_address: str, node_addre
 
 
 def _choose_node_port(services: Sequence[dict[str, Any]], host_address: str) -> int:
-    """Return the demo's current node port, or else the first one that is not in use."""
+    """Return the NodePort of the demo's Service, or the first free candidate if it has none yet."""
     taken = set()
     for each in services:
         ports = [port["nodePort"] for port in each["spec"].get("ports", ()) if port.get("nodePort")]
@@ -138,9 +143,10 @@ def _is_in_use(address: str, port: int) -> bool:
 
 
 def place_image(folder: Path) -> None:
-    """Build the demo's image archive in `folder`, from which the agent loads images.
+    """Build the demo application's container image archive in `folder`.
 
-    The archive is reproducible, so it has the same bytes every time.
+    The agent loads images from that directory. The archive is reproducible, so it has the same bytes every
+    time.
     """
     from edgekube.runtime.image_archive import write_archive  # noqa: PLC0415 - only the demo builds images
 
@@ -194,7 +200,10 @@ def wait(api: Api, report: ProgressReporter) -> None:
 
 
 def _fetch(url: str, enter: Enter) -> str:
-    """Fetch a page, retrying until the node has the Service's endpoints. Raise UpError on timeout."""
+    """Fetch the demo's web page, and retry until its Service responds.
+
+    Raise UpError on timeout.
+    """
     command = enter([sys.executable, "-I", "-c", _FETCH, url])
     deadline = time.monotonic() + READY_TIMEOUT_SECONDS
     while True:
@@ -210,7 +219,7 @@ def _fetch(url: str, enter: Enter) -> str:
 
 
 def deployment() -> dict[str, Any]:
-    """Return the demo's Deployment."""
+    """Return the manifest of the demo application's Deployment."""
     container = {
         "name": "web",
         "image": IMAGE,
@@ -238,7 +247,7 @@ def deployment() -> dict[str, Any]:
 
 
 def service() -> dict[str, Any]:
-    """Return the demo's Service."""
+    """Return the manifest of the demo application's Service."""
     return {
         "apiVersion": "v1",
         "kind": "Service",

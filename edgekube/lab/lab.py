@@ -1,4 +1,4 @@
-"""Start and stop a lab, and inject faults such as power cuts and packet loss."""
+"""Start and stop a lab (a simulated cluster), and inject faults such as power cuts."""
 
 import filecmp
 import shutil
@@ -48,7 +48,7 @@ class Lab:
 
     @classmethod
     def find(cls, directory: Path) -> "Lab":
-        """Return the existing lab in `directory`. Raise LabError if there is none."""
+        """Return the existing simulated cluster in `directory`. Raise LabError if there is none."""
         state = StateFile(directory).read()
         if state is None:
             raise LabError(f"no lab in {directory}. To start a simulated cluster, run: sudo edgekube lab up")
@@ -56,7 +56,7 @@ class Lab:
 
     @classmethod
     def from_leftovers(cls, directory: Path, name: str) -> "Lab":
-        """Reconstruct a lab from its directories when its state file is missing.
+        """Reconstruct a simulated cluster from its directories when its state file is missing.
 
         The result is suitable only for calling `down`.
         """
@@ -77,7 +77,7 @@ class Lab:
 
     @staticmethod
     def check_port(directory: Path, port: int) -> None:
-        """Raise UpError if the API port is in use although none of the lab's servers is running."""
+        """Raise UpError if a program other than this simulated cluster uses the API server's port."""
         state = StateFile(directory).read()
         masters = (
             [each.handle for name, each in state.machines.items() if name.startswith(Role.MASTER)]
@@ -89,44 +89,47 @@ class Lab:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of the lab's nodes."""
+        """The names of the nodes in the simulated cluster."""
         return tuple(spec.name for spec in self.topology.values() if spec.role is Role.NODE)
 
     @property
     def masters(self) -> tuple[str, ...]:
-        """The names of the lab's server machines."""
+        """The names of the simulated machines that run `edgekube server`."""
         return tuple(spec.name for spec in self.topology.values() if spec.role is Role.MASTER)
 
     @property
     def clients(self) -> tuple[str, ...]:
-        """The names of the client machines, which are not part of the cluster. Each LAN has one."""
+        """The names of the simulated machines that act as clients outside the cluster.
+
+        There is one client machine on each LAN.
+        """
         return tuple(spec.name for spec in self.topology.values() if spec.role is Role.CLIENT)
 
     @property
     def node_lan_client(self) -> str:
-        """The client machine on the LAN of the first node."""
+        """The name of the simulated client machine that is on the same LAN as the first node."""
         return self.clients[self.topology[self.names[0]].cables[0].lan]
 
     @property
     def server_paths(self) -> ServerPaths:
-        """The paths of the first server's files."""
+        """The paths of the files of the first server in the simulated cluster."""
         return self.paths_of("master")
 
     def paths_of(self, master: str) -> ServerPaths:
-        """Return the paths of the named server's files."""
+        """Return the file paths of the simulated server machine named `master`."""
         return ServerPaths(self._machines.folder(master) / "server")
 
     @property
     def state_path(self) -> Path:
-        """The state file through which other processes find the lab."""
+        """The path of the state file through which other processes find this simulated cluster."""
         return self._machines.file.path
 
     def address(self, machine: str) -> str:
-        """Return a machine's primary IP address on its first LAN."""
+        """Return a simulated machine's primary IP address on its first LAN."""
         return self._machines.spec(machine).address
 
     def up(self) -> None:
-        """Start all machines that are not running, and wait until all nodes are Ready."""
+        """Start all simulated machines that are not running, and wait until all nodes are Ready."""
         self.check_port(self.options.directory, self.options.port)
         joining = [name for name in self.masters[1:] if not self.paths_of(name).member.exists()]
         self.start([name for name in self.topology if name not in (SWITCH, *self.names, *joining)])
@@ -140,14 +143,14 @@ class Lab:
         self.wait_ready(self.names)
 
     def start(self, machines: Sequence[str]) -> None:
-        """Start the switch and then the named machines. Machines that are running are skipped."""
+        """Start the simulated switch and then the named machines, skipping any that already run."""
         self._machines.create_state()
         self._start(SWITCH)
         with ThreadPoolExecutor(MAX_PARALLEL) as pool:
             list(pool.map(self._start, machines))
 
     def down(self, *, keep: bool = True) -> None:
-        """Stop all machines, including any that an interrupted start left behind.
+        """Stop all simulated machines, including any that an interrupted start left behind.
 
         The machines' files are deleted unless `keep` is True.
         """
@@ -188,7 +191,10 @@ class Lab:
         self.plug(name)
 
     def start_node(self, node: str, *, plugged: bool = True) -> None:
-        """Start or restart a node's machine. If `plugged` is False, it has no network cable."""
+        """Start or restart the simulated machine of a node.
+
+        If `plugged` is False, the machine starts without a network connection.
+        """
         folder = self._machines.folder(node)
         # Only a new disk gets the images here, so that a removed image does not come back after a power cut.
         if not (folder / "agent" / "images").exists():
@@ -234,7 +240,7 @@ class Lab:
         self._links.plug(machine)
 
     def cut_power(self, machine: str) -> None:
-        """Simulate a power cut by killing a machine immediately."""
+        """Simulate a power cut by killing all processes of a simulated machine immediately."""
         if machine == SWITCH:
             raise LabError(
                 "the simulated switch cannot be powered off, because all machines are connected "
@@ -243,32 +249,32 @@ class Lab:
         self._machines.cut_power(machine)
 
     def power(self, machine: str, state: str) -> None:
-        """Turn a machine `on` or `off`. Do nothing if it is already in that state."""
+        """Turn a simulated machine `on` or `off`. Do nothing if it is already in that state."""
         if state == "off":
             self.cut_power(machine)
         else:
             self._start(machine)
 
     def link(self, machine: str, state: str) -> None:
-        """Set the switch port of a machine `up` or `down`."""
+        """Connect (`state="up"`) or disconnect (`state="down"`) a simulated machine's network."""
         self._links.set_link(machine, state)
 
     def loss(self, machine: str, percent: float) -> None:
-        """Drop this percentage of the frames on a machine's link, in each direction."""
+        """Drop this percentage of the Ethernet frames to and from a simulated machine."""
         self._links.set_loss(machine, percent)
 
     def latency(self, machine: str, milliseconds: float) -> None:
-        """Delay every frame on a machine's link by this many milliseconds, in each direction."""
+        """Delay every Ethernet frame to and from a simulated machine by this many milliseconds."""
         self._links.set_latency(machine, milliseconds)
 
     def command(self, machine: str, command: Sequence[str]) -> list[str]:
-        """Return the command line that runs `command` on a machine of the lab."""
+        """Return the command line that runs `command` on a simulated machine."""
         return sandbox.enter(self._machines.handle(machine), command)
 
     def run(
         self, machine: str, command: Sequence[str], *, timeout: float = 60
     ) -> "subprocess.CompletedProcess[str]":
-        """Run a command on a machine of the lab, and capture its output.
+        """Run a command on a simulated machine, and capture its output.
 
         Args:
             machine: The name of the machine.
@@ -279,7 +285,7 @@ class Lab:
         return subprocess.run(line, capture_output=True, text=True, check=False, timeout=timeout)  # noqa: S603 - ours
 
     def api(self) -> Api:
-        """Return a client for the lab's API server."""
+        """Return a client for the API server of the simulated cluster."""
         return Api(kubeconfig.load((self.server_paths.kubeconfig,)))
 
     def ready(self, node: str) -> bool:
@@ -294,11 +300,15 @@ class Lab:
             wait_for(lambda name=node: api.node_ready(name), f"node {node} is Ready")  # type: ignore[misc]
 
     def running(self, machine: str) -> bool:
-        """Return True if a machine is powered on."""
+        """Return True if a simulated machine is powered on."""
         return self._machines.running(machine)
 
     def machine(self, machine: str) -> MachineState:
-        """Return the recorded state of a machine. Raise LabError if the lab is not running."""
+        """Return the recorded state of a simulated machine.
+
+        Raises:
+            LabError: The simulated cluster is not running.
+        """
         return self._machines.state().machines[self._machines.spec(machine).name]
 
     def _start(self, machine: str) -> None:
@@ -323,7 +333,11 @@ class Lab:
                 link_setup.masquerade(self._machines.pid(machine))
 
     def _host_children(self, machine: str) -> Sequence[tuple[str, Sequence[str]]]:
-        """Return the port publisher if `machine` is the client on the first node's LAN."""
+        """Return the programs that run in the host's network namespace for a simulated machine.
+
+        Only the client machine on the first node's LAN has such a program. It publishes the cluster's ports
+        on the host.
+        """
         if machine != self.node_lan_client or not self.options.publish_address:
             return ()
         server = virtual_ip(self.options) if self.options.masters > 1 else self.address("master")
@@ -358,7 +372,10 @@ class Lab:
             )
 
     def _copy_images(self, folder: Path) -> None:
-        """Copy the lab's image archives to a node, unless it has the same files already."""
+        """Copy the configured container image archives into a simulated node's directory.
+
+        Files that are already there with the same content are skipped.
+        """
         for image in self.options.images:
             folder.mkdir(parents=True, exist_ok=True)
             if not (folder / image.name).exists() or not filecmp.cmp(image, folder / image.name):

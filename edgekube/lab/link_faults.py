@@ -1,7 +1,7 @@
-"""Simulate packet loss and latency on the lab's links.
+"""Simulate packet loss and latency between the machines of a simulated cluster.
 
-If the kernel has netem (see tc-netem(8)), it provides both. Otherwise, an nftables rule in the switch drops
-frames, and a small relay process in the middle of the link delays them.
+If the kernel has netem (see tc-netem(8)), netem provides both. Otherwise, an nftables rule in the simulated
+switch drops frames, and a small relay process between the machine and the switch delays them.
 """
 
 import os
@@ -28,7 +28,7 @@ TABLE = "table bridge lab_loss"
 
 
 def check(state: MachineState) -> None:
-    """Raise LabError if the loss or the latency is out of range."""
+    """Raise LabError if a simulated machine's packet loss or latency setting is out of range."""
     if not 0 <= state.loss <= 100:
         raise LabError(f"packet loss must be from 0 to 100 percent, got {state.loss:g}")
     if not 0 <= state.latency <= MAX_LATENCY_MS:
@@ -36,7 +36,11 @@ def check(state: MachineState) -> None:
 
 
 def has_netem(switch: int) -> bool:
-    """Return True if the kernel supports netem. `switch` is the PID of the switch's supervisor."""
+    """Return True if the kernel supports netem.
+
+    `switch` is the PID of the simulated switch's supervisor process, in whose network namespace the test
+    runs.
+    """
     if shutil.which("tc") is None:
         return False
     try:
@@ -58,12 +62,14 @@ def netem_line(interface: str, state: MachineState) -> str:
 
 
 def apply_netem(switch: int, machine: int, cable: LinkPair, state: MachineState) -> None:
-    """Apply the loss and latency to both ends of a link with netem.
+    """Apply packet loss and latency to a simulated machine's network connection with netem.
+
+    Both ends of the connection are configured.
 
     Args:
-        switch: The PID of the switch's supervisor.
-        machine: The PID of the machine's supervisor.
-        cable: The link between the two.
+        switch: The PID of the supervisor process of the simulated switch.
+        machine: The PID of the supervisor process of the machine.
+        cable: The veth pair between the switch and the machine.
         state: The machine's state, which holds the loss and latency.
     """
     for pid, interface in ((switch, cable.port), (machine, cable.interface)):
@@ -71,9 +77,10 @@ def apply_netem(switch: int, machine: int, cable: LinkPair, state: MachineState)
 
 
 def loss_rules(losses: Mapping[str, float]) -> str:
-    """Return the nft(8) script that drops frames on switch ports, in both directions.
+    """Return the nft(8) script that drops frames on the simulated switch, in both directions.
 
-    `losses` maps each port to its loss in percent. The script replaces all earlier loss rules.
+    `losses` maps each switch port to its packet loss in percent. The script replaces all existing packet loss
+    rules.
     """
     rules = [
         f"  {side} {{ {port}, {_far(port)} }}{_random_match(percent)} drop"
@@ -92,7 +99,11 @@ def _random_match(percent: float) -> str:
 
 
 def apply_losses(switch: int, losses: Mapping[str, float]) -> None:
-    """Apply the loss percentage of each switch port with nftables. Raise LabError on failure."""
+    """Make each port of the simulated switch drop a percentage of its frames, using nftables.
+
+    Raises:
+        LabError: The rules could not be applied.
+    """
     if shutil.which("nft") is None:
         raise LabError(
             "this kernel lacks netem, so simulating packet loss requires nft. Run: apt-get install nftables"
@@ -101,15 +112,15 @@ def apply_losses(switch: int, losses: Mapping[str, float]) -> None:
 
 
 def start_relay(switch: int, cable: LinkPair, milliseconds: float) -> int:
-    """Insert a relay process that delays the frames on a link, and return its PID.
+    """Start a relay process that delays a simulated machine's traffic, and return its PID.
 
     Args:
-        switch: The PID of the switch's supervisor.
-        cable: The link to delay.
+        switch: The PID of the supervisor process of the simulated switch.
+        cable: The connection between the machine and the switch.
         milliseconds: The delay in each direction.
 
     Raises:
-        LabError: The relay could not be started.
+        LabError: The relay process could not be started.
     """
     near = _near(cable.port)
     far = _far(cable.port)
@@ -155,12 +166,15 @@ def start_relay(switch: int, cable: LinkPair, milliseconds: float) -> int:
 
 
 def stop_relay(switch: int, cable: LinkPair, pid: int) -> None:
-    """Kill a link's relay process, and attach the link's port directly to its bridge again.
+    """Stop delaying a simulated machine's network traffic by killing its relay process.
+
+    The machine's port on the simulated switch is then attached directly to its bridge again.
 
     Args:
-        switch: The PID of the switch's supervisor.
-        cable: The link. It is not an error if its port no longer exists.
-        pid: The PID of the relay process.
+        switch: The PID of the supervisor process of the simulated switch.
+        cable: The connection between the machine and the switch. It is not an error if the switch port no
+            longer exists.
+        pid: The PID of the relay process, which delays the Ethernet frames.
     """
     if _is_relay(pid):
         os.kill(pid, signal.SIGKILL)
@@ -179,10 +193,13 @@ def _is_relay(pid: int) -> bool:
 
 
 def _near(port: str) -> str:
-    """Return the name of the veth end that the relay of this port uses."""
+    """Return the name of the veth end that connects a switch port's relay process to the bridge."""
     return f"q{port[1:]}"
 
 
 def _far(port: str) -> str:
-    """Return the name of the veth end that replaces this port on the bridge while it is relayed."""
+    """Return the name of the veth end that takes the place of a switch port on its bridge.
+
+    This veth is used while a relay process delays the port's traffic.
+    """
     return f"r{port[1:]}"

@@ -1,4 +1,4 @@
-"""Create the lab's bridges, veth pairs, addresses and routes with `ip -batch`."""
+"""Create a simulated cluster's bridges, veth pairs, addresses and routes with `ip -batch`."""
 
 import subprocess
 import time
@@ -39,7 +39,7 @@ def batch(pid: int, lines: Sequence[str]) -> None:
 
 
 def bridges(lans: int) -> list[str]:
-    """Return the ip(8) commands that create one bridge per LAN in the switch."""
+    """Return the ip(8) commands that create one bridge per LAN in the simulated switch."""
     lines: list[str] = []
     for lan in range(lans):
         lines += [f"link add {bridge(lan)} type bridge", f"link set {bridge(lan)} up"]
@@ -47,7 +47,10 @@ def bridges(lans: int) -> list[str]:
 
 
 def port(cable: LinkPair, pid: int) -> list[str]:
-    """Return the ip(8) commands that link the switch to the machine with the supervisor `pid`."""
+    """Return the ip(8) commands that connect a simulated machine to the simulated switch.
+
+    `pid` is the PID of the machine's supervisor process.
+    """
     end = f"name {cable.interface} address {cable.mac} netns {pid}"
     return [
         f"link add {cable.port} type veth peer {end}",
@@ -56,7 +59,7 @@ def port(cable: LinkPair, pid: int) -> list[str]:
 
 
 def machine_commands(spec: LabMachine) -> list[str]:
-    """Return the ip(8) commands that configure a machine's interfaces and routes."""
+    """Return the ip(8) commands that configure a simulated machine's interfaces and routes."""
     lines: list[str] = []
     for cable in spec.cables:
         if cable.address:
@@ -70,15 +73,15 @@ def machine_commands(spec: LabMachine) -> list[str]:
 
 
 def plug(switch: int, machine: int, spec: LabMachine) -> None:
-    """Create all links of a machine, and configure its addresses and routes.
+    """Connect a simulated machine to the switch, and configure its IP addresses and routes.
 
     Args:
-        switch: The PID of the switch's supervisor.
-        machine: The PID of the machine's supervisor.
-        spec: The machine's links and routes.
+        switch: The PID of the supervisor process of the simulated switch.
+        machine: The PID of the supervisor process of the machine.
+        spec: The machine's network connections and routes.
 
     Raises:
-        LabError: A link could not be created.
+        LabError: A connection could not be created.
     """
     for cable in spec.cables:
         for attempt in range(ATTEMPTS):
@@ -108,7 +111,7 @@ Only traffic between the lab's LANs is forwarded, because there is no default ro
 
 
 def forward(router: int) -> None:
-    """Enable IP forwarding in the machine whose supervisor has the PID `router`."""
+    """Enable IP forwarding in a simulated router. `router` is the PID of its supervisor process."""
     run_in(router, ("sh", "-ec", FORWARD))
 
 
@@ -122,6 +125,9 @@ table inet nat {
 
 
 def masquerade(router: int) -> None:
-    """Enable forwarding and NAT in the site router whose supervisor has the PID `router`."""
+    """Enable IP forwarding and NAT in the simulated router of a remote network.
+
+    `router` is the PID of the router's supervisor process.
+    """
     run_in(router, ("nft", "-f", "-"), NAT)
     forward(router)

@@ -1,6 +1,6 @@
-"""Manage the links between the lab's machines and its switch.
+"""Manage the network connections between simulated machines and their simulated switch.
 
-The faults that are set on a link, such as loss and latency, persist across simulated power cuts.
+The faults that are set on a connection, such as packet loss and latency, persist across simulated power cuts.
 """
 
 import contextlib
@@ -15,14 +15,17 @@ SWITCH = "switch"
 
 
 class MachineLinks:
-    """Connects the lab's machines to the switch, and applies faults to their links."""
+    """Connects simulated machines to their switch, and applies packet loss and latency."""
 
     def __init__(self, machines: Machines) -> None:
         self._machines = machines
         self._netem: bool | None = None
 
     def plug(self, name: str) -> None:
-        """Connect a machine's links, and reapply any faults that were set earlier."""
+        """Connect a simulated machine to the simulated switch.
+
+        Any network faults that were set for the machine, such as packet loss, are applied again.
+        """
         spec = self._machines.spec(name)
         link_setup.plug(self._machines.pid(SWITCH), self._machines.pid(name), spec)
         with self._machines.file.edit(name) as state:
@@ -31,23 +34,26 @@ class MachineLinks:
                 self._apply(name, spec.cables[0], state)
 
     def set_link(self, name: str, link: str) -> None:
-        """Set the switch port of a machine `up` or `down`."""
+        """Connect (`link="up"`) or disconnect (`link="down"`) a simulated machine from the network."""
         with self._edit_link(name) as state:
             state.link = link
 
     def set_loss(self, name: str, percent: float) -> None:
-        """Drop this percentage of the frames on a machine's link, in each direction."""
+        """Drop this percentage of the Ethernet frames to and from a simulated machine."""
         with self._edit_link(name) as state:
             state.loss = percent
 
     def set_latency(self, name: str, milliseconds: float) -> None:
-        """Delay every frame on a machine's link by this many milliseconds, in each direction."""
+        """Delay every Ethernet frame to and from a simulated machine by this many milliseconds."""
         with self._edit_link(name) as state:
             state.latency = milliseconds
 
     @contextlib.contextmanager
     def _edit_link(self, name: str) -> Iterator[MachineState]:
-        """Yield a machine's state for editing, and then validate and apply its link faults."""
+        """Yield a simulated machine's state for editing, and then apply its network faults.
+
+        The faults, such as packet loss and latency, are validated before they are applied.
+        """
         cables = self._machines.spec(name).cables
         if len(cables) != 1:
             raise LabError(

@@ -1,4 +1,7 @@
-"""Start, find and stop the sandboxes that act as the lab's machines."""
+"""Start, find and stop the machines of a simulated cluster (a lab).
+
+Each machine is a group of processes in its own Linux namespaces.
+"""
 
 import shlex
 import shutil
@@ -15,7 +18,7 @@ MAX_PARALLEL = 8
 
 
 class Machines:
-    """Manages the sandboxes of all machines in one lab."""
+    """Starts, finds and stops the machines of one simulated cluster."""
 
     def __init__(self, options: LabOptions) -> None:
         self.options = options
@@ -23,10 +26,12 @@ class Machines:
         self.file = StateFile(options.directory)
 
     def create_state(self) -> None:
-        """Create the lab's state file unless it exists. Call this before any machine starts.
+        """Create the simulated cluster's state file unless it exists.
+
+        Call this before any machine starts.
 
         Raises:
-            LabError: The directory contains a lab with different options.
+            LabError: The directory contains a simulated cluster with different options.
         """
         state = self.file.read()
         if state is None:
@@ -46,11 +51,11 @@ class Machines:
         descriptor: int = -1,
         host_children: Sequence[tuple[str, Sequence[str]]] = (),
     ) -> None:
-        """Start a machine.
+        """Start a simulated machine.
 
         Args:
             name: The name of the machine.
-            children: The names and commands of the programs that run on it.
+            children: The name and the command of each program that runs on the machine.
             descriptor: A file descriptor that the first program inherits, or -1 for none.
             host_children: Programs that run in the host's network namespace as long as the machine runs.
         """
@@ -69,7 +74,7 @@ class Machines:
             state.plugged = False
 
     def cut_power(self, name: str) -> None:
-        """Kill a machine immediately. Do nothing if it is not running."""
+        """Simulate a power cut by killing a simulated machine. Do nothing if it is not running."""
         with self.file.edit(name) as state:
             handle = state.handle
             state.handle = None
@@ -78,7 +83,10 @@ class Machines:
             sandbox.kill(handle)
 
     def kill_all(self) -> None:
-        """Kill all machines, including any that the state file does not list, and remove their cgroups."""
+        """Kill all simulated machines and remove their cgroups.
+
+        This includes machines that the simulated cluster's state file does not list.
+        """
         try:
             state = self.file.read()
         except LabError:
@@ -91,7 +99,10 @@ class Machines:
             sandbox.remove_cgroups(self.cgroup(name))
 
     def delete_state(self, *, keep: bool) -> None:
-        """Delete the state file, and also the machines' directories unless `keep` is True."""
+        """Delete the simulated cluster's state file.
+
+        The directories of its machines are also deleted unless `keep` is True.
+        """
         for file in (self.file.path, *self.options.directory.glob(f".{self.file.path.name}.*")):
             file.unlink(missing_ok=True)
         if not keep:
@@ -99,7 +110,7 @@ class Machines:
                 shutil.rmtree(self.folder(name), ignore_errors=True)
 
     def state(self) -> LabState:
-        """Return the lab's recorded state. Raise LabError if the lab is not running."""
+        """Return the simulated cluster's recorded state. Raise LabError if it is not running."""
         state = self.file.read()
         if state is None:
             raise LabError(
@@ -108,31 +119,41 @@ class Machines:
         return state
 
     def spec(self, name: str) -> LabMachine:
-        """Return a machine's role, links and routes. Raise LabError if the name is unknown."""
+        """Return a simulated machine's role, network connections and routes.
+
+        Raises:
+            LabError: No machine has this name.
+        """
         if name not in self.topology:
-            raise LabError(f"no machine {name!r}; there are {', '.join(self.topology)}")
+            raise LabError(
+                f"no machine {name!r}; there are {', '.join(self.topology)} in the simulated cluster"
+            )
         return self.topology[name]
 
     def running(self, name: str) -> bool:
-        """Return True if a machine is powered on."""
+        """Return True if a simulated machine is powered on."""
         handle = self.state().machines[self.spec(name).name].handle
         return handle is not None and sandbox.alive(handle)
 
     def handle(self, name: str) -> sandbox.MachineRef:
-        """Return the reference to a machine's sandbox. Raise LabError if it is not running."""
+        """Return the reference to a simulated machine's supervisor process.
+
+        Raises:
+            LabError: The machine is not running.
+        """
         handle = self.state().machines[self.spec(name).name].handle
         if handle is None or not sandbox.alive(handle):
             raise LabError(f"{name} has no power. To turn it on, run: sudo edgekube lab power {name} on")
         return handle
 
     def pid(self, name: str) -> int:
-        """Return the host PID of a running machine's supervisor."""
+        """Return the host PID of the supervisor process of a running simulated machine."""
         return self.handle(name).pid
 
     def folder(self, name: str) -> Path:
-        """Return the directory that holds a machine's files."""
+        """Return the directory that holds a simulated machine's files."""
         return self.options.directory / name
 
     def cgroup(self, name: str) -> str:
-        """Return the parent cgroup of all pods on a machine."""
+        """Return the parent cgroup of all pods on a simulated machine."""
         return f"/{self.options.name}-{name}"

@@ -2,9 +2,9 @@
 
 Usage: `relay.py PORT PORT MILLISECONDS`. The program prints `ready` when it starts forwarding.
 
-The lab uses it on kernels without netem. It is run by file path and imports only the standard library, so
-that it starts in milliseconds. With PACKET_VNET_HDR, each frame keeps its pending segmentation and checksum
-offloads, so large frames pass unchanged (see packet(7)).
+Simulated clusters use this program on kernels without netem. It is run by file path and imports only the
+standard library, so that it starts in milliseconds. With PACKET_VNET_HDR, each frame keeps its pending
+segmentation and checksum offloads, so large frames pass unchanged (see packet(7)).
 """
 
 import errno
@@ -25,7 +25,10 @@ BURST = 64
 
 
 class DelayLine:
-    """A queue that delays the frames in one direction of a link. Times are in seconds."""
+    """A queue that delays the Ethernet frames in one direction of a simulated connection.
+
+    Times are in seconds.
+    """
 
     def __init__(self, delay: float, capacity: int = MAX_QUEUED_FRAMES) -> None:
         self._delay = delay
@@ -45,7 +48,7 @@ class DelayLine:
         return out
 
     def next(self) -> float | None:
-        """Return the time at which the next frame is due, or None if the queue is empty."""
+        """Return the time at which the next frame must be forwarded, or None if the queue is empty."""
         return self._frames[0][0] if self._frames else None
 
 
@@ -60,7 +63,7 @@ def open_port(name: str) -> socket.socket:
 
 
 def receive(port: socket.socket, line: DelayLine) -> None:
-    """Move the frames that are waiting on a socket into the delay queue."""
+    """Move the Ethernet frames that are waiting on a raw socket into the delay queue `line`."""
     for _ in range(BURST):
         try:
             frame = port.recv(MAX_FRAME_BYTES)
@@ -75,7 +78,7 @@ def receive(port: socket.socket, line: DelayLine) -> None:
 
 
 def send(port: socket.socket, frames: list[bytes]) -> None:
-    """Send frames, and drop any that the interface cannot accept now.
+    """Send Ethernet frames on a raw socket, and drop any that its interface cannot accept now.
 
     Raises:
         OSError: The interface no longer exists.
@@ -109,7 +112,10 @@ def forward_frames(left: socket.socket, right: socket.socket, delay: float) -> N
 
 
 def main() -> None:
-    """Run the relay with the command-line arguments PORT PORT MILLISECONDS."""
+    """Forward Ethernet frames between two network interfaces with a delay.
+
+    The command-line arguments are the names of the two interfaces and the delay in milliseconds.
+    """
     left, right, milliseconds = sys.argv[1:]
     ports = open_port(left), open_port(right)
     sys.stdout.write("ready\n")

@@ -1,4 +1,4 @@
-"""Store the state of a running lab in a JSON file that all processes share."""
+"""Store the state of a running simulated cluster in a JSON file that all processes share."""
 
 import contextlib
 import fcntl
@@ -16,7 +16,7 @@ FILE = "lab.json"
 
 
 class MachineState(msgspec.Struct, omit_defaults=True):
-    """The sandbox of one machine, and the faults on its link."""
+    """The recorded state of a simulated machine: its supervisor process and its network faults."""
 
     handle: MachineRef | None = None
     plugged: bool = True
@@ -30,7 +30,7 @@ class MachineState(msgspec.Struct, omit_defaults=True):
 
 
 class LabState(msgspec.Struct):
-    """The options with which a lab was created, and the state of each machine."""
+    """The options with which a simulated cluster was created, and the state of each machine."""
 
     name: str
     nodes: int
@@ -49,7 +49,7 @@ class LabState(msgspec.Struct):
     publish_address: str = ""
 
     def options(self, directory: Path) -> LabOptions:
-        """Return the LabOptions with which the lab in `directory` was created."""
+        """Return the options with which the simulated cluster in `directory` was created."""
         return LabOptions(
             directory=directory,
             name=self.name,
@@ -70,7 +70,7 @@ class LabState(msgspec.Struct):
 
 
 def initial_state(options: LabOptions, names: list[str]) -> LabState:
-    """Return the initial state of a lab in which no machine is running."""
+    """Return the initial state of a simulated cluster, in which no machine is running."""
     return LabState(
         name=options.name,
         nodes=options.nodes,
@@ -91,13 +91,17 @@ def initial_state(options: LabOptions, names: list[str]) -> LabState:
 
 
 class StateFile:
-    """The lab's state file. Writers in all processes lock its directory with flock(2)."""
+    """The state file of a simulated cluster. Every writer locks its directory with flock(2)."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / FILE
 
     def read(self) -> LabState | None:
-        """Return the state, or None if there is no lab. Raise LabError if the file is damaged."""
+        """Return the simulated cluster's state, or None if no such cluster exists.
+
+        Raises:
+            LabError: The state file is damaged.
+        """
         try:
             return msgspec.json.decode(self.path.read_bytes(), type=LabState)
         except FileNotFoundError:
@@ -106,16 +110,16 @@ class StateFile:
             raise LabError(f"{self.path}: {error}") from error
 
     def write(self, state: LabState) -> None:
-        """Replace the contents of the state file."""
+        """Replace the contents of the simulated cluster's state file."""
         with self._lock():
             self._write(state)
 
     @contextlib.contextmanager
     def edit(self, machine: str) -> Iterator[MachineState]:
-        """Lock the file, yield one machine's state for editing, and write it back.
+        """Lock the state file, yield a simulated machine's state for editing, and write it back.
 
         Raises:
-            LabError: The lab or the machine does not exist.
+            LabError: The simulated cluster or the machine does not exist.
         """
         with self._lock():
             state = self.read()
@@ -124,7 +128,9 @@ class StateFile:
                     f"no lab in {self.path.parent}. To start a simulated cluster, run: sudo edgekube lab up"
                 )
             if machine not in state.machines:
-                raise LabError(f"no machine {machine!r}; there are {', '.join(state.machines)}")
+                raise LabError(
+                    f"no machine {machine!r}; there are {', '.join(state.machines)} in the simulated cluster"
+                )
             yield state.machines[machine]
             self._write(state)
 

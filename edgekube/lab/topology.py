@@ -1,4 +1,4 @@
-"""Compute a lab's machines, links and addresses from its options."""
+"""Compute a simulated cluster's machines, connections and IP addresses from its options."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -27,11 +27,11 @@ NODE_INTERFACE = "eth0"
 
 
 class LabError(EdgekubeError):
-    """A lab operation failed. The message explains why."""
+    """An operation on a simulated cluster failed. The message explains why."""
 
 
 class Role(StrEnum):
-    """The role of a machine in the lab."""
+    """The role of a machine in a simulated cluster."""
 
     SWITCH = "switch"
     """The machine that holds the bridge of every LAN. It has no IP addresses."""
@@ -46,7 +46,7 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LabOptions:
-    """The options of a lab, such as its directory and its number of machines."""
+    """The options of a simulated cluster, such as its directory and its number of machines."""
 
     directory: Path
     name: str = "lab"
@@ -83,9 +83,9 @@ class LabOptions:
 
 @dataclass(frozen=True, slots=True)
 class LinkPair:
-    """A veth pair (see veth(4)) that connects a machine's `interface` to the switch's `port`.
+    """A veth pair that connects a simulated machine's `interface` to the simulated switch's `port`.
 
-    `lan` is the zero-based number of the LAN.
+    `lan` is the zero-based number of the LAN. See veth(4).
     """
 
     interface: str
@@ -98,7 +98,7 @@ class LinkPair:
 
     @property
     def address(self) -> str:
-        """The interface's IPv4 address, or "" if the lab does not use IPv4."""
+        """The interface's IPv4 address, or "" if the simulated cluster does not use IPv4."""
         return (
             f"{SITE_NETWORK if self.is_behind_nat else NETWORKS[self.lan]}.{self.host}"
             if "IPv4" in self.families
@@ -107,7 +107,7 @@ class LinkPair:
 
     @property
     def address6(self) -> str:
-        """The interface's IPv6 address, or "" if the lab does not use IPv6."""
+        """The interface's IPv6 address, or "" if the simulated cluster does not use IPv6."""
         return (
             f"{SITE_NETWORK6 if self.is_behind_nat else NETWORKS6[self.lan]}::{self.host}"
             if "IPv6" in self.families
@@ -122,7 +122,10 @@ class LinkPair:
 
 @dataclass(frozen=True, slots=True)
 class LabMachine:
-    """A machine and its links. Each of `routes` is a destination network and a gateway address."""
+    """A simulated machine and its network connections.
+
+    Each item of `routes` is a destination network and a gateway address.
+    """
 
     name: str
     role: Role
@@ -131,7 +134,7 @@ class LabMachine:
 
     @property
     def address(self) -> str:
-        """The machine's primary IP address on its first LAN, or "" for the switch."""
+        """The simulated machine's primary IP address on its first LAN, or "" for the simulated switch."""
         if not self.cables:
             return ""
         cable = self.cables[0]
@@ -140,15 +143,17 @@ class LabMachine:
 
 
 def bridge(lan: int) -> str:
-    """Return the name of a LAN's bridge in the switch."""
+    """Return the name of a LAN's bridge interface in the simulated switch."""
     return f"lan{lan + 1}"
 
 
 def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
-    """Return the lab's machines by name. Nodes are assigned to the LANs in round-robin order.
+    """Return the machines of a simulated cluster by name.
+
+    Nodes are assigned to the LANs in round-robin order.
 
     Raises:
-        LabError: The number of nodes, LANs, servers or sites is out of range.
+        LabError: The number of nodes, LANs, servers or sites (remote networks behind NAT) is out of range.
     """
     if not 1 <= options.nodes <= MAX_NODES:
         raise LabError(f"a lab (simulated cluster) must have 1 to {MAX_NODES} nodes, got {options.nodes}")
@@ -181,7 +186,7 @@ def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
 
 
 def virtual_ip(options: LabOptions) -> str:
-    """Return the virtual IP address that the lab's servers share."""
+    """Return the virtual IP address that the servers of a simulated cluster share."""
     return _host("", Role.MASTER, 0, VIRTUAL_HOST, options).address
 
 

@@ -143,8 +143,9 @@ class Signal:
 class SharedCall(Generic[T]):
     """Shares one call of an async function between concurrent callers.
 
-    Only one call runs at a time. Each caller gets the result of a call that started after its request. An
-    exception is raised in all waiting callers, so no caller has to wait for two timeouts.
+    Only one call runs at a time. A caller never gets the result of a call that was already running when the
+    caller arrived. If a call raises an exception, all waiting callers receive it, so that no caller has to
+    wait for two timeouts in a row.
     """
 
     def __init__(self, call: Callable[[], Coroutine[Any, Any, T]]) -> None:
@@ -153,7 +154,11 @@ class SharedCall(Generic[T]):
         self._has_started = False
 
     async def __call__(self) -> T:
-        """Return the result of a call that starts after this request."""
+        """Run the shared function, and return its result. Concurrent callers share one run.
+
+        A caller never gets the result of a run that started before the call. It waits for such a run to end,
+        and receives its exception if it fails.
+        """
         if self._task is not None and self._has_started and not self._task.done():
             await asyncio.shield(self._task)
         if self._task is None or self._task.done():

@@ -193,7 +193,10 @@ def sign_request(
         raise BadCertificateRequest("not a PEM certificate request") from error
     public = parsed.public_key()
     if not parsed.is_signature_valid or not isinstance(public, ec.EllipticCurvePublicKey):
-        raise BadCertificateRequest("a certificate request must be signed by its own ECDSA key")
+        raise BadCertificateRequest(
+            "a certificate request must be signed by its own ECDSA key. This request has an invalid "
+            "signature or another type of key"
+        )
     return _sign(authority, subject, public, now, serial_number)
 
 

@@ -1,7 +1,8 @@
 """Generates keys and parses certificates for pods (KEP-3257, KEP-4317).
 
-Unlike in `pki`, the signers and algorithms are chosen by users. The agent runs this module as a separate
-process, with the key type as its argument, so that it does not keep `cryptography` (19 MB) in memory.
+Users choose the signers and key algorithms of these certificates, unlike those that the `pki` module handles.
+The agent runs this module as a separate process, with the key type as its argument. The agent therefore does
+not keep the `cryptography` package (19 MB) in memory.
 """
 
 import base64

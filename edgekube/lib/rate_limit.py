@@ -23,22 +23,23 @@ class TokenBucket:
         return True
 
     def charge(self, events: float) -> None:
-        """Charge additional tokens for the event that was just allowed.
+        """Take additional tokens from the bucket for an expensive event that was just allowed.
 
-        If the charge exceeds the burst, later events are rejected until the debt is repaid.
+        If the bucket has too few tokens, later events are rejected until it has refilled.
         """
         self._full_at += events / self.rate
 
 
 @dataclass(slots=True)
 class FloodGate(TokenBucket):
-    """A token bucket that also counts rejected events.
+    """A token bucket in which rejected events also use up tokens.
 
-    During a flood, no event is allowed until the flood has paused for a second.
+    Once the bucket is empty, all events are rejected for as long as they keep arriving faster than the rate
+    limit. Events are allowed again after a pause of at most one second.
     """
 
     def take(self, now: float) -> bool:
-        """Count an event, and return whether it is allowed."""
+        """Count an event, and return whether the rate limit allows it."""
         if TokenBucket.take(self, now):
             return True
         self._full_at = min(self._full_at + 1 / self.rate, now + (self.burst - 1) / self.rate + 1)
@@ -63,7 +64,7 @@ class SourceBuckets:
         self._seconds_set_back = 0.0
 
     def take(self, source: Hashable, now: float) -> bool:
-        """Return whether an event of `source` is allowed, and count it if it is."""
+        """Count an event from `source` if its rate limit allows it, and return whether it does."""
         self._seconds_set_back += max(0.0, self._previous_time - now)
         self._previous_time = now
         bucket = self._buckets.pop(source, None) or TokenBucket(self._each.rate, self._each.burst)
@@ -84,5 +85,5 @@ class SourceRateLimit:
         self._total = total
 
     def take(self, source: str, now: float) -> bool:
-        """Return whether an event of `source` is allowed, and count it if it is."""
+        """Count an event from `source` if the rate limits allow it, and return whether they do."""
         return self._sources.take(source, now) and self._total.take(now)

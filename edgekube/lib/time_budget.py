@@ -27,11 +27,11 @@ MAX_WAKEUPS = 64
 
 
 class TimeBudget:
-    """Grants one time slice in each iteration of the event loop.
+    """Limits how long a loop may run in each iteration of the asyncio event loop.
 
-    A slice begins with the first check, and it is renewed when the event loop runs again. A loop that
-    suspends for other reasons therefore rarely waits here. Tasks that share a budget share its slice, and
-    they continue in the order in which they arrived.
+    A time slice begins when the loop first checks the budget, and it is renewed when the event loop runs
+    again. A loop that also suspends for other reasons therefore rarely has to wait for a new slice. Tasks
+    that share a budget share its slice, and they continue in the order in which they arrived.
     """
 
     def __init__(self) -> None:
@@ -40,7 +40,10 @@ class TimeBudget:
         self._waiters: deque[asyncio.Event] = deque()
 
     def is_spent(self) -> bool:
-        """Return whether the current slice is used up, for callbacks that cannot await `checkpoint`."""
+        """Return whether the running code has used up its time slice on the event loop.
+
+        Use this method in synchronous callbacks, which cannot await `checkpoint`.
+        """
         now = perf_counter_ns()
         if self._deadline is None:
             self._deadline = now + SLICE_NANOSECONDS
@@ -48,7 +51,10 @@ class TimeBudget:
         return now >= self._deadline
 
     async def checkpoint(self) -> None:
-        """Return without suspending if the current slice has time left. Otherwise, wait for a later slice."""
+        """Let other tasks run if the caller has used up its time slice on the event loop.
+
+        If the time slice has time left, return without suspending.
+        """
         if not self._waiters and not self.is_spent():
             return
         wakeup = asyncio.Event()

@@ -33,7 +33,10 @@ class WorkerThreads:
         """The queued calls of each owner. The owners are in the order in which they will be served."""
 
     async def run(self, owner: str, work: Callable[[], T]) -> T:
-        """Wait for a free thread, call `work` in it, and return its result or raise its exception."""
+        """Wait for a free thread, call `work` in it, and return its result or raise its exception.
+
+        `owner` identifies the caller. The threads are shared fairly between owners.
+        """
         slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(owner, deque()).append(slot)
         self._grant_slots()

@@ -1,11 +1,9 @@
-"""Connect a sandbox to the host's network.
+"""Connect a cluster that runs in its own network namespace to the host's network.
 
-A sandbox has its own network namespace. To connect it to the outside, the supervisor creates a tap interface
-in it, and slirp4netns(1) turns the packets on that interface into ordinary sockets of the host. The sandbox
-therefore reaches whatever a program on the host can reach, including VPNs, and the host's interfaces, routes
-and firewall do not change.
-
-Incoming connections are handled by `edgekube.machine.port_publisher`.
+The cluster's supervisor process creates a tap interface in that namespace, and slirp4netns(1) turns the
+packets on the interface into ordinary sockets of the host. The cluster therefore reaches whatever a program
+on the host can reach, including VPNs, and the host's interfaces, routes and firewall do not change. Incoming
+connections are handled by `edgekube.machine.port_publisher`.
 """
 
 import shutil
@@ -44,14 +42,16 @@ SYSCTLS = (
 
 
 class HostNetworkError(EdgekubeError):
-    """The host cannot connect a sandbox as requested."""
+    """The network namespace of an isolated cluster cannot be connected to the host's network."""
 
 
 def check_host(*, online: bool, publish_address: str) -> None:
-    """Check the host before a sandbox starts, because a later failure would only appear in a log.
+    """Check that the host can provide networking for a cluster in its own network namespace.
+
+    The check runs before the cluster starts, because a later failure would only appear in a log.
 
     Args:
-        online: Whether the sandbox needs outgoing connections.
+        online: Whether the cluster needs outgoing connections.
         publish_address: The IP address for published ports, or an empty string for none.
 
     Raises:
@@ -75,12 +75,14 @@ def check_host(*, online: bool, publish_address: str) -> None:
 
 
 def port_publisher(kubeconfig: Path, address: str, *, server_address: str) -> tuple[str, Sequence[str]]:
-    """Return the name and the command of the process that publishes ports, for `Machine.host_children`.
+    """Return the name and command of the process that forwards host ports into the cluster.
+
+    The result is an item for `Machine.host_children`, the programs that run in the host's network namespace.
 
     Args:
         kubeconfig: The administrator's kubeconfig.
         address: The host's IP address on which ports are published.
-        server_address: The server's IP address inside the sandbox.
+        server_address: The server's IP address inside the cluster's network namespace.
     """
     command = (
         sys.executable,
@@ -94,11 +96,12 @@ def port_publisher(kubeconfig: Path, address: str, *, server_address: str) -> tu
 
 
 def setup_commands(*, ipv6: bool) -> list[str]:
-    """Return the lines for `ip -batch` that create the tap interface and route through it.
+    """Return the lines for `ip -batch` that create a tap interface and route through it.
 
-    The sandbox reads the host's /etc/resolv.conf, which often names a local resolver such as
-    127.0.0.53. DNS queries for 127.0.0.0/8 are therefore routed to the host. That rule must come
-    before the kernel's rule for local addresses, which is moved from priority 0 to 2.
+    The commands run in the network namespace of `edgekube up` or of a simulated machine. Programs there read
+    the host's /etc/resolv.conf, which often names a local resolver such as 127.0.0.53. A routing rule
+    therefore sends DNS queries for 127.0.0.0/8 to the host. That rule must come before the kernel's rule for
+    local addresses, so the kernel's rule is moved from priority 0 to 2.
 
     Args:
         ipv6: Whether the kernel supports IPv6.
@@ -120,7 +123,11 @@ def setup_commands(*, ipv6: bool) -> list[str]:
 
 
 def slirp_command() -> Sequence[str]:
-    """Return the command that serves the tap interface. It must run in the host's network namespace."""
+    """Return the slirp4netns command that lets an isolated cluster open outgoing connections.
+
+    An isolated cluster runs in its own network namespace. The command must run in the host's network
+    namespace.
+    """
     return (
         # slirp4netns unmounts everything to confine itself. That must not propagate to the sandbox.
         *("unshare", "--mount", "--propagation=private"),

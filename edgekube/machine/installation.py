@@ -38,12 +38,15 @@ def package_version() -> str:
 
 
 def is_source_install() -> bool:
-    """Return whether this program is the copy that `make up` installed."""
+    """Return whether the running edgekube was installed from source by `make up`."""
     return Path(sys.prefix) == SOURCE_INSTALL / "venv" and Path(sys.prefix, "SOURCE_DIGEST").exists()
 
 
 def _build() -> str:
-    """Return an ID that changes when this program is replaced, so that its services are restarted."""
+    """Return an ID of the installed edgekube build.
+
+    The ID changes when edgekube is replaced, which shows that its systemd services must be restarted.
+    """
     source_digest = content_of(Path(sys.prefix, "SOURCE_DIGEST")) or b""
     return package_version() or source_digest.decode().strip() or __version__
 
@@ -51,7 +54,7 @@ def _build() -> str:
 def desired(
     settings: Settings, arguments: Mapping[str, Sequence[str]], *, token: bytes | None = None
 ) -> DesiredInstallation:
-    """Describe the installation that runs this program with the given settings.
+    """Return the desired state of this machine's edgekube services for the given settings.
 
     Args:
         settings: The machine's settings.
@@ -66,7 +69,9 @@ def desired(
 
 
 def observe() -> ObservedServices:
-    """Return the state of each systemd unit and the fingerprint with which each service started.
+    """Return the state of each edgekube systemd unit, and the fingerprint of each service.
+
+    A fingerprint identifies the arguments, unit file and build with which the service started.
 
     Raises:
         ProvisionError: systemd cannot be queried.
@@ -87,7 +92,7 @@ def record_start(service: str, arguments: Sequence[str]) -> None:
 
 
 def member(settings: Settings) -> Membership | None:
-    """Return the node's membership, or None if it has not joined a cluster."""
+    """Return the record that this node saved when it joined a cluster, or None if it has not."""
     try:
         return membership.load(AgentPaths(settings.data_dir / AGENT).membership)
     except NotJoined:
@@ -122,12 +127,16 @@ def check_change(before: Settings, after: Settings) -> None:
     for key in ("run-dir", "cgroup-root"):
         if is_installed() and before.values.get(key) != after.values.get(key):
             raise ProvisionError(
-                f"{key}: cannot change while pods run. Stop them first with: sudo edgekube down"
+                f"{key}: this setting cannot change while pods run. Stop them first with: sudo edgekube down"
             )
 
 
 def _check_cluster(before: Settings, after: Settings) -> None:
-    """Reject changes to settings that nodes receive when they join, so that all nodes agree."""
+    """Reject changes to cluster-wide settings, such as the CIDRs.
+
+    Nodes receive these settings when they join, so a later change would make the nodes disagree. Resizing the
+    cluster CIDR is the only exception.
+    """
     from edgekube.ha.state import load_state  # noqa: PLC0415 - avoids loading the etcd client
 
     state = load_state(ServerPaths(before.data_dir / SERVER))

@@ -1,7 +1,8 @@
-"""The process that publishes a sandbox's ports on the host.
+"""The process that makes the ports of a sandboxed cluster reachable on the host.
 
-The sandbox's supervisor starts it in the host's network namespace, so it listens on the host. Only
-its outgoing sockets are created inside the sandbox. See `edgekube.proxy.relays.published_ports`.
+A sandbox is the set of Linux namespaces in which `edgekube up` runs the cluster. This process listens in the
+host's network namespace, and opens its outgoing connections inside the sandbox. See
+`edgekube.proxy.relays.published_ports`.
 
 Usage: python -m edgekube.machine.port_publisher KUBECONFIG PUBLISH_ADDRESS SERVER_ADDRESS
 """

@@ -1,4 +1,4 @@
-"""Run the preflight checks on this machine and report the failures."""
+"""Check that this machine meets edgekube's system requirements, and report any failures."""
 
 import contextlib
 from collections.abc import Callable, Sequence
@@ -19,11 +19,13 @@ from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 
 
 class PreflightError(EdgekubeError):
-    """The machine failed a fatal preflight check."""
+    """The machine failed a startup check that edgekube cannot run without passing."""
 
 
 def check(report: Callable[[str], None]) -> None:
-    """Check the machine before `up` or `lab up`, and pass each warning to `report`.
+    """Run the preflight checks for `edgekube up` or `edgekube lab up` on this machine.
+
+    Each warning is passed to `report`.
 
     Raises:
         PreflightError: A check failed that prevents the node from starting.
@@ -36,16 +38,16 @@ def check(report: Callable[[str], None]) -> None:
 
 
 def prevents_start(failure: PreflightFailure) -> bool:
-    """Return whether a failed check must keep the node from starting.
+    """Return whether a failed system check must keep the node from starting.
 
-    A node does start with a problem that it reports as a condition. For example, Raspberry Pi OS
-    disables the memory cgroup by default, and only pods with a memory limit need it.
+    A problem that the node can report as a Node condition does not keep it from starting. For example,
+    Raspberry Pi OS disables the memory cgroup by default, but only pods with a memory limit need that cgroup.
     """
     return failure.fatal and not failure.condition
 
 
 def raise_if_fatal(failures: Sequence[PreflightFailure]) -> None:
-    """Raise PreflightError if any of these failures must keep the node from starting."""
+    """Raise PreflightError if any of these failed system checks must keep the node from starting."""
     if failures := list(filter(prevents_start, failures)):
         raise PreflightError("this machine is not ready:\n" + "\n".join(each.describe() for each in failures))
 
@@ -55,9 +57,9 @@ def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> S
 
     Args:
         inputs: The facts about the machine that the checks examine.
-        depth: The level of checks to run.
-        remember: Whether to record on disk that a reboot was advised. The next boot can then report that the
-            reboot did not help.
+        depth: How thorough the checks are.
+        remember: Whether to record on disk that a check has recommended a reboot. After the next boot, the
+            check can then report that the reboot did not help.
     """
     files = inputs.files
     note_file = inputs.files.path(REBOOT_NOTE)
@@ -79,9 +81,9 @@ def failures_of(
     """Run the preflight checks that apply to a machine's settings, and return the failures.
 
     Args:
-        settings: The installed settings. A machine without any is checked as a future node.
-        depth: The level of checks to run.
-        remember: Whether to record on disk that a reboot was advised.
+        settings: The installed settings. If they are empty, the checks for a new node are run.
+        depth: How thorough the checks are.
+        remember: Whether to record on disk that a check has recommended a reboot.
     """
     values = settings.values
     member = installation.member(settings)

@@ -1,4 +1,4 @@
-"""Let the node of `edgekube up` join again after its Node object was deleted."""
+"""Let the node that `edgekube up` started join again after its Node object was deleted."""
 
 import contextlib
 import os
@@ -14,17 +14,17 @@ AGENT_CMDLINE = b"\0edgekube.cli.main\0agent\0"
 
 
 def forget_membership(paths: AgentPaths, machine: MachineRef | None) -> bool:
-    """Delete the node's membership and restart its agent, so that the node joins again.
+    """Delete the record that this node has joined, and restart the agent so that it joins again.
 
-    Only root on the server's own machine can do this. Any other removed node needs a new token from an
-    administrator.
+    This works only for root on the machine that runs the server. A node on any other machine needs a new join
+    token from an administrator.
 
     Args:
         paths: The paths of the agent's files.
-        machine: The supervisor that restarts the agent, or None if systemd runs it.
+        machine: The supervisor process that restarts the agent, or None if systemd runs the agent.
 
     Returns:
-        True if there was a membership to delete.
+        True if the record existed.
     """
     try:
         paths.membership.unlink()

@@ -34,12 +34,12 @@ CGROUP_RELEASE_SECONDS = 5.0
 
 
 class SandboxError(EdgekubeError):
-    """A sandbox cannot be started or stopped."""
+    """A sandbox (programs that run in their own Linux namespaces) cannot be started or stopped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Machine:
-    """The description of a sandbox and the programs to run in it.
+    """Describes a sandbox, which is a set of programs that run in their own Linux namespaces.
 
     `children` holds the name and the command of each program. `addresses` holds the addresses of the
     sandbox's interface in CIDR notation, and is empty for no interface. If `isolated` is False, the programs
@@ -61,7 +61,10 @@ class Machine:
 
 
 class MachineRef(msgspec.Struct, frozen=True):
-    """A reference to a running sandbox, which is identified by its supervisor's PID on the host."""
+    """Identifies a running sandbox (programs in their own namespaces) by its supervisor's PID.
+
+    The PID is the one that the host sees.
+    """
 
     pid: int
     start_time: int
@@ -71,9 +74,10 @@ class MachineRef(msgspec.Struct, frozen=True):
 
 
 def start(machine: Machine, descriptors: Sequence[int] = ()) -> MachineRef:
-    """Start a sandbox, and record it in the run directory so that `find` can locate it.
+    """Start a sandbox, which is a supervisor process and its children in new Linux namespaces.
 
-    The supervisor and its first child inherit the file descriptors in `descriptors`.
+    The sandbox is recorded in the run directory so that `find` can locate it. The supervisor and its first
+    child inherit the file descriptors in `descriptors`.
     """
     handle = launch(machine, descriptors)
     write_atomic(_file(machine.run_dir, machine.name), msgspec.json.encode(handle))
@@ -81,7 +85,10 @@ def start(machine: Machine, descriptors: Sequence[int] = ()) -> MachineRef:
 
 
 def launch(machine: Machine, descriptors: Sequence[int] = ()) -> MachineRef:
-    """Start the supervisor like `start`, but do not record it in the run directory."""
+    """Start a sandbox (programs in their own Linux namespaces) without recording it on disk.
+
+    Use `start` instead if other processes must be able to find the sandbox.
+    """
     host_children = list(machine.host_children)
     if machine.online:
         host_children.append((host_network.PROGRAM, host_network.slirp_command()))
@@ -128,7 +135,7 @@ def _launch(
 
 
 def find(run_dir: Path, name: str) -> MachineRef | None:
-    """Return the running sandbox with this name, or None if there is none."""
+    """Return the running sandbox (programs in their own namespaces) with this name, or None."""
     try:
         handle = msgspec.json.decode(_file(run_dir, name).read_bytes(), type=MachineRef)
     except (FileNotFoundError, msgspec.DecodeError):
@@ -137,17 +144,23 @@ def find(run_dir: Path, name: str) -> MachineRef | None:
 
 
 def was_started(run_dir: Path, name: str) -> bool:
-    """Return True if this sandbox was started and not stopped, even if it has since crashed."""
+    """Return True if the sandbox (a set of namespaced processes) was started and never stopped.
+
+    The result is also True if the sandbox has crashed since it was started.
+    """
     return _file(run_dir, name).exists()
 
 
 def alive(handle: MachineRef) -> bool:
-    """Return True if the referenced sandbox is still running."""
+    """Return True if a sandbox (programs in their own Linux namespaces) is still running.
+
+    The sandbox is running as long as its supervisor process is.
+    """
     return _start_time(handle.pid) == handle.start_time
 
 
 def stop(run_dir: Path, name: str, *, timeout: float = 30.0) -> None:
-    """Stop a sandbox gracefully. Do nothing if it is not running.
+    """Gracefully stop a sandbox (programs in their own Linux namespaces), if it is running.
 
     Args:
         run_dir: The directory in which the sandbox is recorded.
@@ -155,7 +168,7 @@ def stop(run_dir: Path, name: str, *, timeout: float = 30.0) -> None:
         timeout: The seconds to wait after SIGTERM before sending SIGKILL.
 
     Raises:
-        SandboxError: The supervisor does not exit even after SIGKILL.
+        SandboxError: The sandbox's supervisor process does not exit even after SIGKILL.
     """
     handle = find(run_dir, name)
     if handle is not None:
@@ -164,34 +177,38 @@ def stop(run_dir: Path, name: str, *, timeout: float = 30.0) -> None:
             if _wait_for_exit(handle, seconds):
                 break
         else:
-            raise SandboxError(f"process {handle.pid} did not exit")
+            raise SandboxError(
+                f"cannot stop the supervisor: process {handle.pid} did not exit after SIGTERM and SIGKILL"
+            )
     _file(run_dir, name).unlink(missing_ok=True)
 
 
 def cut_power(run_dir: Path, name: str) -> None:
-    """Simulate a power cut by killing the sandbox without notifying any process in it."""
+    """Simulate a power cut by killing all processes of a simulated machine without warning."""
     handle = find(run_dir, name)
     if handle is not None:
         kill(handle)
 
 
 def kill(handle: MachineRef) -> None:
-    """Kill a sandbox, and wait until all of its processes have exited.
+    """Kill a sandbox (a supervisor and its children in Linux namespaces), and wait for its exit.
 
     Raises:
-        SandboxError: The supervisor does not exit.
+        SandboxError: The supervisor process does not exit.
     """
     if not alive(handle):
         return
     _signal(handle.pid, signal.SIGKILL)
     if not _wait_for_exit(handle, 10.0):
-        raise SandboxError(f"process {handle.pid} did not exit")
+        raise SandboxError(
+            f"cannot kill the supervisor: process {handle.pid} did not exit within 10 s of SIGKILL"
+        )
 
 
 def kill_strays(logs: Path) -> int:
-    """Kill every sandbox whose log directory is under `logs`, even if it is not recorded anywhere.
+    """Kill every sandbox (processes in their own namespaces) that logs under `logs`.
 
-    Sandboxes are found by the command lines of their supervisors.
+    Each sandbox is found by the command line of its supervisor process, so no state file is needed.
 
     Returns:
         The number of processes that were killed.
@@ -202,20 +219,29 @@ def kill_strays(logs: Path) -> int:
     deadline = time.monotonic() + 10.0
     while any(began is not None and _start_time(pid) == began for pid, began in found.items()):
         if time.monotonic() > deadline:
-            raise SandboxError(f"some of the processes {sorted(found)} did not exit")
+            raise SandboxError(
+                f"cannot kill leftover supervisors: some of the processes {sorted(found)} did not "
+                "exit within 10 s of SIGKILL"
+            )
         time.sleep(0.02)
     return len(found)
 
 
 def enter(handle: MachineRef, command: Sequence[str]) -> list[str]:
-    """Return the command line that runs `command` inside the sandbox with nsenter(1)."""
+    """Return the nsenter(1) command line that runs `command` in a running sandbox.
+
+    A sandbox is a group of processes in their own Linux namespaces.
+    """
     if not handle.isolated:
         return list(command)
     return ["nsenter", "-t", str(handle.pid), "-m", "-n", "-p", "-u", "-i", *command]
 
 
 def remove_cgroups(parent: str, *, seconds: float = CGROUP_RELEASE_SECONDS) -> None:
-    """Remove the empty cgroup tree `parent` from every v1 and v2 hierarchy, retrying for `seconds`."""
+    """Remove the empty cgroup tree `parent` from every cgroup v1 and v2 hierarchy.
+
+    The removal is retried for up to `seconds`.
+    """
     roots = [CGROUPS, *(path for path in CGROUPS.iterdir() if path.is_dir())]
     trees = [tree for root in roots if (tree := root / parent.lstrip("/")).is_dir()]
     deadline = time.monotonic() + seconds
@@ -255,7 +281,10 @@ def _unshare() -> list[str]:
 
 
 def _supervisors(logs: Path) -> Iterable[int]:
-    """Yield the PIDs of supervisors that log under `logs`, and of their unshare(1) parents."""
+    """Yield the PIDs of the supervisor processes whose log directory is under `logs`.
+
+    The PIDs of the unshare(1) processes that started these supervisors are included.
+    """
     for folder in Path("/proc").glob("[0-9]*"):
         found = log_dir_of(int(folder.name))
         if found is not None and found.is_relative_to(logs):
@@ -263,7 +292,7 @@ def _supervisors(logs: Path) -> Iterable[int]:
 
 
 def running_log_dirs() -> set[Path]:
-    """Return the log directories of all running supervisors."""
+    """Return the log directories of all edgekube supervisor processes that run on this host."""
     return set(filter(None, map(log_dir_of, _supervisors(Path("/")))))
 
 
@@ -294,16 +323,21 @@ def first_child(launcher: subprocess.Popen[bytes]) -> int:
     deadline = time.monotonic() + STARTUP_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         if launcher.poll() is not None:
-            raise SandboxError(f"unshare exited with code {launcher.returncode}. See supervisor.log")
+            raise SandboxError(
+                "cannot create the cluster's Linux namespaces: unshare exited with code "
+                f"{launcher.returncode}. See supervisor.log"
+            )
         pids = children.read_text().split()
         if pids:
             return int(pids[0])
         time.sleep(0.01)
-    raise SandboxError("no process appeared in the new namespaces")
+    raise SandboxError(
+        "timed out after starting unshare: no process appeared in the new namespaces. See supervisor.log"
+    )
 
 
 def _wait_for_exit(handle: MachineRef, seconds: float) -> bool:
-    """Wait up to `seconds` for a sandbox to exit, and return True if it did."""
+    """Wait up to `seconds` for a sandbox's supervisor process to exit. Return True if it did."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         with contextlib.suppress(ChildProcessError):

@@ -1,4 +1,4 @@
-"""Run the sandbox of `edgekube up` as a systemd service."""
+"""Run the cluster of `edgekube up`, in its own Linux namespaces, as a systemd service."""
 
 import contextlib
 import signal
@@ -17,12 +17,12 @@ from edgekube.provision.service_notify import ServiceNotifier
 
 
 def run(options: UpOptions) -> int:
-    """Run the sandbox until SIGTERM, and return the exit code.
+    """Run the cluster of `edgekube up` until SIGTERM, and return the exit code.
 
-    The systemd watchdog is notified for as long as the sandbox's API server responds.
+    The systemd watchdog is notified for as long as the cluster's API server responds.
 
     Raises:
-        UpError: The sandbox cannot be started.
+        UpError: The cluster cannot be started.
     """
     notifier = ServiceNotifier.from_environment()
     stopping = threading.Event()

@@ -1,8 +1,8 @@
 """The supervisor, which starts the server and the agent and restarts them when they exit.
 
-In a sandbox, it is PID 1 of its own PID, mount, network, UTS and IPC namespaces (see namespaces(7)), so it
-also reaps orphaned processes. When it exits, the kernel removes all of the sandbox's processes, mounts,
-network namespaces and firewall rules.
+When the cluster is isolated from the host, the supervisor is PID 1 of its own PID, mount, network, UTS and
+IPC namespaces (see namespaces(7)), so it also reaps orphaned processes. When it exits, the kernel removes all
+processes, mounts, network namespaces and firewall rules of the cluster.
 
 The supervisor holds the API server's listening socket, so connection attempts are not lost while the server
 restarts. To stay small, it does not use asyncio and imports as little as possible.
@@ -77,7 +77,10 @@ class Child:
         self.started = now
 
     def ended(self, now: float, code: int) -> None:
-        """Record an exit and schedule the restart, with a longer delay after each early crash."""
+        """Record that the child process has exited, and schedule its restart.
+
+        The delay grows each time that the process exits shortly after it was started.
+        """
         crashed_early = now - self.started < MIN_UPTIME_SECONDS
         self.delay = min(self.delay * 2, MAX_RESTART_SECONDS) if crashed_early else INITIAL_RESTART_SECONDS
         self.crashes = self.crashes + 1 if crashed_early else 1
@@ -97,7 +100,7 @@ class Supervisor:
     stopping: bool = field(default=False, init=False)
 
     def run(self) -> None:
-        """Supervise the children until SIGTERM or SIGINT."""
+        """Run the child processes and restart any that exit, until SIGTERM or SIGINT arrives."""
         signal.signal(signal.SIGTERM, self._stop)
         signal.signal(signal.SIGINT, self._stop)
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -151,7 +154,7 @@ class Supervisor:
             new.replace(self.log_dir / CRASHES)
 
     def _sleep(self, now: float, wake: int) -> None:
-        """Sleep until a signal arrives or the next restart is due."""
+        """Sleep until a signal arrives or it is time to restart a child process."""
         due = [child.due - now for child in self.children if child.process is None]
         ready, _, _ = select.select([wake], [], [], max(0.01, min(due)) if due else None)
         if ready:
@@ -168,14 +171,14 @@ class Supervisor:
 
 
 def crashes_of(log_dir: Path, now: float) -> list[str]:
-    """Describe each child that is not running or has just been restarted.
+    """Describe each supervised program that is not running or has just been restarted.
 
     Args:
-        log_dir: The supervisor's log directory.
+        log_dir: The log directory of the supervisor process.
         now: The time on the monotonic clock, in seconds.
 
     Returns:
-        One line per child, with its exit status and the last line of its log.
+        One line per program, with its exit status and the last line of its log.
     """
     try:
         found = json.loads((log_dir / CRASHES).read_bytes())
@@ -203,7 +206,10 @@ def _last_line(log: Path) -> str:
 
 
 def prepare_namespaces() -> None:
-    """Make the new namespaces resemble a freshly booted machine, with empty runtime directories."""
+    """Make the supervisor's new Linux namespaces resemble a freshly booted machine.
+
+    In particular, the runtime directories under /run are empty.
+    """
     unified = Path("/sys/fs/cgroup/unified")
     if os.path.ismount(unified):
         # crun mistakes a hybrid cgroup hierarchy for cgroup v2, and then cannot find the controllers.
@@ -236,7 +242,8 @@ def prepare_namespaces() -> None:
 def mount_own_folders(disk: Path) -> None:
     """Bind-mount directories from `disk` over /var/log and /var/lib/kubelet.
 
-    Pods rely on these exact paths, so each sandbox needs its own copy of them.
+    Pods rely on these exact paths, so each node that runs in its own namespaces on this host needs a private
+    copy of both directories.
     """
     for name, folder in (("var-log", Path("/var/log")), ("kubelet", Path("/var/lib/kubelet"))):
         own = disk / name
@@ -255,7 +262,7 @@ def add_node_interface(addresses: Sequence[str]) -> None:
 
 
 def add_host_interface() -> None:
-    """Create the interface through which slirp4netns connects the sandbox to the host's network."""
+    """Create the tap interface through which slirp4netns connects this namespace to the host."""
     commands = host_network.setup_commands(ipv6=_is_ipv6_enabled())
     _run("ip", "-batch", "-", stdin="".join(f"{line}\n" for line in commands))
     for setting in host_network.SYSCTLS:
@@ -272,7 +279,10 @@ def _run(*command: str, stdin: str = "") -> None:
 
 
 def main() -> None:
-    """Run the supervisor with the JSON plan in the first argument (see `edgekube.machine.sandbox`)."""
+    """Run the supervisor process. Its first argument is its configuration as JSON.
+
+    `edgekube.machine.sandbox` builds that configuration.
+    """
     plan = json.loads(sys.argv[1])
     if plan["isolated"]:
         mount_own_folders(Path(plan["log_dir"]) / "machine")

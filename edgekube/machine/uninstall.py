@@ -1,4 +1,4 @@
-"""Plan the steps of `edgekube uninstall`, and stop the pods of an installed node."""
+"""List the steps of `edgekube uninstall`, and stop the pods of the node on this machine."""
 
 import contextlib
 import os
@@ -69,9 +69,9 @@ def stop_pods(settings: Settings) -> None:
 
 
 def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
-    """Return the steps that stop and remove the pods and services.
+    """Return the steps that stop and remove this machine's pods and edgekube's systemd services.
 
-    Unless `keep_data` is True, the steps also delete the settings and the data.
+    Unless `keep_data` is True, the steps also delete edgekube's settings and data.
     """
     observed = installation.observe() if systemd.is_booted() else None
     steps = plan_removal(observed, root=installation.ROOT)
@@ -117,15 +117,15 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
 def plan_program_removal(data_dirs: Collection[Path]) -> list[Step]:
     """Return the steps that remove the copies of edgekube and kubectl that `make up` installed.
 
-    There are no steps if this program was installed in another way. The changes of `edgekube doctor --fix`
-    are undone first, because nothing could undo them afterward.
+    There are no steps if edgekube was installed in another way. The changes that `edgekube doctor --fix` made
+    are undone first, because undoing them requires edgekube.
 
     Args:
-        data_dirs: The directories of the clusters and labs that the same uninstall stops.
+        data_dirs: The data directories of the real and simulated clusters that this uninstall also stops.
 
     Raises:
-        ProvisionError: Another cluster still needs this program, or a boot file was edited after it was
-            fixed.
+        ProvisionError: Another cluster still needs edgekube, or a boot file was edited after `edgekube doctor
+            --fix` changed it.
     """
     if not installation.is_source_install():
         return []
@@ -173,7 +173,10 @@ def _plan_stop_without_systemd(data_dir: Path) -> list[Step]:
 
 
 def _clear_node(settings: Settings) -> None:
-    """Remove a node's files outside the data directory. Shared directories are removed only if empty."""
+    """Remove the files that a node has created outside its data directory.
+
+    Directories that other programs may also use are removed only if they are empty.
+    """
     if AGENT in settings.services:
         stop_pods(settings)
     join_status.clear(AgentPaths(settings.data_dir / AGENT))

@@ -1,8 +1,9 @@
 """Start and stop a complete cluster on this machine, for `edgekube up` and `edgekube down`.
 
-Unless the machine is a board, the cluster runs in a sandbox by default. The server, broker, agent, podman,
-pods and Services then all run in separate namespaces, and the API server listens on the host's 127.0.0.1. See
-`host_network` for outgoing connections, and `port_publisher` for incoming ones.
+By default, the cluster runs in its own Linux namespaces (a sandbox), except on a board such as a Raspberry
+Pi. The sandbox contains the server, MQTT broker, agent, podman, pods and Services, and the API server listens
+on the host's 127.0.0.1. See `host_network` for outgoing connections, and `port_publisher` for incoming
+connections.
 """
 
 import socket
@@ -45,7 +46,7 @@ class NotFoundError(UpError):
 
 
 def up(options: UpOptions, report: ProgressReporter) -> None:
-    """Start the cluster unless it is already running, and wait until its node is Ready."""
+    """Start a cluster on this machine unless it is running, and wait until its node is Ready."""
     paths = ServerPaths(options.data_dir / "server")
     if check_start(options) is None:
         if stored_name(paths):
@@ -61,10 +62,10 @@ def up(options: UpOptions, report: ProgressReporter) -> None:
 
 
 def check_start(options: UpOptions) -> sandbox.MachineRef | None:
-    """Check that the cluster can start with these options.
+    """Check that `edgekube up` can start the cluster with these options.
 
     Returns:
-        The cluster's supervisor if it is already running, or else None.
+        The cluster's supervisor process if it is already running, or else None.
 
     Raises:
         EdgekubeError: The options conflict with the existing cluster, or the host cannot support them.
@@ -89,7 +90,10 @@ def check_start(options: UpOptions) -> sandbox.MachineRef | None:
 
 
 def start_supervisor(options: UpOptions) -> None:
-    """Start the supervisor that runs the server and the agent. Raise UpError if the port is in use."""
+    """Start the supervisor process that runs the server and the agent.
+
+    Raise UpError if the API server's port is in use.
+    """
     with listen(options.port) as listener:
         machine = machine_of(options, listener.fileno())
         saved_options.save_options(options)
@@ -97,7 +101,7 @@ def start_supervisor(options: UpOptions) -> None:
 
 
 def down(options: UpOptions, report: ProgressReporter) -> None:
-    """Stop the cluster. Its data stays in the data directory."""
+    """Stop the cluster that `edgekube up` started. Its data stays in the data directory."""
     running = sandbox.find(options.run_dir, options.name) is not None
     report(f"stopping cluster {options.name}" if running else f"cluster {options.name} is not running")
     # Do not remove the pods of an agent that was started without `up`.
@@ -131,13 +135,16 @@ def listen(port: int, *, is_shared: bool = False) -> socket.socket:
             f"to see which program uses it, run: ss -ltnp 'sport = :{port}'. Or choose another: "
             f"--port {port + (10000 if port < 50000 else -10000)}"
         )
-        raise UpError(f"127.0.0.1:{port}: {error.strerror}; {hint}") from error
+        raise UpError(f"cannot listen on 127.0.0.1:{port}: {error.strerror}; {hint}") from error
     listener.listen(512)
     return listener
 
 
 def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
-    """Describe the sandbox and the server and agent commands. The server inherits `listen_fd`."""
+    """Return the namespace settings and the server and agent commands for `edgekube up`.
+
+    The server inherits the listening socket `listen_fd`.
+    """
     program = [sys.executable, "-m", "edgekube.cli.main"]
     addresses = options.node_addresses if options.sandbox else (options.address,)
     token = ServerPaths(options.data_dir / "server").node_token
@@ -222,7 +229,10 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
     while (poll_started_at := time.monotonic()) < deadline:
         machine = sandbox.find(options.run_dir, options.name)
         if machine is None and supervised:
-            raise UpError(f"the supervisor exited\n{log_tails(options)}")
+            raise UpError(
+                "the cluster did not start, because the supervisor exited (the process that runs "
+                f"the server and the agent)\n{log_tails(options)}"
+            )
         if paths.kubeconfig.exists():
             # Until the server is ready, the kubeconfig may be from the previous start and name another port.
             if api is None or not api_was_ready:
@@ -243,7 +253,7 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
         # Poll less often on a slow board, where the checks would take CPU time from the starting cluster.
         time.sleep(min(POLL_SECONDS + 3 * (time.monotonic() - poll_started_at), MAX_POLL_SECONDS))
     logs = log_tails(options) if supervised else "See why: sudo edgekube status"
-    raise UpError(f"not ready after {options.patience:.0f} s\n{logs}")
+    raise UpError(f"the cluster is not ready after {options.patience:.0f} s\n{logs}")
 
 
 def wait_for(condition: Callable[[], bool], what: str, *, patience: float = 120.0) -> None:
@@ -265,7 +275,7 @@ def wait_for(condition: Callable[[], bool], what: str, *, patience: float = 120.
 
 
 def log_tails(options: UpOptions, *, lines: int = 8) -> str:
-    """Return the last lines of each of the cluster's log files."""
+    """Return the last lines of each log file of the cluster that `edgekube up` runs."""
     text = ""
     for file in sorted((options.data_dir / "logs").glob("*.log")):
         tail = file.read_text(errors="replace").splitlines()[-lines:]
@@ -334,11 +344,11 @@ class Api:
                 )
         except StatusError as error:
             kind = NotFoundError if isinstance(error, NotFound) else UpError
-            raise kind(f"{method} {path}: {error.code} {error}") from error
+            raise kind(f"API request failed: {method} {path}: {error.code} {error}") from error
         except Unreachable as error:
-            raise UpError(f"{method} {path}: {error}") from error
+            raise UpError(f"cannot reach the API server for {method} {path}: {error}") from error
 
 
 def agent_paths(options: UpOptions) -> AgentPaths:
-    """Return the paths of the files of this cluster's agent."""
+    """Return the file paths of the agent that `edgekube up` runs."""
     return AgentPaths(options.data_dir / "agent")

@@ -104,9 +104,9 @@ def merge(
 
 
 def use_cluster(server: ServerPaths) -> MergedContext:
-    """Add a local server to the calling user's kubeconfig, and make it the current context.
+    """Add the cluster on this machine to the user's kubeconfig as the current context.
 
-    This raises the same errors as `merge`.
+    This raises the same errors as `merge`, which writes the kubeconfig.
     """
     new = kubeconfig.parse(server.kubeconfig.read_text(encoding="utf-8"), server.kubeconfig)
     context = merge(new, source=server.kubeconfig, switch=True)

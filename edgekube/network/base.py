@@ -139,7 +139,7 @@ class Peer:
 
     @property
     def pod_cidrs(self) -> tuple[str, ...]:
-        """The peer's pod CIDRs, one for each IP family."""
+        """The pod CIDRs of this other node, one for each IP family."""
         return tuple(filter(None, (self.pod_cidr, self.pod_cidr6)))
 
 
@@ -212,9 +212,9 @@ ANY_ADDRESSES = frozenset({ANY_IPV4, ANY_IPV6})
 
 
 class Frontend(NamedTuple):
-    """An IP address, protocol and port that clients connect to.
+    """An IP address, protocol and port at which clients connect to a Service.
 
-    For a node port, the address is ANY_IPV4 or ANY_IPV6, which stands for all addresses of the node.
+    For a NodePort, the address is ANY_IPV4 or ANY_IPV6, which stands for all addresses of the node.
     """
 
     address: str
@@ -223,7 +223,7 @@ class Frontend(NamedTuple):
 
     @property
     def is_node_port(self) -> bool:
-        """Whether the frontend accepts connections on all addresses of this node."""
+        """Whether this is a NodePort, which accepts connections on all addresses of this node."""
         return self.address in ANY_ADDRESSES
 
 
@@ -280,7 +280,7 @@ class ForwardingRule:
 
     @property
     def all_backends(self) -> tuple[Backend, ...]:
-        """The backends for both external and internal clients."""
+        """The Service endpoints of this rule, for clients both outside and inside the cluster."""
         return self.backends + self.internal_backends
 
 
@@ -302,9 +302,10 @@ class ServiceRules(Protocol):
         ...
 
     async def change(self, put: Mapping[Frontend, ForwardingRule], drop: Collection[Frontend]) -> None:
-        """Add or update the frontends in `put`, and remove the frontends in `drop`.
+        """Add or update the Service rules in `put`, and remove the rules for the frontends in `drop`.
 
-        The cost depends only on the size of the change.
+        A frontend is an address and port at which a Service accepts connections. The cost depends only on the
+        size of the change.
 
         Raises:
             NetworkError: The update failed, and no rule was changed.
@@ -312,16 +313,17 @@ class ServiceRules(Protocol):
         ...
 
     async def intact(self) -> bool:
-        """Return whether the programmed rules still exist.
+        """Return whether the packet rules for Services still exist in the kernel.
 
         Another program may flush all rules at any time. This check is cheap.
         """
         ...
 
     async def watch(self, connecting: Callable[[Frontend], None]) -> None:
-        """Register a callback for new connections to rules that have `watched` set.
+        """Register a callback for new connections to Services whose forwarding rule sets `watched`.
 
-        Call this method before `replace`. The callback receives the destination of each connection.
+        Call this method before `replace`, which installs the rules. The callback receives the destination of
+        each connection.
 
         Raises:
             NetworkError: Connections cannot be watched.

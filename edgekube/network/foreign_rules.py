@@ -25,9 +25,10 @@ class Field(Enum):
 
 
 class Match(NamedTuple):
-    """A condition of a rule, which compares a masked packet field with `value`.
+    """A condition of an nftables rule, which compares a masked packet field with `value`.
 
-    If `equal` is false, the comparison is negated. If `field` is None, the condition is unsupported.
+    If `equal` is false, the comparison is negated. If `field` is None, edgekube cannot evaluate the
+    condition.
     """
 
     field: Field | None = None
@@ -38,7 +39,7 @@ class Match(NamedTuple):
 
 
 class Verdict(Enum):
-    """The action of a rule for packets that meet all of its conditions."""
+    """The action of an nftables rule for packets that meet all of the rule's conditions."""
 
     NONE = "goes on"
     ACCEPT = "accept"
@@ -89,7 +90,7 @@ class ForeignRules(Protocol):
         ...
 
     def close(self) -> None:
-        """Release the resources that are used to read the rules."""
+        """Release the resources that are used to read other programs' nftables rules."""
         ...
 
 
@@ -100,7 +101,7 @@ class MemoryForeignRules:
         self.stored_chains = chains
 
     async def chains(self) -> Sequence[Chain]:
-        """Return the predefined chains."""
+        """Return the nftables chains that are stored in this fake."""
         return self.stored_chains
 
     def close(self) -> None:

@@ -58,7 +58,7 @@ def exists(path: Path) -> bool:
 
 
 def run_inside(path: Path, work: Callable[[], T]) -> T:
-    """Call `work` in the namespace at `path` and return its result.
+    """Call `work` in the network namespace at `path` and return its result.
 
     Sockets that `work` opens stay in that namespace.
     """

@@ -1,4 +1,4 @@
-"""Chooses a direct route or a VXLAN tunnel to the pods of each other node in this site.
+"""Chooses a direct route or a VXLAN tunnel to the pods of each other node at this location.
 
 A direct route requires that both nodes are on the same LAN. Both nodes must make the same choice, so the
 decision uses only facts that both can see. These are the address in each Node object, and the on-link prefix
@@ -155,7 +155,10 @@ def plan_routes(
 
 
 def tunnel_endpoint(peer: Peer) -> TunnelEndpoint:
-    """Compute the remote end of the tunnel to a peer from its address and pod CIDR."""
+    """Compute the remote end of the VXLAN tunnel to another node.
+
+    The result is derived from that node's address and pod CIDR.
+    """
     gateway = gateway_of(peer.pod_cidr)
     return TunnelEndpoint(gateway, mac_of(gateway), peer.address)
 
@@ -180,7 +183,7 @@ def mac_of(gateway: str) -> bytes:
 
 
 def _unreachable_reason(peer: Peer, lans: Sequence[LanAddress], pod_cidr: str) -> str:
-    """Return why there can be no route to a peer, or "" if there can be one."""
+    """Return why there can be no route to another node's pods, or "" if a route is possible."""
     if not lans:
         return "this node has no address on a LAN"
     if _is_non_lan_address(peer.address):
@@ -193,7 +196,10 @@ def _unreachable_reason(peer: Peer, lans: Sequence[LanAddress], pod_cidr: str) -
 
 
 def _shared_lan(peer: Peer, local_lans: Sequence[LanAddress]) -> LanAddress | None:
-    """Return the LAN that contains the peer, or None. The longest matching prefix wins."""
+    """Return the local LAN that contains another node's address, or None if none does.
+
+    The longest matching prefix wins.
+    """
     address_bits = 128 if ":" in peer.address else 32
     found = [lan for lan in local_lans if lan.prefix < address_bits and lan.contains(peer.address)]
     return max(found, key=lambda lan: lan.prefix, default=None)

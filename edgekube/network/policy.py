@@ -25,9 +25,9 @@ class Direction(Enum):
 
 
 class PortRange(NamedTuple):
-    """The ports from `first` to `last`, inclusive.
+    """A range of ports in a NetworkPolicy rule, from `first` to `last`, inclusive.
 
-    The range 0 to 65535 matches all traffic of the protocol, whether or not it names a port.
+    The range 0 to 65535 matches all traffic of the protocol, including packets without a port.
     """
 
     transport: Transport
@@ -62,7 +62,7 @@ class IsolatedPod(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AllowRule:
-    """A policy rule that allows traffic if it matches one of the peers and one of the ports."""
+    """A NetworkPolicy rule that allows traffic matching one of its peers and one of its ports."""
 
     any_peer: bool = False
     """Whether all peers are allowed. Otherwise, the peer must be in `peers` or `cidrs`."""
@@ -80,7 +80,7 @@ class AllowRule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DesiredPolicies:
-    """The policies to enforce on a node, with selectors resolved to addresses."""
+    """The NetworkPolicies to enforce on a node, with selectors resolved to IP addresses."""
 
     isolated: Mapping[IsolatedPod, tuple[Policy, ...]] = field(default_factory=dict)
     """The policies of each isolated pod. Traffic is allowed if at least one of them allows it."""
@@ -103,23 +103,23 @@ class PolicyRules(Protocol):
     """
 
     async def replace(self, desired: DesiredPolicies) -> None:
-        """Replace all policy rules with `desired`, without interrupting established connections."""
+        """Replace all NetworkPolicy rules with `desired`, keeping established connections open."""
         ...
 
     async def change(self, desired: DesiredPolicies) -> None:
-        """Update the rules from the previously applied policies to `desired`.
+        """Update the packet rules from the previously applied NetworkPolicies to `desired`.
 
         The cost depends only on the size of the difference.
         """
         ...
 
     async def intact(self) -> bool:
-        """Return whether the programmed rules still exist.
+        """Return whether the NetworkPolicy rules still exist in the kernel.
 
         Another program may flush all rules at any time. This check is cheap.
         """
         ...
 
     async def clear(self) -> None:
-        """Remove all policy rules, so that no pod is isolated."""
+        """Remove all NetworkPolicy rules, so that no pod's traffic is restricted."""
         ...

@@ -14,7 +14,7 @@ _PROC = Path("/proc/sys")
 
 
 def is_network(name: str) -> bool:
-    """Return whether a sysctl belongs to the network namespace."""
+    """Return whether a sysctl name is a network setting, which starts with `net.` or `net/`."""
     return name.startswith(("net.", "net/"))
 
 

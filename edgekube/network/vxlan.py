@@ -91,7 +91,10 @@ async def add_device(kernel: Rtnetlink, mac: bytes, mtu: int, *, ipv6: bool = Fa
 
 
 async def neighbors(kernel: Rtnetlink, index: int) -> dict[str, bytes]:
-    """Return the device's permanent IPv4 and IPv6 neighbors as a map from IP to MAC address."""
+    """Return the VXLAN device's permanent neighbor entries as a map from IP to MAC address.
+
+    Both IPv4 and IPv6 entries are included.
+    """
     return {
         entry.get_attr("NDA_DST"): _parse_mac(entry.get_attr("NDA_LLADDR"))
         for family in (socket.AF_INET, socket.AF_INET6)
@@ -100,7 +103,7 @@ async def neighbors(kernel: Rtnetlink, index: int) -> dict[str, bytes]:
 
 
 async def forwarding_entries(kernel: Rtnetlink, index: int) -> dict[bytes, str]:
-    """Return the device's forwarding entries as a map from MAC address to node address."""
+    """Return the VXLAN device's forwarding entries as a map from MAC address to node address."""
     found = await _entries(kernel, _AF_BRIDGE, index)
     return {_parse_mac(entry.get_attr("NDA_LLADDR")): entry.get_attr("NDA_DST") for entry in found}
 

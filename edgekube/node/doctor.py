@@ -1,4 +1,4 @@
-"""Runs the board checks on this node for `edgekube doctor --fleet`.
+"""Runs the hardware and system checks on this node for `edgekube doctor --fleet`.
 
 The checks run in a separate process, because they block and import many modules.
 """
@@ -17,9 +17,10 @@ TIMEOUT_SECONDS = 50.0
 
 
 async def send_checks(stream: Stream, lock: asyncio.Lock) -> None:
-    """Run the checks and send the results as an HTTP response.
+    """Run this node's `edgekube doctor` checks and send the results as an HTTP response.
 
-    The status and headers go to STDERR, and the body goes to STDOUT. `lock` allows only one run at a time.
+    The status and headers go to the stream's STDERR channel, and the body goes to its STDOUT channel. `lock`
+    allows only one run at a time.
 
     Raises:
         ServiceUnavailable: The checks could not run or timed out.
@@ -28,9 +29,14 @@ async def send_checks(stream: Stream, lock: asyncio.Lock) -> None:
         async with asyncio.timeout(TIMEOUT_SECONDS), lock:
             _, output, errors = await run_program(*COMMAND)
     except OSError as error:
-        raise ServiceUnavailable(f"the checks did not finish: {error.strerror or 'timed out'}") from error
+        raise ServiceUnavailable(
+            f"the node's hardware and system checks did not finish: {error.strerror or 'timed out'}"
+        ) from error
     if not output:
-        raise ServiceUnavailable(f"the checks did not run: {errors[-500:].decode(errors='replace').strip()}")
+        raise ServiceUnavailable(
+            "the node's hardware and system checks did not run: "
+            f"{errors[-500:].decode(errors='replace').strip()}"
+        )
     await stream.send(
         STDERR, msgspec.json.encode({"code": 200, "headers": {"Content-Type": "application/json"}})
     )

@@ -360,7 +360,10 @@ class Kubelet:
         )
 
     def _new_executor(self, worker_state: WorkerState) -> PodExecutor:
-        """Create the objects that perform the steps of one pod. They share the state of its worker."""
+        """Create the objects that set up, start and stop one pod.
+
+        They share the in-memory state of the pod's worker.
+        """
         tokens = PodTokens(self._reporter)
         sandbox_failures = SandboxFailures(worker_state, events=self.events, clock=self._clock)
         container_failures = ContainerFailures(worker_state, events=self.events, clock=self._clock)
@@ -481,9 +484,10 @@ class Kubelet:
             worker.wake()
 
     def set_hardware(self, status: HardwareStatus) -> None:
-        """Update the board's health and device status.
+        """Update the health and device status of the node's hardware.
 
-        If only the metrics have changed, they are reported with the next stats summary.
+        If only the hardware metrics have changed, they are sent later, with the next periodic metrics
+        summary.
         """
         previous = self._hardware
         self._hardware = status
@@ -537,7 +541,7 @@ class Kubelet:
                 self._group = None
 
     def _loops(self) -> Mapping[str, Loop]:
-        """Return the node-wide background loops, by name."""
+        """Return the kubelet's background loops that serve the whole node, keyed by loop name."""
         return {
             "containers": self._containers.run,
             "images": self._images.imported.run,
@@ -656,11 +660,17 @@ class Kubelet:
         return worker is not None and worker.state.final
 
     def _offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Return the offline run that replaces a pod. A pod that already has a worker is never replaced."""
+        """Return the local pod that started this Job pod's work while the node was offline.
+
+        Return None if there is no such pod, or if `pod` already has a worker.
+        """
         return None if pod.metadata.uid in self._workers else self._hooks.offline_run(pod)
 
     def _find_pod(self, key: Key, uid: str) -> core_v1.Pod | None:
-        """Return the local pod that corresponds to a pod in the API. An empty `uid` matches any UID."""
+        """Return the pod on this node that corresponds to a pod in the API, or None.
+
+        For a mirror pod, this is the static pod. An empty `uid` matches any UID.
+        """
         pod = self._cache.pods.get(key) or self._static.get(key)
         if pod is None or (uid and pod.metadata.uid != uid):
             return None
@@ -669,7 +679,10 @@ class Kubelet:
         return self._offline_run(pod) or pod
 
     def _is_known_pod(self, uid: str) -> bool:
-        """Return whether a pod still owns its resources on the node. A finished worker owns none."""
+        """Return whether a pod still owns its containers, network and files on the node.
+
+        A pod whose worker has finished owns nothing.
+        """
         worker = self._workers.get(uid)
         if worker is not None:
             return not worker.finished
@@ -704,7 +717,7 @@ class Kubelet:
                 worker.sources_changed()
 
     def _plugins_changed(self) -> None:
-        """Report changed devices or drivers, and retry the pods that waited for them without back-off."""
+        """Report that devices or drivers have changed, and immediately retry pods that wait for them."""
         self._status_changed.set()
         for worker in self._workers.values():
             if worker.state.sandbox or worker.state.failures:

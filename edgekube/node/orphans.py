@@ -56,11 +56,11 @@ class OrphanCleaner:
         self._backoff = Backoff[str](first=CGROUP_RETRY_SECONDS, limit=600.0)
 
     def request_scan(self) -> None:
-        """Schedule a search for orphans."""
+        """Schedule a scan for containers, directories and other leftovers of unknown pods."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Remove orphans whenever a scan is requested, until the task is canceled."""
+        """Remove leftovers of unknown pods whenever a scan is requested, until the task is canceled."""
         await self._pods_synced.wait()
         await self._containers.synced.wait()
         while True:

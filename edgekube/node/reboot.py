@@ -16,7 +16,8 @@ from edgekube.control.object_cache import Lister
 def reboot_command() -> Sequence[str]:
     """Return the command that reboots this machine, or () if the agent is not a systemd service.
 
-    This prevents an agent in a sandbox from rebooting its host, which is not the node.
+    An agent that is not a service may run in namespaces that only simulate a node, as with `edgekube up`. It
+    must not reboot the host.
     """
     is_service = os.getppid() == 1 and os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
     return ("systemctl", "reboot") if is_service and Path("/proc/1/comm").read_text() == "systemd\n" else ()

@@ -109,8 +109,8 @@ async def shut_down_pods(pods: Sequence[EvictablePod], *, grace: float, critical
 async def suspend_pods(workers: Sequence[PodWorker], *, grace: float) -> None:
     """Stop all containers within about `grace` seconds, so that they restart after the boot.
 
-    If there are critical pods, the last third of the time is reserved for them. Running pods with the restart
-    policy Never or OnFailure are marked as failed instead.
+    If there are critical pods, the last third of `grace` is reserved for them. Running pods with the restart
+    policy Never or OnFailure do not restart. They are marked as failed.
     """
     critical = grace / 3 if any(worker.active and is_critical(worker.pod) for worker in workers) else 0.0
     for group in shutdown_groups(workers, grace=grace, critical=critical):

@@ -116,7 +116,10 @@ class StreamServer:
         }
 
     async def serve(self, request: StreamRequest, stream: Stream) -> None:
-        """Serve one stream until it ends. Errors are sent to the client as a Status on the ERROR channel."""
+        """Serve one exec, attach, log or port-forward stream until it ends.
+
+        Errors are sent to the client as a Status object on the stream's ERROR channel.
+        """
         try:
             handler = self._handlers.get(request.kind)
             if request.kind == NODE_LOGS:
@@ -128,7 +131,7 @@ class StreamServer:
             elif request.kind == NODE_CONFIG:
                 await _send_config(stream, self._config)
             elif handler is None:
-                raise BadRequest(f"unknown stream {request.kind}")
+                raise BadRequest(f"unknown stream type {request.kind}")
             else:
                 await handler(request, stream, self._pod(request))
         except StatusError as error:
@@ -345,9 +348,9 @@ async def _relay(
     *,
     stdin_closed: asyncio.Event | None = None,
 ) -> int:
-    """Relay frames in both directions until the process's output ends, and return its exit code.
+    """Relay data between a client and a container process until the process's output ends.
 
-    `stdin_closed` is set when the client closes its stdin.
+    Return the process's exit code. The event `stdin_closed` is set when the client closes its stdin.
     """
     incoming = asyncio.ensure_future(_to_session(session, stream, stdin_closed))
     outgoing = asyncio.ensure_future(_from_session(session, stream, request))
@@ -365,7 +368,10 @@ async def _relay(
 
 
 async def _relay_until_stdin_closes(session: ProcessSession, stream: Stream, request: StreamRequest) -> int:
-    """Relay frames in both directions until the client closes stdin. The container keeps running."""
+    """Relay data between a client and a container until the client closes stdin.
+
+    The container keeps running.
+    """
     stdin_closed = asyncio.Event()
     relay = asyncio.ensure_future(_relay(session, stream, request, stdin_closed=stdin_closed))
     end = asyncio.ensure_future(stdin_closed.wait())

@@ -1,7 +1,7 @@
 """Sets the clock from the server on nodes that have no real-time clock and no NTP.
 
-A clock that NTP has synchronized is never changed. The last known good time is saved on disk. The clock is
-advanced to that time if it is behind, and it is never set to an earlier time.
+A clock that NTP has synchronized is never changed. The last known good time is saved on disk. If the clock is
+behind the saved time, the clock is advanced to it. The clock is never set to a time before the saved time.
 """
 
 import asyncio
@@ -31,11 +31,11 @@ SAVE_SECONDS = 86400.0
 
 
 def plan(now: float, server: ServerTime, *, round_trip: float, known: float) -> float:
-    """Return the number of seconds by which to step an unsynchronized clock, or 0 to leave it.
+    """Return the seconds by which to step an unsynchronized clock, or 0 to leave it unchanged.
 
     Args:
         now: The node's time when the server's response arrived, in Unix seconds.
-        server: The server's response.
+        server: The time that the server reported.
         round_trip: The duration of the request, in seconds.
         known: The last known good time, in Unix seconds.
     """
@@ -50,8 +50,8 @@ class TimeSync:
 
     Args:
         file: The file that stores the last known good time, in Unix seconds.
-        marker: A file that exists while the clock matches a synchronized server, like the marker file of
-            systemd-timesyncd.
+        marker: A file that exists while the node's clock matches a server whose own clock is synchronized. It
+            works like the marker file of systemd-timesyncd.
     """
 
     def __init__(self, clock: SystemClock, link: NodeLink, *, file: Path, marker: Path | None = None) -> None:
@@ -65,7 +65,7 @@ class TimeSync:
             self._known = 0
 
     async def run(self) -> None:
-        """Advance the clock to the last known good time, then follow the server until canceled."""
+        """Advance the clock to the last known good time, then sync it with the server until canceled."""
         behind = self._known - self._clock.now()
         if behind > TOLERANCE_SECONDS and not self._clock.is_synchronized():
             self._step(behind, "the last known good time")

@@ -1,7 +1,8 @@
-"""Holds the cluster objects that one node may see. The kubelet, the proxy and DNS read them here.
+"""Holds the cluster objects that one node may see.
 
-`node.link` fills the cache from the hub's messages and stores the objects on the node's disk. These
-components therefore keep working while the control plane is unreachable.
+The kubelet, the proxy and DNS read the objects here. `node.link` fills this cache from the server's messages
+and stores the objects on the node's disk. The kubelet, the proxy and DNS therefore keep working while the
+control plane is unreachable.
 """
 
 from dataclasses import dataclass, field

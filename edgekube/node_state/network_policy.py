@@ -50,24 +50,24 @@ class PeerQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def name(self) -> str:
-        """A hash that identifies the query. Equal queries have equal names."""
+        """A hash that identifies this peer selector. Equal selectors have the same hash."""
         return blake2b(msgspec.json.encode(self, order="sorted"), digest_size=8).hexdigest()
 
     @property
     def selects_all_pods(self) -> bool:
-        """Whether the query selects all pods of the cluster."""
+        """Whether this NetworkPolicy peer selector matches all pods of the cluster."""
         if self.namespaces is None or self.port:
             return False
         return selectors.is_empty(self.namespaces) and (self.pods is None or selectors.is_empty(self.pods))
 
     def __str__(self) -> str:
-        """Describe the query for messages, such as `pods role=api in namespaces team=one`."""
+        """Describe this peer selector for messages, as in `pods role=api in namespaces team=one`."""
         port = f"{self.protocol.lower()} port {self.port} of " if self.port else ""
         where = self.namespace or f"namespaces {_describe_selector(self.namespaces)}"
         return f"{port}pods {_describe_selector(self.pods)} in {where}"
 
     def matches(self, namespace: str, labels: Labels, namespace_labels: Labels) -> bool:
-        """Return True if the query selects a pod, ignoring its ports.
+        """Return True if this NetworkPolicy peer selector matches a pod, ignoring the pod's ports.
 
         Args:
             namespace: The name of the pod's namespace.
@@ -82,7 +82,10 @@ class PeerQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.pods is None or selectors.matches(self.pods, labels)
 
     def ports(self, pod: core_v1.Pod) -> tuple[int, ...]:
-        """Return the pod's port numbers for the query's named port, or (0,) if it names no port."""
+        """Return the numbers of the pod's ports that have the name `self.port`.
+
+        If this selector has no port name, return (0,), where 0 is a placeholder for "no port".
+        """
         return named_ports(pod, self.protocol, self.port) if self.port else (0,)
 
 
@@ -97,9 +100,10 @@ def _describe_selector(selector: meta_v1.LabelSelector | None) -> str:
 
 
 class PeerSlice(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The addresses of some of the pods that a PeerQuery selects.
+    """The addresses of some of the pods that a NetworkPolicy peer selector (PeerQuery) matches.
 
-    A query has several PeerSlices, as a Service has several EndpointSlices. `query` is the name of the query.
+    A PeerQuery has several PeerSlices, as a Service has several EndpointSlices. `query` is the name of the
+    PeerQuery.
     """
 
     metadata: meta_v1.ObjectMeta = meta_v1.ObjectMeta()
@@ -109,7 +113,7 @@ class PeerSlice(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PolicyRule(NamedTuple):
-    """An ingress or egress rule, with its peers and ports grouped by type."""
+    """A NetworkPolicy ingress or egress rule, with its peers and ports grouped by type."""
 
     any_peer: bool
     """The rule lists no peers, so it allows all."""
@@ -147,13 +151,16 @@ def _query(namespace: str, peer: networking_v1.NetworkPolicyPeer) -> PeerQuery:
 
 
 def named_port_queries(rule: PolicyRule) -> Iterator[PeerQuery]:
-    """Yield the queries that resolve the named ports of an egress rule on its peer pods."""
+    """Yield the pod selectors that resolve the named ports of an egress rule on its peer pods."""
     # A rule without peers applies to every pod that has such a port.
     yield from _with_ports((_ALL_PODS,) if rule.any_peer else rule.queries, rule)
 
 
 def ip_block_port_queries(rule: PolicyRule) -> Iterator[PeerQuery]:
-    """Yield the queries that resolve an egress rule's named ports for pods in its IP blocks."""
+    """Yield the pod selectors that resolve the named ports of a NetworkPolicy egress rule.
+
+    These selectors are for the rule's `ipBlock` peers.
+    """
     yield from _with_ports((_ALL_PODS,) if rule.ip_blocks else (), rule)
 
 
@@ -175,7 +182,10 @@ def policy_directions(policy: networking_v1.NetworkPolicy) -> tuple[bool, bool]:
 
 
 def peer_queries(policy: networking_v1.NetworkPolicy) -> dict[str, PeerQuery]:
-    """Return the peer queries that the server must resolve for a policy, by query name."""
+    """Return a NetworkPolicy's peer selectors that the server must resolve to pod addresses.
+
+    Each selector is keyed by the hash that identifies it.
+    """
     spec = policy.spec
     namespace = policy.metadata.namespace
     ingress, egress = policy_directions(policy)
@@ -213,7 +223,10 @@ def named_ports(pod: core_v1.Pod, protocol: str, name: str) -> tuple[int, ...]:
 
 
 def is_policy_target(pod: core_v1.Pod) -> bool:
-    """Return True if policies apply to a pod, which must not use the host network or be terminated."""
+    """Return True if NetworkPolicies apply to a pod.
+
+    They do not apply to pods that use the host network or have terminated.
+    """
     return not pod.spec.host_network and pod.status.phase not in TERMINAL_PHASES
 
 
@@ -233,5 +246,8 @@ def selects(policy: networking_v1.NetworkPolicy, pod: core_v1.Pod) -> bool:
 
 
 def bucket_of(node: str) -> int:
-    """Return the number of the PeerSlice that holds a node's pods."""
+    """Return the index of the PeerSlice that holds the addresses of a node's pods.
+
+    A PeerSlice is an object with some of the pod addresses that a NetworkPolicy peer selector matches.
+    """
     return crc32(node.encode()) % BUCKETS

@@ -20,9 +20,9 @@ Such a message can quote an image name, a registry's error or a probe's output.
 
 @dataclass(frozen=True, slots=True)
 class NodeEvent:
-    """An event that a node reports about an object. The hub turns it into a core/v1 Event.
+    """An event that a node reports about an object. The server turns it into a core/v1 Event.
 
-    `path`, `key` and `uid` identify the object. `type` is Normal or Warning.
+    `path`, `key` and `uid` identify the API object that the event is about. `type` is Normal or Warning.
     """
 
     path: str
@@ -40,10 +40,10 @@ class NodeEvent:
 
 
 class Reporter(Protocol):
-    """The interface through which a node reports to the control plane.
+    """The interface through which a node reports status, events and metrics to the control plane.
 
-    The reporting methods return immediately. A newer report replaces an older one about the same object, and
-    reports are repeated until they are confirmed.
+    The reporting methods return immediately. A newer report replaces an older report about the same object,
+    and reports are repeated until the server confirms them.
     """
 
     def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
@@ -97,7 +97,7 @@ class Reporter(Protocol):
         ...
 
     async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """Return the certificate for a pod's key.
+        """Request the certificate for a pod's podCertificate volume source from the server.
 
         Raises:
             Disconnected: The server is unreachable, or the certificate has not been issued yet.

@@ -28,7 +28,7 @@ RECOMMENDED = ("haproxy",)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BundleContents:
-    """The contents of a bundle.
+    """The contents of an offline installation bundle.
 
     Attributes:
         packages: edgekube's packages, one for each architecture.
@@ -48,7 +48,9 @@ class BundleContents:
 
 
 def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None]) -> None:
-    """Create the bundle in `folder`. An existing bundle is replaced only after the new one is complete.
+    """Create an offline installation bundle in `folder`.
+
+    An existing bundle is replaced only after the new one is complete.
 
     Args:
         say: Prints a progress message.
@@ -64,7 +66,9 @@ def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None])
     sources = {release: debian_sources(release, contents.mirror) for release in contents.releases}
     packages = {_field(package, "Architecture"): package for package in contents.packages}
     if len(packages) < len(contents.packages):
-        raise ProvisionError("--package: give one package for each architecture")
+        raise ProvisionError(
+            "--package: two packages have the same architecture. Pass only one package for each architecture"
+        )
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".bundle-") as work:
         new = Path(work, "bundle")
@@ -92,7 +96,7 @@ def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None])
 
 
 def seal(folder: Path) -> None:
-    """Add the installer and the checksums of all files."""
+    """Finish an offline installation bundle by adding its installer script and checksum file."""
     shutil.copyfile(Path(__file__).with_name(INSTALLER), folder / INSTALLER)
     write_checksums(folder)
 
@@ -104,12 +108,13 @@ def write_checksums(folder: Path) -> None:
 
 
 def verify(folder: Path, keyring: Path | None = None) -> None:
-    """Check the files of a bundle against its checksums.
+    """Check the files of an offline installation bundle against its checksums.
 
     Args:
-        folder: A bundle. With a keyring, it can also be a release that `make release` built.
-        keyring: Public keys. If given, one of them must have signed the checksums, and every file must be
-            listed.
+        folder: The bundle's directory. If `keyring` is given, it can also be a release that `make release`
+            built.
+        keyring: Public keys. If given, one of them must have signed the checksums, and the checksums must
+            list every file.
 
     Raises:
         ProvisionError: A file is missing, damaged or not signed.
@@ -129,14 +134,17 @@ def verify(folder: Path, keyring: Path | None = None) -> None:
     ]
     if keyring:
         problems += [
-            f"{name} is not signed (the checksums omit it)" for name in sorted(present - sums.keys())
+            f"{name} is not signed (the bundle's checksum file does not list it)"
+            for name in sorted(present - sums.keys())
         ]
     if problems:
-        raise ProvisionError(f"{folder}: {'; '.join(problems[:10])}. Copy or build it again.")
+        raise ProvisionError(
+            f"cannot verify the bundle {folder}: {'; '.join(problems[:10])}. Copy or build it again."
+        )
 
 
 def verify_released_package(package: Path, keyring: Path) -> None:
-    """Check that the signed checksums in the package's directory list this package.
+    """Check that a package is listed in the signed checksum file in the same directory.
 
     Raises:
         ProvisionError: No key in `keyring` signed this package.

@@ -1,6 +1,7 @@
-"""Store the settings that a machine's data depends on, as `edgekube install` last accepted them.
+"""Store the settings that cannot change freely because a machine's data depends on them.
 
-Every CLI command imports this module.
+Examples are data-dir, node-name and cluster-cidr. The file holds the values that `edgekube install` last
+accepted. Every CLI command imports this module.
 """
 
 import json
@@ -14,14 +15,14 @@ KEYS = ("data-dir", "run-dir", "cgroup-root", "node-name", *OF_CLUSTER)
 
 
 def encode(values: Mapping[str, Any]) -> bytes:
-    """Return the contents of the fixed settings file for a machine's settings."""
+    """Return the contents of the file that stores a machine's unchangeable settings (KEYS)."""
     return json.dumps({key: values[key] for key in KEYS if key in values}).encode() + b"\n"
 
 
 def applied_to(values: Mapping[str, Any], file: Path) -> dict[str, Any]:
-    """Return `values` with the settings in KEYS replaced by those in `file`.
+    """Return the settings in `values`, with the unchangeable ones taken from `file`.
 
-    The values are returned unchanged if the file cannot be read.
+    KEYS lists the unchangeable settings. If the file cannot be read, `values` is returned unchanged.
     """
     try:
         fixed = dict(json.loads(file.read_bytes()))

@@ -1,4 +1,4 @@
-"""Plan the file edits with which `edgekube doctor --fix` repairs failed preflight checks."""
+"""Compute the file edits with which `edgekube doctor --fix` repairs a machine's problems."""
 
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -28,12 +28,14 @@ EDITS: Mapping[str, Callable[[bytes, bytes], bytes]] = {
 
 
 def undo_log(root: Path) -> UndoLog:
-    """Return the undo log of the fixes applied to the machine at `root`."""
+    """Return the undo log of the `edgekube doctor --fix` edits on the machine at `root`."""
     return UndoLog(below(root, UNDO_FILE), root)
 
 
 def plan_fixes(failures: Iterable[PreflightFailure], root: Path) -> list[Step]:
-    """Return the steps that fix those failures that need only a changed line in a file.
+    """Return the steps that fix failed `edgekube doctor` checks by editing a line in a file.
+
+    Failures that need any other remedy are skipped.
 
     Raises:
         OSError: A file cannot be read.
@@ -48,7 +50,7 @@ def plan_fixes(failures: Iterable[PreflightFailure], root: Path) -> list[Step]:
 
 
 def plan_undo(root: Path) -> list[Step]:
-    """Return the steps that revert all fixes.
+    """Return the steps that revert all file edits made by `edgekube doctor --fix`.
 
     Raises:
         ProvisionError: Reverting would discard a later edit of a file.

@@ -1,6 +1,6 @@
-"""Plan the steps of `edgekube install`.
+"""Compute the steps of `edgekube install`.
 
-The plan writes the settings file, the token and the systemd units, and restarts each service whose
+The steps write the settings file, the join token and the systemd units, and restart each service whose
 configuration changed.
 """
 
@@ -24,8 +24,8 @@ RELOAD = RunCommand(("systemctl", "daemon-reload"))
 class DesiredInstallation:
     """The settings, services and program version that a machine should run.
 
-    `arguments` maps each service to its command line. `token` is the new content of the token file.
-    None keeps the file as it is, and empty bytes remove it.
+    `arguments` maps each service to its command line. `token` is the new content of the join token file. If
+    `token` is None, the file is left unchanged. If it is b"", the file is removed.
     """
 
     settings: Settings
@@ -37,9 +37,10 @@ class DesiredInstallation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedServices:
-    """The current state of a machine's services, keyed by unit name.
+    """The current state of a machine's systemd services, keyed by unit name.
 
-    `fingerprints` holds the result of `fingerprint` that each service recorded when it started.
+    `fingerprints` holds a hash of the arguments, unit file and edgekube build with which each service
+    started.
     """
 
     states: Mapping[str, UnitState]
@@ -47,7 +48,7 @@ class ObservedServices:
 
 
 def fingerprint(arguments: Sequence[str], *, unit: str, build: str) -> str:
-    """Return a digest of everything that a service reads only at startup.
+    """Return a SHA-256 hash of everything that an edgekube service reads only at startup.
 
     Args:
         arguments: The service's command line arguments.
@@ -95,7 +96,10 @@ def plan_install(
 
 
 def outdated_units(desired: DesiredInstallation, observed: ObservedServices) -> list[str]:
-    """Return the units that are not running, or that run with outdated flags, unit text or build."""
+    """Return the systemd units that are stopped or that run with an outdated configuration.
+
+    The configuration consists of the flags, the unit file and the edgekube build.
+    """
     texts = units.render(desired.settings, desired.program)
     outdated = []
     for service in desired.settings.services:

@@ -63,9 +63,10 @@ class ServiceNotifier:
 
     @contextlib.contextmanager
     def waiting(self, status: str) -> Iterator[None]:
-        """Keep the service reported as ready and alive while the block waits for something external.
+        """Keep reporting the service as ready and alive to systemd during a `with` block.
 
-        Nothing is sent if the block finishes within about a second.
+        Use this while the service waits for something external. Nothing is sent if the block finishes within
+        about a second.
         """
         done = threading.Event()
 
@@ -84,7 +85,7 @@ class ServiceNotifier:
             thread.join()
 
     async def watch(self, service: "asyncio.Task[None]", is_started: Callable[[], bool]) -> None:
-        """Await `service`, and meanwhile report its readiness and send watchdog pings.
+        """Await the task `service`, and meanwhile send readiness and watchdog pings to systemd.
 
         The pings stop if the event loop or the worker threads hang.
         """

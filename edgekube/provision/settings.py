@@ -82,7 +82,7 @@ class Settings:
 
     @property
     def services(self) -> tuple[str, ...]:
-        """The services that the role runs."""
+        """The edgekube services (server, agent or both) that the machine's role runs."""
         return ROLES.get(self.role, ())
 
     @property
@@ -111,7 +111,7 @@ def parse(content: bytes, source: object) -> Settings:
     except yaml.YamlError as error:
         raise ProvisionError(f"{source}: {error}") from error
     if not isinstance(tree, dict):
-        raise ProvisionError(f"{source}: must be lines of `key: value`")
+        raise ProvisionError(f"{source}: the settings must be lines of `key: value`")
     role = str(tree.pop("role", ""))
     if role and role not in ROLES:
         raise ProvisionError(f"{source}: role: must be server, agent or both, not {role}")
@@ -130,9 +130,10 @@ def load(root: Path = Path("/")) -> Settings:
 
 
 def in_effect(root: Path = Path("/")) -> Settings:
-    """Load a machine's settings, ignoring edits that `edgekube install` must validate first.
+    """Load the settings with which a machine's services would start now.
 
-    This raises the same errors as `load`.
+    Some settings, on which the stored data depends, take effect only after `edgekube install` has validated
+    them. Later edits of those settings are ignored. This raises the same errors as `load`.
     """
     written = load(root)
     return Settings(written.role, fixed_settings.applied_to(written.values, below(root, fixed_settings.FILE)))

@@ -20,11 +20,11 @@ from edgekube.lib.filesystem.files import sync_folder, write_atomic_on_fat
 
 
 class ProvisionError(EdgekubeError):
-    """A step cannot be planned or applied. The message explains how to proceed."""
+    """A provisioning step cannot be planned or applied. The message explains how to proceed."""
 
 
 class Step(Protocol):
-    """One change to a machine or an SD card."""
+    """A provisioning step, which makes one change to a machine or an SD card."""
 
     @property
     def summary(self) -> str:
@@ -32,11 +32,11 @@ class Step(Protocol):
         ...
 
     def diff(self) -> str:
-        """Return the unified diff, or "" if the step changes no text file."""
+        """Return the step's file changes as a unified diff, or "" if it changes no text file."""
         ...
 
     def apply(self) -> None:
-        """Make the change.
+        """Make the change that this provisioning step describes.
 
         Raises:
             ProvisionError: A command or precondition failed.
@@ -49,8 +49,8 @@ class Step(Protocol):
 class FileChange:
     """A step that creates, replaces or removes a file.
 
-    `before` or `after` is None if the file does not exist then. The content of a `secret` file is never
-    shown.
+    `before` is None if the file is created, and `after` is None if it is removed. The content of a `secret`
+    file is never shown.
     """
 
     path: Path
@@ -65,7 +65,7 @@ class FileChange:
         return f"{'remove' if self.after is None else 'write'} {self.path}"
 
     def diff(self) -> str:
-        """Return the unified diff."""
+        """Return the file change as a unified diff."""
         sides = (self.before, self.after)
         old_name, new_name = ("/dev/null" if each is None else str(self.path) for each in sides)
         if self.secret or any(b"\0" in each for each in sides if each):
@@ -86,17 +86,17 @@ class FileChange:
 
 @dataclass(frozen=True, slots=True)
 class RunCommand:
-    """A step that runs a command."""
+    """A provisioning step that runs a command."""
 
     argv: tuple[str, ...]
 
     @property
     def summary(self) -> str:
-        """The command line."""
+        """The command line that this step runs."""
         return shlex.join(self.argv)
 
     def diff(self) -> str:
-        """Return "", because the changes that a command makes are unknown."""
+        """Return an empty text diff, because the file changes that a command makes are unknown."""
         return ""
 
     def apply(self) -> None:
@@ -106,7 +106,7 @@ class RunCommand:
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """A step that calls a Python function."""
+    """A provisioning step that calls a Python function."""
 
     summary: str
     function: Callable[[], object]
@@ -116,7 +116,7 @@ class Action:
         return ""
 
     def apply(self) -> None:
-        """Call the function."""
+        """Call the Python function that implements this step."""
         self.function()
 
 
@@ -182,7 +182,7 @@ class UndoLog:
     root: Path
 
     def apply(self, steps: Iterable[Step]) -> None:
-        """Apply steps, and save each file's original content to disk before changing it."""
+        """Apply provisioning steps, and save each file's original content before changing the file."""
         originals = self._load()
         for step in steps:
             if isinstance(step, FileChange):
@@ -194,18 +194,21 @@ class UndoLog:
             step.apply()
 
     def plan_undo(self) -> list[Step]:
-        """Return the steps that restore every file byte for byte, and then remove the log."""
+        """Return the steps that restore every file in the undo log exactly, then remove the log."""
         steps: list[Step] = []
         for name, original in reversed(self._load().items()):
             path = self.root / name
             # The log may come from an untrusted SD card.
             if not path.resolve().is_relative_to(self.root.resolve()):
-                raise ProvisionError(f"{self.file}: {name} is outside {self.root}")
+                raise ProvisionError(f"cannot apply the undo log {self.file}: {name} is outside {self.root}")
             steps += plan_file(path, original.content, mode=original.mode & 0o777, secret=original.secret)
         return steps + plan_file(self.file, None, secret=True)
 
     def edited_by_others(self) -> list[Path]:
-        """Return the files that match neither their original content nor their first change."""
+        """Return the files in the undo log that another program or a user has edited.
+
+        Such a file has neither its original content nor the content that edgekube first wrote to it.
+        """
         known = {
             self.root / name: {each.written, _digest(each.content)} for name, each in self._load().items()
         }

@@ -71,7 +71,7 @@ class RestartUnit:
 
     @property
     def summary(self) -> str:
-        """The command line."""
+        """The systemctl command that this step runs."""
         return f"systemctl restart {self.unit}"
 
     def diff(self) -> str:

@@ -121,12 +121,12 @@ Slice=edgekube.slice
 
 
 def unit_name(service: str) -> str:
-    """Return the name of a service's unit."""
+    """Return the name of the systemd unit of an edgekube service."""
     return f"edgekube-{service}.service"
 
 
 def all_names() -> tuple[str, ...]:
-    """Return the names of all units that edgekube can install, in the order in which they stop."""
+    """Return the names of all systemd units that edgekube can install, in stop order."""
     return (*map(unit_name, STOP_ORDER), SLICE)
 
 
@@ -166,6 +166,6 @@ def _quoted(words: Sequence[str]) -> str:
     for word in words:
         if re.search(r"""["'\\$\x00-\x1f]""", word):
             raise ProvisionError(
-                f"{word!r}: a unit's paths cannot have quotes, backslashes, $ or line breaks"
+                f"{word!r}: a systemd unit's paths cannot have quotes, backslashes, $ or line breaks"
             )
     return " ".join(f'"{word}"' if " " in word else word for word in words).replace("%", "%%")

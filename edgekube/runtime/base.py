@@ -63,7 +63,7 @@ class PullTooLarge(RegistryUnavailable):
 
 
 class InvalidContainerSpec(ContainerRuntimeError):
-    """The specification cannot be satisfied (kubelet's CreateContainerError)."""
+    """The runtime cannot create a container with this spec (kubelet's CreateContainerError)."""
 
 
 class RuntimeHandlerNotFound(InvalidContainerSpec):
@@ -269,7 +269,10 @@ class ContainerManager(Protocol):
         ...
 
     async def remove_unused_volumes(self) -> None:
-        """Remove the image-declared volumes of containers that were not removed cleanly."""
+        """Remove leftover volumes that were created for the VOLUME instructions of images.
+
+        Such volumes remain if a container was not removed cleanly.
+        """
         ...
 
 
@@ -285,7 +288,7 @@ class ExecResult:
 
 
 class SessionManager(Protocol):
-    """Runs processes in containers and attaches to them."""
+    """Runs processes in containers (exec), and attaches to the containers' main processes."""
 
     async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> ProcessSession:
         """Start an additional process in a running container.
@@ -305,8 +308,8 @@ class SessionManager(Protocol):
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
         """Run a command in a container and wait for it to finish, like ExecSync in the CRI.
 
-        This is the low-overhead method for probes and lifecycle hooks. A failure either raises the same
-        errors as `exec` or appears as the exit code.
+        This is the low-overhead method for probes and lifecycle hooks. If the command cannot be run, this
+        method either raises the same errors as `exec` or reports the failure in the exit code.
         """
         ...
 
@@ -372,9 +375,9 @@ class ImageManager(Protocol):
         ...
 
     async def remove_partial_downloads(self) -> None:
-        """Delete the partial blobs of interrupted pulls to free disk space.
+        """Delete the partial blobs of interrupted image pulls to free disk space.
 
-        Those pulls can then no longer be resumed and start from the beginning.
+        Those pulls must then start again from the beginning.
         """
         ...
 

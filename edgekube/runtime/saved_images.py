@@ -104,7 +104,12 @@ def read_decompressed(path: Path) -> Iterator[bytes]:
 
 
 def read_image_names(path: Path) -> tuple[str, ...]:
-    """Return the names of all images in an archive. Raise the same errors as `read_images`."""
+    """Return the names of all images in an image archive.
+
+    Raises:
+        ValueError: The file is not an image archive, or it is incomplete.
+        OSError: The file cannot be read.
+    """
     return tuple(name for image in read_images(path) for name in image.names)
 
 
@@ -160,7 +165,7 @@ def _saved_image(names: tuple[str, ...], config: bytes) -> SavedImage:
 def _read(tar: tarfile.TarFile, name: str) -> bytes:
     file = tar.extractfile(name)
     if file is None:
-        raise ValueError(f"{name} is not a file")
+        raise ValueError(f"{name} is not a file in the archive")
     data = file.read(MAX_MANIFEST_BYTES + 1)
     if len(data) > MAX_MANIFEST_BYTES:
         raise ValueError(f"{name} has more than {MAX_MANIFEST_BYTES} bytes")

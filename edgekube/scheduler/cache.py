@@ -45,7 +45,7 @@ class SchedulerCache:
         return len(self._nodes)
 
     def snapshot(self) -> Snapshot:
-        """Return a view of the current state, which is valid until the next update."""
+        """Return a view of the cached nodes and pods, which is valid until the cache next changes."""
         nominated = {name: tuple(pods.values()) for name, pods in self._nominated.items()}
         return Snapshot(
             self._order,
@@ -62,7 +62,10 @@ class SchedulerCache:
         return self._nodes.get(name)
 
     def nominate(self, pod: PodInfo, node: str) -> None:
-        """Reserve capacity on `node` for a pod that preempted others. "" clears the reservation."""
+        """Reserve capacity on `node` for a pod that preempted other pods.
+
+        If `node` is "", the pod's reservation is removed.
+        """
         for name in tuple(self._nominated):
             pods = self._nominated[name]
             if pods.pop(pod.uid, None) is not None and not pods:
@@ -71,7 +74,7 @@ class SchedulerCache:
             self._nominated.setdefault(node, {})[pod.uid] = pod
 
     def nominated(self, node: str) -> tuple[PodInfo, ...]:
-        """Return the pods nominated to `node`."""
+        """Return the pods that have preempted other pods and are nominated to run on `node`."""
         return tuple(self._nominated.get(node, {}).values())
 
     def set_node(self, node: core_v1.Node) -> None:
@@ -132,7 +135,10 @@ class SchedulerCache:
         self._put(pod.of(placed), node)
 
     def forget(self, uid: str) -> None:
-        """Undo `assume`. A pod whose binding has been confirmed is kept."""
+        """Remove a pod that `assume` counted on a node before the pod was bound.
+
+        The pod is kept if the API server has already confirmed its binding.
+        """
         if uid in self._assumed:
             self.remove_pod(uid)
 

@@ -26,7 +26,10 @@ normalizing.
 
 
 class EquivalenceCache:
-    """An LRU cache with one evaluator per equivalence class, shared by all scheduler profiles."""
+    """An LRU cache of filter and score results for each group of pods with identical requirements.
+
+    All scheduler profiles share the cache.
+    """
 
     def __init__(self) -> None:
         self._evaluators: OrderedDict[tuple[int, bytes], NodeEvaluator] = OrderedDict()
@@ -34,7 +37,7 @@ class EquivalenceCache:
         """The number of evaluations that missed the cache."""
 
     def evaluator_for(self, pod: PodInfo, snapshot: Snapshot, plugins: Plugins) -> "NodeEvaluator":
-        """Return the evaluator that holds the cached results for this pod's equivalence class.
+        """Return the evaluator that caches the results for pods with the same requirements as `pod`.
 
         Args:
             pod: The pod to schedule.
@@ -56,7 +59,10 @@ class EquivalenceCache:
 
 
 def equivalence_class(pod: PodInfo) -> bytes:
-    """Encode the pod fields that cacheable plugins may read, for use as a cache key."""
+    """Return a cache key that is equal for pods with identical scheduling requirements.
+
+    The key encodes the only pod fields that plugins with cached results may read.
+    """
     spec = pod.pod.spec
     affinity = spec.affinity.node_affinity if spec.affinity else None
     names = (spec.node_name, [container.image for container in spec.containers])
@@ -67,7 +73,11 @@ def equivalence_class(pod: PodInfo) -> bytes:
 
 
 class NodeEvaluator:
-    """Runs the cacheable plugins on individual nodes for one equivalence class of pods."""
+    """Runs filter and score plugins on nodes, and caches the results.
+
+    One instance serves all pods with identical scheduling requirements. It runs only the plugins that are
+    marked `cacheable`.
+    """
 
     def __init__(self, pod: PodInfo, snapshot: Snapshot, plugins: Plugins, cache: EquivalenceCache) -> None:
         self._cache = cache
@@ -97,7 +107,7 @@ class NodeEvaluator:
                 self.relative.append(plugin)
 
     def evaluate(self, node: NodeInfo) -> Evaluation:
-        """Run all cacheable filters and scores on a node and cache the result."""
+        """Run the filter and score plugins marked `cacheable` on a node, and cache the result."""
         self._cache.evaluations += 1
         self.evaluations[node] = found = self._evaluate(node)
         return found

@@ -22,7 +22,10 @@ from edgekube.scheduler.queue import SchedulingQueue
 
 
 class EventHandlers:
-    """Watches every kind that the plugins read, and updates the cache and the queue."""
+    """Watches the API objects that scheduler plugins read.
+
+    It updates the scheduler's cache and its queue of pending pods when those objects change.
+    """
 
     def __init__(
         self,

@@ -25,7 +25,7 @@ NodeFilter = Callable[[NodeInfo], Sequence[str]]
 
 
 class UnschedulableAndUnresolvable(str):
-    """A reason for rejecting a node that preemption cannot resolve."""
+    """A reason for rejecting a node that would still apply if pods were preempted."""
 
     __slots__ = ()
 

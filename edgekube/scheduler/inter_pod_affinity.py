@@ -83,7 +83,7 @@ def _namespace_fits(term: Term, namespace: str, own_namespace: str, snapshot: Sn
 
 
 def _domains(term: Term, pod: PodInfo, snapshot: Snapshot) -> Counter[str]:
-    """Count the pods that match a term of `pod`, by topology domain."""
+    """Count the pods that match an affinity term of `pod`, by topology domain."""
     selector = term.label_selector
     own_namespace = pod.key.namespace
     counts: Counter[str] = Counter()

@@ -45,7 +45,7 @@ class PodInfo(msgspec.Struct, frozen=True, eq=False, gc=False):
     """The required anti-affinity terms, which also restrict pods that are scheduled later."""
 
     def of(self, pod: core_v1.Pod) -> "PodInfo":
-        """Return a copy for another version of the pod, without recomputing the requests."""
+        """Return a copy of this PodInfo for an updated Pod object, reusing the resource requests."""
         return msgspec.structs.replace(self, pod=pod)
 
     @property
@@ -86,7 +86,11 @@ def pod_info(pod: core_v1.Pod) -> PodInfo:
 
 @lru_cache(64)
 def _shared_requests(amounts: tuple[tuple[str, int], ...]) -> tuple[Resources, tuple[int, int]]:
-    """Return the requests and the scoring requests. The cache lets replicas share one copy."""
+    """Return a pod's resource requests as a dictionary, and as a (CPU, memory) pair.
+
+    The pair is used for scoring nodes, and has default values for missing requests. The result is cached, so
+    that identical pods share one copy.
+    """
     requests = dict(amounts)
     return requests, (requests.get("cpu") or DEFAULT_CPU, requests.get("memory") or DEFAULT_MEMORY)
 
@@ -190,20 +194,20 @@ class NodeInfo:
         self.images = {name: image.size_bytes or 0 for image in node.status.images for name in image.names}
 
     def add(self, pod: PodInfo) -> None:
-        """Add a pod and count its requests and host ports."""
+        """Add a pod to this node, and count its resource requests and host ports."""
         self.pods[pod.uid] = pod
         self._count(pod, 1)
         if pod.anti_affinity:
             self.pods_with_anti_affinity[pod.uid] = pod
 
     def replace_pod(self, pod: PodInfo) -> None:
-        """Replace a pod with a newer version that has the same requests."""
+        """Replace a pod on this node with a newer version that has the same resource requests."""
         self.pods[pod.uid] = pod
         if pod.anti_affinity:
             self.pods_with_anti_affinity[pod.uid] = pod
 
     def remove(self, uid: str) -> None:
-        """Remove a pod and release its requests and host ports."""
+        """Remove a pod from this node, and release its resource requests and host ports."""
         pod = self.pods.pop(uid, None)
         if pod is not None:
             self._count(pod, -1)
@@ -279,6 +283,6 @@ class Snapshot:
                 yield node, pod
 
     def replace_node(self, node: NodeInfo) -> "Snapshot":
-        """Return a copy of the snapshot in which `node` replaces the node of the same name."""
+        """Return a copy of this cluster state in which `node` replaces the node of the same name."""
         nodes = tuple(node if known.name == node.name else known for known in self.nodes)
         return replace(self, nodes=nodes, has_anti_affinity=True)

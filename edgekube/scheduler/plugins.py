@@ -63,7 +63,11 @@ class ScoreNormalization(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ScorePlugin:
-    """The definition of a score plugin. `cacheable` has the same meaning as in FilterPlugin."""
+    """The definition of a score plugin.
+
+    If `cacheable` is true, a node's score is reused for pods with identical requirements. See FilterPlugin
+    for the conditions.
+    """
 
     name: str
     make: PreScore

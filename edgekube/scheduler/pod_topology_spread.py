@@ -24,7 +24,7 @@ _LABEL = (
 
 
 def topology_spread(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
-    """Accept only nodes that keep the skew within maxSkew."""
+    """Accept only nodes on which the pod keeps its topology spread constraints within maxSkew."""
     constraints = _constraints_with_action(pod, "DoNotSchedule")
     if not constraints:
         return None
@@ -43,7 +43,11 @@ def topology_spread(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
 
 
 def spread_score(pod: PodInfo, snapshot: Snapshot) -> Callable[[NodeInfo], float] | None:
-    """Score a node by the number of matching pods in its topology domain. Lower is better."""
+    """Score a node by the pods in its topology domain that match the pod's spread constraints.
+
+    The score is the number of such pods, summed over the ScheduleAnyway constraints. For a pod without any
+    spread constraints, it is the number of pods on the node that have the same owner. Lower is better.
+    """
     soft = _constraints_with_action(pod, "ScheduleAnyway")
     if soft:
         counted = [(c.topology_key, _counts(c, pod, snapshot)) for c in soft]
@@ -60,7 +64,13 @@ def _constraints_with_action(pod: PodInfo, action: str) -> list[Constraint]:
 def _rule(
     constraint: Constraint, pod: PodInfo, snapshot: Snapshot
 ) -> tuple[Constraint, Mapping[str, int], int, int]:
-    """Return the constraint, its counts by domain, their minimum, and 1 if the pod matches it."""
+    """Compute the inputs of the skew check for one topology spread constraint.
+
+    Returns:
+        A tuple of the constraint, the number of matching pods in each topology domain, the smallest of those
+        numbers, and 1 or 0 for whether `pod` itself matches the constraint's selector. The smallest number is
+        replaced with 0 if there are fewer domains than `minDomains`.
+    """
     counts = _counts(constraint, pod, snapshot)
     few = len(counts) < (constraint.min_domains or 1)
     floor = 0 if few else min(counts.values(), default=0)
@@ -68,7 +78,11 @@ def _rule(
 
 
 def _counts(constraint: Constraint, pod: PodInfo, snapshot: Snapshot) -> Mapping[str, int]:
-    """Count the matching pods in each topology domain of the eligible nodes, including zeros."""
+    """Count the pods that match a topology spread constraint in each topology domain.
+
+    Only nodes that are eligible under the constraint count. Domains without matching pods are included with
+    0.
+    """
     selector = constraint.label_selector
     counts: Counter[str] = Counter()
     for node in snapshot.nodes:

@@ -30,7 +30,7 @@ TERMINATING_VICTIMS = "not eligible due to a terminating pod on the nominated no
 
 @dataclass(frozen=True, slots=True)
 class Preemption:
-    """A plan to evict `victims` from `node`.
+    """A decision to evict the pods in `victims` from `node` to make room for another pod.
 
     `budget_violations` is the number of victims whose eviction violates a PodDisruptionBudget.
     """
@@ -91,7 +91,11 @@ def find_preemption(
 
 
 def _matches_of_recount(pod: PodInfo, snapshot: Snapshot) -> int:
-    """Estimate how many term matches one run of the cluster-wide PreFilters costs."""
+    """Estimate the cost of running the PreFilter plugins that inspect the pods of all nodes.
+
+    The cost is the number of times that an affinity term or a topology spread constraint is evaluated in one
+    run for `pod`.
+    """
     spec = pod.pod.spec
     pod_affinity = spec.affinity.pod_affinity if spec.affinity else None
     terms = len(pod.anti_affinity) + len(spec.topology_spread_constraints)
@@ -102,7 +106,7 @@ def _matches_of_recount(pod: PodInfo, snapshot: Snapshot) -> int:
 
 @dataclass(slots=True)
 class _DryRun:
-    """Checks whether the pod would fit on a node after victims are removed."""
+    """Checks whether a pending pod would fit on a node after lower-priority pods are evicted."""
 
     pod: PodInfo
     snapshot: Snapshot
@@ -159,7 +163,10 @@ def _select_victims_on_node(
 def _pods_violating_budgets(
     pods: Iterable[PodInfo], budgets: Sequence[policy_v1.PodDisruptionBudget]
 ) -> frozenset[str]:
-    """Return the UIDs of the pods whose eviction, in the given order, violates a budget."""
+    """Return the UIDs of the pods whose eviction would violate a PodDisruptionBudget.
+
+    The pods are assumed to be evicted in the given order.
+    """
     allowed: dict[Key, int] = {
         key_of(budget): (budget.status.disruptions_allowed or 0) if budget.status else 0 for budget in budgets
     }
@@ -188,7 +195,10 @@ def _start_time(pod: PodInfo) -> float:
 
 
 def _by_disruption(choice: Preemption) -> tuple[float, ...]:
-    """Return a sort key: fewest budget violations, then lowest priorities, then fewest victims."""
+    """Return a key that sorts possible preemptions from least to most disruptive.
+
+    The key compares PodDisruptionBudget violations, then the victims' priorities, then the number of victims.
+    """
     highest = max(victim.priority for victim in choice.victims)
     oldest = min(_start_time(victim) for victim in choice.victims if victim.priority == highest)
     return (

@@ -1,4 +1,4 @@
-"""Carry out a preemption by evicting its victims and nominating the node."""
+"""Carry out a preemption by evicting lower-priority pods and nominating their node."""
 
 from collections.abc import Iterable
 
@@ -63,9 +63,9 @@ class Preemptor:
         return (str(failure), None) if found is None else (failure.message, found)
 
     async def preempt(self, pod: PodInfo, preemption: Preemption) -> None:
-        """Evict the victims and nominate the node for the pod.
+        """Evict the pods chosen for preemption, and nominate their node for `pod`.
 
-        Pods of lower priority lose their nomination to that node.
+        Lower-priority pods that were nominated for the same node lose their nomination.
         """
         for other in self._cache.nominated(preemption.node):
             if other.priority < pod.priority:

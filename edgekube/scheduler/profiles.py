@@ -31,10 +31,10 @@ R = TypeVar("R", bound=_NamedPlugin)
 
 
 def parse_profiles(configuration: Mapping[str, Any], available: Plugins) -> Mapping[str, Plugins]:
-    """Return the plugins of each profile, by scheduler name.
+    """Return the plugins of each scheduler profile, by scheduler name.
 
     Raises:
-        InvalidProfile: The configuration is invalid.
+        InvalidProfile: The KubeSchedulerConfiguration is invalid.
     """
     if configuration.get("kind") != KIND:
         raise InvalidProfile(f"kind: must be {KIND}")
@@ -66,7 +66,10 @@ def _check(plugins: Mapping[str, Any], available: Plugins, where: str) -> None:
 def _enabled_plugins(
     plugins: Iterable[R], points: Iterable[Mapping[str, Any]], configure: Callable[[R, Mapping[str, Any]], R]
 ) -> tuple[R, ...]:
-    """Apply the `disabled` and `enabled` lists of the extension points to a set of plugins."""
+    """Apply a scheduler profile's `disabled` and `enabled` lists to a set of plugins.
+
+    The lists come from the profile's extension points, such as `filter` and `multiPoint`.
+    """
     everything = {plugin.name: plugin for plugin in plugins}
     chosen = dict(everything)
     for point in points:

@@ -113,12 +113,15 @@ class SchedulingQueue:
             await self._event.wait()
 
     def mark_scheduled(self, uid: str) -> None:
-        """Record a successful attempt and remove the pod from the queue."""
+        """Record a successful scheduling attempt, and remove the pod from the queue."""
         self._record_attempt(uid, "scheduled")
         self.drop(uid)
 
     def mark_unschedulable(self, uid: str, plugins: frozenset[str]) -> None:
-        """Hold a pod until an event occurs that could change the result of these filters."""
+        """Hold an unschedulable pod until a cluster event occurs that might let it fit.
+
+        `plugins` names the filter plugins that rejected the pod.
+        """
         self._record_attempt(uid, "unschedulable")
         entry = self._entries.get(uid)
         self._in_flight.discard(uid)
@@ -135,7 +138,7 @@ class SchedulingQueue:
             self._push_after(uid, entry, MAX_UNSCHEDULABLE_SECONDS)
 
     def mark_failed(self, uid: str) -> None:
-        """Record an attempt that ended in an error, and retry the pod after a backoff."""
+        """Record that a pod's scheduling attempt ended in an error, and retry it after a backoff."""
         self._record_attempt(uid, "error")
         entry = self._entries.get(uid)
         self._in_flight.discard(uid)
@@ -148,7 +151,7 @@ class SchedulingQueue:
             self.attempts[entry.info.pod.spec.scheduler_name, result] += 1
 
     def on_cluster_event(self, change: ClusterEvent) -> None:
-        """Retry the unschedulable pods that this event may help."""
+        """Retry the unschedulable pods that this change in the cluster may make schedulable."""
         self._count += 1
         self._changes[change] = self._count
         for plugins in [plugins for plugins in self._unschedulable if self._may_help(change, plugins)]:
@@ -156,11 +159,11 @@ class SchedulingQueue:
                 self._retry_after_backoff(uid, self._entries[uid])
 
     def _may_help(self, change: ClusterEvent, plugins: frozenset[str]) -> bool:
-        """Return True if the event could change the result of one of these filters."""
+        """Return True if a cluster event could change the result of a filter named in `plugins`."""
         return any(change in self._events_by_filter.get(name, ALL_EVENTS) for name in plugins)
 
     def _leave_unschedulable(self, uid: str, entry: _Entry) -> None:
-        """Remove a pod from the set of unschedulable pods."""
+        """Remove a pod from the queue's set of unschedulable pods."""
         others = self._unschedulable.get(entry.rejected_by)
         if others is not None:
             others.discard(uid)
@@ -169,7 +172,7 @@ class SchedulingQueue:
         entry.rejected_by = frozenset()
 
     def _retry_after_backoff(self, uid: str, entry: _Entry) -> None:
-        """Requeue a pod after a backoff, so that frequent events do not retry it constantly."""
+        """Requeue a pod after a backoff, so that frequent cluster events do not cause constant retries."""
         self._leave_unschedulable(uid, entry)
         self._push_after(uid, entry, self._backoff.next(uid))
 

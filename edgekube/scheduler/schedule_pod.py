@@ -86,7 +86,11 @@ def schedule_pod(
 
 @dataclass(slots=True)
 class _FeasibleNodes:
-    """The feasible nodes with their evaluations, and the rejected nodes with the reasons."""
+    """The result of filtering the nodes for a pod.
+
+    It holds the feasible nodes with their plugin results, and the rejected nodes with the reasons for
+    rejecting them.
+    """
 
     feasible: list[NodeInfo] = field(default_factory=list)
     evaluations: list[Evaluation] = field(default_factory=list)
@@ -103,7 +107,11 @@ def _find_feasible_nodes(
     rest: NodeFilters,
     start: int,
 ) -> _FeasibleNodes:
-    """Evaluate nodes until enough are feasible. `rest` holds the uncached filters."""
+    """Run the filter plugins on nodes until enough nodes fit the pod.
+
+    The search begins at the node with index `start`. `evaluator` caches the results of some filters, and
+    `rest` holds the remaining filters.
+    """
     found = _FeasibleNodes()
     nodes = snapshot.nodes
     total = len(snapshot.nodes)
@@ -158,7 +166,9 @@ def run_pre_filters(pod: PodInfo, snapshot: Snapshot, plugins: Plugins) -> NodeF
 def run_filters(
     pod: PodInfo, node: NodeInfo, checks: NodeFilters, snapshot: Snapshot
 ) -> tuple[FilterPlugin, Sequence[str]] | None:
-    """Check whether a pod fits on a node, both with and without the pods nominated to it.
+    """Check whether a pod fits on a node.
+
+    The check runs both with and without the other pods that preemption has nominated to that node.
 
     Args:
         pod: The pod to schedule.
@@ -244,7 +254,7 @@ def _select_host(
 
 
 def _add_scores(totals: list[float], measures: Sequence[float], plugin: ScorePlugin) -> None:
-    """Normalize one plugin's scores and add them to the totals."""
+    """Normalize one plugin's score for each node, and add it to that node's total score."""
     low = min(measures)
     high = max(measures)
     if plugin.normalization is ScoreNormalization.NONE:
@@ -264,7 +274,7 @@ def _add_scores(totals: list[float], measures: Sequence[float], plugin: ScorePlu
 def _num_feasible_nodes_to_find(total: int, pod: PodInfo) -> int:
     """Return how many feasible nodes to find before scoring, using kube-scheduler's formula.
 
-    A pod without affinity or spread constraints needs only the minimum number.
+    For a pod without affinity or spread constraints, the result is at most MIN_FEASIBLE_NODES.
     """
     if total <= MIN_FEASIBLE_NODES or not (pod.pod.spec.affinity or pod.pod.spec.topology_spread_constraints):
         return min(total, MIN_FEASIBLE_NODES)

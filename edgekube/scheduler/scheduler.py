@@ -214,8 +214,8 @@ class Scheduler:
     def _should_schedule(self, pod: core_v1.Pod) -> bool:
         """Return True if a pod is ready to be scheduled by this scheduler.
 
-        The pod must use one of the profiles, have no scheduling gates, not be terminating, and have all its
-        ResourceClaims generated.
+        The pod's `schedulerName` must match one of the scheduler's profiles. The pod must also have no
+        scheduling gates, not be terminating, and have all its ResourceClaims generated.
         """
         return (
             (pod.spec.scheduler_name or DEFAULT_SCHEDULER) in self._profiles

@@ -109,7 +109,10 @@ def image_locality(pod: PodInfo, snapshot: Snapshot) -> NodeScore | None:
 
 
 def board_health(_pod: PodInfo, _: Snapshot) -> NodeScore:
-    """Prefer nodes without temperature, voltage, disk, Wi-Fi or pressure conditions."""
+    """Prefer nodes whose conditions report no problems.
+
+    The conditions cover temperature, voltage, the disk, Wi-Fi and resource pressure.
+    """
 
     def measure(node: NodeInfo) -> float:
         penalty = sum(

@@ -37,7 +37,10 @@ class VolumeBindings:
 
 
 def volume_binding(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilterRejected | None:
-    """Accept only nodes where every claim is bound or can be bound (VolumeBinding)."""
+    """Accept only nodes where each of the pod's PersistentVolumeClaims is bound or can be bound.
+
+    This is kube-scheduler's VolumeBinding plugin.
+    """
     found = _claims(pod, snapshot.storage)
     if isinstance(found, PreFilterRejected):
         return found

@@ -40,18 +40,21 @@ class CertificateRenewal:
         self._needs_retry = False
 
     async def run(self) -> None:
-        """Check the certificates periodically until the task is canceled."""
+        """Periodically renew the server's expiring certificates, until the task is canceled."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
             self.renew_if_due(datetime.now(UTC))
 
     def set_address(self, address: str) -> None:
-        """Reissue the certificates immediately, because the server's address has changed."""
+        """Reissue the server's certificates immediately, because its address has changed."""
         self.options = replace(self.options, advertise=address)
         self.renew_if_due(datetime.now(UTC))
 
     def renew_if_due(self, now: datetime) -> None:
-        """Renew the certificates that are due, and use them for new connections."""
+        """Renew the server's certificates if necessary, and use them for new connections.
+
+        For example, a certificate is renewed if it is past half its lifetime or lacks the server's address.
+        """
         try:
             if not credentials.renew(self.options, self._paths, now) and not self._needs_retry:
                 return

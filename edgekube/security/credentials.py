@@ -1,7 +1,7 @@
-"""Create the server's keys, certificates and tokens, and renew the certificates when they are due.
+"""Create the server's keys, certificates and tokens, and renew certificates before they expire.
 
-A board has no battery-backed clock and can boot with any date. Certificates are therefore not renewed while
-the clock is implausibly far from the time of the last write to the store.
+A Raspberry Pi has no battery-backed clock and can boot with any date. Certificates are therefore not renewed
+while the clock is implausibly far from the time of the last write to the store.
 """
 
 import logging
@@ -43,7 +43,8 @@ TOUCH_AFTER = timedelta(days=30)
 class Authorities:
     """The cluster's certificate authorities (CAs).
 
-    Each audience has its own CA, and does not accept certificates that another CA has signed.
+    Each purpose, such as API clients or MQTT, has its own CA. A certificate from one CA is not accepted for
+    another purpose.
     """
 
     server: pki.KeyPair
@@ -152,7 +153,8 @@ def _multi_server_leaves(
 ) -> list[tuple[str, pki.KeyPair, pki.Subject]]:
     """Return the additional certificates that a server needs in a multi-server control plane.
 
-    One is for etcd and the other servers, and one is for this server's stream gateway.
+    The `peer` certificate is for connections to etcd and the other servers. The `streams` certificate is for
+    the MQTT client that carries logs, exec, attach and port-forward.
     """
     hosts = (options.advertise,)
     return [
@@ -185,9 +187,10 @@ def find_clock_problem(paths: ServerPaths, now: datetime) -> str:
 
 
 def _touch_idle_data(paths: ServerPaths, now: datetime) -> None:
-    """Refresh the modification time of an idle store.
+    """Update the modification time of the store's file if it has not been written recently.
 
-    Otherwise, a cluster that writes nothing would eventually treat a correct clock as wrong.
+    The server treats a clock that is far from that time as wrong. Without this update, an idle cluster would
+    eventually reject a correct clock.
     """
     newest = max(_data_files(paths), key=os.path.getmtime, default=None)
     if newest is not None and newest.stat().st_mtime < (now - TOUCH_AFTER).timestamp():

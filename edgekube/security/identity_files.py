@@ -18,7 +18,9 @@ A server that has these files can reissue all other certificates.
 
 
 def read_identity_files(root: Path) -> dict[str, bytes]:
-    """Return the contents of the identity files, keyed by their path relative to `root`.
+    """Read the files that identify the cluster, such as its CAs.
+
+    Return their contents, keyed by their path relative to `root`.
 
     Raises:
         OSError: A file cannot be read.
@@ -28,7 +30,9 @@ def read_identity_files(root: Path) -> dict[str, bytes]:
 
 
 def write_identity_files(root: Path, files: Mapping[str, bytes]) -> None:
-    """Write the identity files under `root`. Entries of `files` with any other path are ignored.
+    """Write the files that identify the cluster, such as its CAs, under `root`.
+
+    Entries of `files` that are not on the fixed list of such files are ignored.
 
     Raises:
         OSError: A file cannot be written.

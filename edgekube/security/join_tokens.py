@@ -32,7 +32,11 @@ class InvalidToken(EdgekubeError):
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """A parsed join token. `authority` is the CA hash. `id` and `secret` are "" in the short form."""
+    """A parsed token with which a node joins the cluster.
+
+    `authority` is the hash of the cluster's CA certificate. `id` and `secret` are "" if the token contains
+    only that hash.
+    """
 
     authority: str
     id: str

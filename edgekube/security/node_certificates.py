@@ -36,7 +36,10 @@ VALIDITY = re.compile(rb"\x30.\x17\x0d(\d{12})Z\x17\x0d(\d{12})Z", re.DOTALL)
 
 
 async def keep_renewed(link: NodeLink, paths: AgentPaths) -> None:
-    """Renew the certificates whenever they are due and the node is connected. Run until canceled."""
+    """Keep renewing the node's certificates before they expire, until the task is canceled.
+
+    A renewal is attempted only while the node is connected to the server.
+    """
     while True:
         is_due = is_renewal_due(paths.broker_certificate.read_bytes(), datetime.now(UTC))
         if is_due and link.connected:
@@ -59,15 +62,17 @@ def is_renewal_due(certificate: bytes, now: datetime) -> bool:
 
 
 async def renew(requests: Requests, paths: AgentPaths) -> None:
-    """Request new certificates for the node's key and save them. The next connection uses them.
+    """Request new certificates for the node's key from the server, and save them.
+
+    The next connection uses them.
 
     Raises:
-        Disconnected: The request could not be created, or the server did not respond.
+        Disconnected: The certificate signing request could not be created, or the server did not respond.
     """
     program = (sys.executable, "-m", __name__, str(paths.key))
     exit_code, request, _ = await run_program(*program, capture_stderr=False)
     if exit_code:
-        raise Disconnected("could not create a certificate signing request")
+        raise Disconnected("could not create a certificate signing request to renew the node's certificates")
     save_certificates(await requests.certificate(request), paths)
     log.info("renewed the node's certificates")
 
@@ -75,7 +80,7 @@ async def renew(requests: Requests, paths: AgentPaths) -> None:
 def save_certificates(certificates: bytes, paths: AgentPaths) -> None:
     """Save the node's two client certificates.
 
-    The broker certificate is written last, because its age decides whether renewal is due.
+    The certificate for the MQTT broker is written last, because its age determines when both are renewed.
 
     Args:
         certificates: The API server client certificate followed by the broker client certificate, as PEM.

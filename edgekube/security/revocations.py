@@ -28,13 +28,14 @@ TOKEN_FIELDS = f"metadata.namespace={join_tokens.NAMESPACE},type={join_tokens.SE
 
 
 class Revocations(Generic[T]):
-    """A persistent record of the objects of one resource whose credentials were revoked.
+    """A persistent list of deleted objects whose credentials must stay revoked.
 
-    Objects are recorded by UID. A UID can reappear only when a snapshot is restored.
+    Each instance tracks one resource, such as Nodes. Objects are recorded by UID. A deleted object's UID can
+    reappear only when a snapshot is restored.
 
     Args:
         file: The JSON file that maps each revoked UID to its credential.
-        resource: The resource to track.
+        resource: The API resource to track.
         credential: A function that returns a non-secret identifier of the credential that an object grants,
             or "" if it grants none.
         fields: A field selector that limits the tracked objects.
@@ -55,13 +56,14 @@ class Revocations(Generic[T]):
 
     @property
     def has_pending_revocations(self) -> bool:
-        """Whether there are revocations that the next server start must still apply."""
+        """Whether restored Nodes or join tokens must still be deleted when the server next starts."""
         return self._pending_file.exists()
 
     def revoke_at_next_start(self, names: Sequence[str]) -> None:
-        """Make the next server start delete the restored objects with these names.
+        """Schedule the objects with these names for deletion when the server next starts.
 
-        The names replace those of any earlier call.
+        This revokes Nodes or join tokens that a restored snapshot contains. The names replace those of any
+        earlier call.
 
         Raises:
             OSError: The list of names cannot be written.
@@ -72,9 +74,9 @@ class Revocations(Generic[T]):
             self._pending_file.unlink(missing_ok=True)
 
     async def delete_restored(self, client: Client) -> list[T]:
-        """Delete the revoked objects that a restore brought back, and return the remaining objects.
+        """Delete the revoked Nodes or join tokens that restoring a snapshot brought back.
 
-        Call this before the server handles any request from a node.
+        Return the objects that remain. Call this before the server handles any request from a node.
         """
         objects = (await client.list(self._resource, fields=self._fields)).items
         if self.has_pending_revocations:
@@ -91,12 +93,13 @@ class Revocations(Generic[T]):
         return remaining
 
     def update(self, objects: Iterable[T]) -> None:
-        """Record the credentials that have disappeared since the last call.
+        """Mark the credentials of Nodes or join tokens deleted since the last call as revoked.
 
-        A credential that has been granted again is removed from the record.
+        `objects` are all Nodes or join token Secrets that exist now. If one of them grants a revoked
+        credential again, that credential no longer counts as revoked.
 
         Raises:
-            OSError: The record cannot be written.
+            OSError: The file of revoked credentials cannot be written.
         """
         present = self._credentials(objects)
         granted = set(present.values())
@@ -124,14 +127,14 @@ class Revocations(Generic[T]):
 
 
 def removed_boards(folder: Path) -> Revocations[core_v1.Node]:
-    """Return the record of deleted Nodes, which is stored in `folder`."""
+    """Return the persistent list of deleted Nodes, which is kept in `folder`."""
     return Revocations(folder / "deleted-nodes.json", NODES, credential=_board_key)
 
 
 def spent_tokens(folder: Path) -> Revocations[core_v1.Secret]:
-    """Return the record of deleted and used-up join tokens, which is stored in `folder`.
+    """Return the persistent list of deleted and used-up join tokens, which is kept in `folder`.
 
-    It covers the tokens of both nodes and servers.
+    It covers the join tokens of both nodes and servers.
     """
     return Revocations(folder / "spent-tokens.json", SECRETS, credential=_usable_token, fields=TOKEN_FIELDS)
 

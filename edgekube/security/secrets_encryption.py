@@ -87,7 +87,7 @@ def encode_configuration(keys: Mapping[str, bytes]) -> bytes:
 
 
 def new_key() -> Keys:
-    """Generate a random key whose name contains the current time."""
+    """Generate a random key for encrypting Secrets. The key's name contains the current time."""
     return {
         f"aesgcmkey-{datetime.now(UTC):%Y%m%dT%H%M%S}-{secrets.token_hex(2)}": secrets.token_bytes(KEY_BYTES)
     }
@@ -131,7 +131,7 @@ class SecretsEncryption:
 
     @property
     def keys(self) -> Mapping[str, bytes]:
-        """All keys with which stored values may be encrypted."""
+        """All encryption keys that may have been used for the stored Secrets, by name."""
         return self._keys
 
     async def run(self) -> None:
@@ -183,7 +183,10 @@ class SecretsEncryption:
         return path.exists() and time.time() - path.stat().st_ctime < RESTORE_UNDO_SECONDS
 
     async def _finish_rotation(self) -> int:
-        """Re-encrypt all Secrets with the first key, drop the other keys and return the count."""
+        """Re-encrypt all Secrets with the current key, and delete the other encryption keys.
+
+        Return the number of Secrets that were re-encrypted.
+        """
         count = await self.store.reencrypt()
         current = dict([next(iter(self._keys.items()))])
         await self._save_keys(current)
@@ -193,13 +196,16 @@ class SecretsEncryption:
     async def handle_status(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Handle a request for the names of the encryption keys. Only administrators are allowed."""
+        """Handle a request for the names of the keys that encrypt Secrets.
+
+        Only administrators are allowed.
+        """
         return forbid_unless_admin(user) or _json({"keys": list(self._keys), "encrypted": 0})
 
     async def handle_rotation(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Handle a request to rotate the encryption key. Only administrators are allowed."""
+        """Handle a request to rotate the key that encrypts Secrets. Only administrators are allowed."""
         if refused := forbid_unless_admin(user):
             return refused
         try:
@@ -213,7 +219,7 @@ def forbid_unless_admin(user: User | None) -> tuple[int, str, bytes] | None:
     """Return a 403 response unless the user is in `system:masters`, in which case return None."""
     if user is not None and MASTERS in user.groups:
         return None
-    error = Forbidden("only system:masters may do this, because it affects every Secret")
+    error = Forbidden("only system:masters may make this request, because it affects every Secret")
     return error.code, "application/json", msgspec.json.encode(error.tree())
 
 

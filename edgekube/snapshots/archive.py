@@ -31,7 +31,7 @@ class SnapshotContent(msgspec.Struct, frozen=True):
     """The decrypted contents of a snapshot.
 
     `keys` holds the Secret encryption keys by name, with the current key first. `state` is the store's
-    database file. `files` holds the cluster's identity files.
+    database file. `files` holds the cluster's CAs, service account signing key and name.
     """
 
     keys: dict[str, bytes]
@@ -109,7 +109,10 @@ class Snapshots:
     async def get_key(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Handle a request for the snapshot key, in hexadecimal. Only administrators are allowed."""
+        """Handle an administrator's HTTP request for the key that encrypts snapshots.
+
+        The key is returned in hexadecimal. Other users are rejected.
+        """
         return forbid_unless_admin(user) or (200, "text/plain", f"{self._key.hex()}\n".encode())
 
     def _encrypt(self, path: Path) -> bytes:

@@ -28,7 +28,7 @@ PRE_RESTORE_IDENTITY_DIR = "identity.before-restore"
 
 
 class RestoreError(EdgekubeError):
-    """The snapshot was not restored, and nothing was changed."""
+    """The snapshot was not restored, and the server's data was not changed."""
 
 
 class _Meta(msgspec.Struct, rename="camel"):
@@ -55,8 +55,8 @@ class ClusterIdentity:
 class OpenedSnapshot:
     """A decrypted snapshot.
 
-    `state` is the path of the store's database file. `keys` are the keys that encrypt the Secrets in it.
-    `key` is the key with which the snapshot itself was encrypted.
+    `state` is the path of the store's database file. `keys` holds the encryption keys of the Secrets in that
+    database. `key` is the encryption key of the snapshot file itself.
     """
 
     state: Path
@@ -126,7 +126,10 @@ def pre_restore_file(paths: ServerPaths) -> Path:
 
 
 def pre_restore_snapshot(paths: ServerPaths) -> OpenedSnapshot:
-    """Return the store and the identity files from before the last restore, as a snapshot."""
+    """Return a snapshot of the server's state as it was before the last restore.
+
+    It consists of the store and the files that identify the cluster, such as its CAs.
+    """
     return OpenedSnapshot(
         pre_restore_file(paths), files=read_identity_files(paths.root / PRE_RESTORE_IDENTITY_DIR)
     )
@@ -208,8 +211,8 @@ def _starts_with(file: Path, magic: bytes) -> bool:
 def restore_snapshot(paths: ServerPaths, snapshot: OpenedSnapshot) -> None:
     """Replace the server's state with a snapshot, and keep a copy of the previous state.
 
-    The snapshot's Secret encryption keys are first added to the server's keys. At its next start, the server
-    re-encrypts all Secrets with its own key.
+    The keys that encrypt the snapshot's Secrets are first added to the server's keys. At its next start, the
+    server re-encrypts all Secrets with its own key.
 
     Raises:
         StoreError: The store cannot be replaced. The previous state is then unchanged.

@@ -56,7 +56,7 @@ class ScheduledSnapshots:
     async def run(self, schedule: str) -> None:
         """Take snapshots on a cron schedule until canceled.
 
-        If a snapshot was due while the server was off, one is taken immediately.
+        If a scheduled time passed while the server was off, a snapshot is taken immediately.
         """
         times = cron.parse(schedule)
         last = max((file.stat().st_mtime for file in self._files().values()), default=time.time())

@@ -69,7 +69,10 @@ class KeyExists(StoreError):
 
 
 class RevisionMismatch(StoreError):
-    """The key's revision differs from the expected one. `current` is None if the key does not exist."""
+    """The key's revision differs from the revision that the caller expected.
+
+    `current` is the key's current record, or None if the key does not exist.
+    """
 
     def __init__(self, key: str, current: Record | None) -> None:
         super().__init__(f"{key} changed")
@@ -88,7 +91,7 @@ class Compacted(StoreError):
 
 
 class FutureRevision(StoreError):
-    """A list requested a revision that the store has not reached yet."""
+    """The caller tried to list keys at a revision that the store has not reached yet."""
 
 
 class StoreUnavailable(StoreError):
@@ -140,8 +143,9 @@ class Store(Protocol):
 
         Args:
             expected: The key's current revision.
-            durability: Whether and how soon the deletion must reach the disk. If all writes of the key were
-                at least this durable, the deletion is as certain to persist as they were.
+            durability: Whether and how soon the deletion must reach the disk. The deletion has the same
+                guarantee as a write with this durability, provided that no write of the key used a weaker
+                one.
 
         Returns:
             The last value, with the revision of the deletion.
@@ -155,10 +159,11 @@ class Store(Protocol):
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
         """Yield batches of changes under `prefix` that are newer than revision `after`, in order.
 
-        Each change is handed to watchers before the write that caused it returns.
+        Watchers receive a change before the call that made the change returns.
 
         Raises:
-            Compacted: `after` is too old, or the consumer fell too far behind. It must list again.
+            Compacted: `after` is too old, or the caller fell too far behind. The caller must list the keys
+                again.
         """
         ...
 

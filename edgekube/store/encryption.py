@@ -32,7 +32,10 @@ PAGE_SIZE = 100
 
 
 class ValueCipher:
-    """Encrypts with the first of its named keys, and decrypts with any of them."""
+    """Encrypts and decrypts stored values with a list of named keys.
+
+    The first key is used for encryption. Any of the keys can be used for decryption.
+    """
 
     def __init__(self, keys: Mapping[str, bytes]) -> None:
         self._keys = {name.encode(): AESGCM(key) for name, key in keys.items()}
@@ -54,7 +57,9 @@ class ValueCipher:
             return stored
         name, _, sealed = stored[len(ENCRYPTED_PREFIX) :].partition(b":")
         if (key := self._keys.get(name)) is None:
-            raise StoreUnavailable(f"{path}: the encryption key {name.decode(errors='replace')!r} is missing")
+            raise StoreUnavailable(
+                f"cannot decrypt {path}: the encryption key {name.decode(errors='replace')!r} is missing"
+            )
         try:
             return key.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], path.encode())
         except InvalidTag as error:
@@ -98,7 +103,10 @@ class EncryptedStore:
     async def put(
         self, key: str, value: bytes, *, expected: int, durability: Durability = Durability.DURABLE
     ) -> Record:
-        """Write a value, encrypting it if its key is under one of the prefixes. See `Store.put`."""
+        """Write a value, encrypting it if its key has a prefix that is configured for encryption.
+
+        See `Store.put`.
+        """
         if not key.startswith(self._prefixes):
             return await self._store.put(key, value, expected=expected, durability=durability)
         with self._decrypt_conflicts(key):
@@ -133,7 +141,10 @@ class EncryptedStore:
         await self._store.close()
 
     async def reencrypt(self) -> int:
-        """Rewrite all values that are not encrypted with the current key, and return their number."""
+        """Rewrite all values that are not encrypted with the current key.
+
+        Return the number of rewritten values.
+        """
         total = 0
         while count := sum([await self._reencrypt(prefix) for prefix in self._prefixes]):
             # Repeat, because a write in progress may have added another value with an old key.
@@ -188,7 +199,10 @@ class EncryptedStore:
 
     @contextmanager
     def _decrypt_conflicts(self, key: str) -> Iterator[None]:
-        """Decrypt the current record that the exception of a rejected write carries."""
+        """Decrypt the stored record that a write conflict error from the `with` block carries.
+
+        These errors are KeyExists and RevisionMismatch.
+        """
         try:
             yield
         except KeyExists as error:

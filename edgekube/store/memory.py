@@ -81,7 +81,10 @@ class MemoryStore:
         return record
 
     def apply(self, event: StoreEvent) -> None:
-        """Apply a change without checking preconditions, such as one from the store that this one copies."""
+        """Apply a change without checking the key's revision.
+
+        This is used, for example, to replicate the changes of another store.
+        """
         record = event.record
         key = event.record.key
         previous = self._records.get(key)
@@ -94,7 +97,10 @@ class MemoryStore:
         self._history.publish([StoreEvent(record, previous, event.deleted)], record.revision)
 
     def replace(self, page: RecordPage) -> None:
-        """Replace all contents with a copy of another store. Open watches raise Compacted."""
+        """Replace all contents with the records in `page`, which come from another store.
+
+        Open watches raise Compacted, so their callers must list the keys again.
+        """
         self._records = {record.key: record for record in page.records}
         self._keys = sorted(self._records)
         self._history.restart(page.revision)

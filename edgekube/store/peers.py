@@ -50,22 +50,25 @@ class PeerConnection:
 
     @classmethod
     async def open(cls, endpoint: tuple[str, int], context: ssl.SSLContext) -> "PeerConnection":
-        """Connect to another server. Raise StoreUnavailable if that fails."""
+        """Connect to another server. Raise StoreUnavailable if the connection cannot be opened."""
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 return cls(*await asyncio.open_connection(*endpoint, ssl=context))
         except OSError as error:
             raise StoreUnavailable(
-                f"server {endpoint[0]} port {endpoint[1]}: {str(error) or 'timed out'}"
+                f"cannot connect to server {endpoint[0]} port {endpoint[1]}: {str(error) or 'timed out'}"
             ) from error
 
     @property
     def is_open(self) -> bool:
-        """Whether the connection is open for sending."""
+        """Whether the connection to the other server is open for sending."""
         return not self._writer.is_closing()
 
     def notify(self, method: str, argument: object) -> None:
-        """Send a notification. The peer handles it before anything that is sent later."""
+        """Send the other server a notification, which is a call without a response.
+
+        That server handles the notification before anything that is sent later.
+        """
         self._send(_Frame(0, method, msgspec.msgpack.encode(argument)))
 
     async def call(self, method: str, argument: object, *, returns: type[T]) -> T:
@@ -92,7 +95,10 @@ class PeerConnection:
         return msgspec.msgpack.decode(frame.body, type=returns)
 
     async def run(self, methods: PeerMethods) -> None:
-        """Handle the peer's frames until the connection ends, then let running calls finish."""
+        """Handle the other server's calls and responses until the connection ends.
+
+        Calls that are still running at that point are allowed to finish.
+        """
         async with asyncio.TaskGroup() as group:
             try:
                 while frame := await self._receive():
@@ -106,7 +112,7 @@ class PeerConnection:
                 self.close()
 
     def close(self) -> None:
-        """Close the connection and fail all pending calls."""
+        """Close the connection to the other server, and fail all pending remote calls."""
         abort(self._writer.transport)
         for call_id in self._calls:
             self._complete_call(_Frame(call_id, "", b"", "the connection to the other server was lost"))
@@ -120,7 +126,10 @@ class PeerConnection:
 
     async def _handle(self, frame: _Frame, methods: PeerMethods) -> object:
         if frame.method not in methods:
-            raise StoreUnavailable(f"the other server has no method {frame.method!r}: its version differs")
+            raise StoreUnavailable(
+                f"the other server has no method {frame.method!r}: its version differs. Run the same "
+                "edgekube version on all servers"
+            )
         argument_type, handler = methods[frame.method]
         return await handler(self, msgspec.msgpack.decode(frame.body, type=argument_type))
 

@@ -1,7 +1,7 @@
 """The store for a cluster with several servers.
 
-Durable keys are stored in etcd. Volatile keys are kept in the leader's memory and copied to the followers
-(see `volatile`).
+Most keys are stored in etcd, and are called durable. The others, called volatile, are kept in the memory of
+the elected leading server and copied to the other servers (see `volatile`).
 """
 
 import asyncio
@@ -34,11 +34,11 @@ RETRY_SECONDS = 0.05
 
 
 class ReplicatedStore:
-    """A Store that keeps durable keys in etcd and volatile keys in replicated memory.
+    """A Store that keeps durable keys in etcd, and volatile keys in the memory of all servers.
 
-    The two kinds of keys have separate revisions, so one list or watch covers only one kind. Volatile keys
-    are available only while `leading` or `follow` is active. `changed` is notified when either of them starts
-    or ends.
+    The two kinds of keys have separate revisions, so a list or watch covers only one kind. Volatile keys are
+    available only while this server is the leader (`leading`) or is connected to the leader (`follow`). The
+    `changed` signal fires when either state starts or ends.
     """
 
     def __init__(self, durable: EtcdStore, keys: VolatileKeys) -> None:
@@ -50,12 +50,12 @@ class ReplicatedStore:
 
     @property
     def has_leader(self) -> bool:
-        """Whether this server is the leader or is connected to the leader."""
+        """Whether this server is the elected leader of the servers or is connected to that leader."""
         return self._leader is not None
 
     @property
     def methods(self) -> PeerMethods:
-        """The methods that followers call on the leader."""
+        """The remote calls that the other servers can make to this server while it is the leader."""
         return {
             "follow": (str, lambda peer, name: self._primary().add_follower(peer, name)),
             "write": (VolatileWrite, lambda _peer, write: self._primary().write(write)),
@@ -63,40 +63,52 @@ class ReplicatedStore:
         }
 
     async def get(self, key: str) -> Record | None:
-        """Return the record of `key`. Call `sync` first to get the latest state of a volatile key."""
+        """Return the record of `key`, or None if the key does not exist.
+
+        Some keys are kept in the leading server's memory. Call `sync` first to get their latest state.
+        """
         return await self._store_for(key).get(key)
 
     async def list(self, prefix: str, *, limit: int = 0, after: str = "", revision: int = 0) -> RecordPage:
         """Return the records under `prefix` in key order. See `Store.list` for the arguments.
 
-        Call `sync` first to get the latest state of volatile keys.
+        Some keys are kept in the leading server's memory. Call `sync` first to get their latest state.
         """
         return await self._store_for(prefix).list(prefix, limit=limit, after=after, revision=revision)
 
     async def put(
         self, key: str, value: bytes, *, expected: int, durability: Durability = Durability.DURABLE
     ) -> Record:
-        """Write a value through the leader if the key is volatile, and otherwise to etcd. See `Store.put`."""
+        """Write a value to etcd or, for an in-memory key, through the leading server.
+
+        See `Store.put` for the arguments.
+        """
         if self.is_volatile(key):
             return await self._write(VolatileWrite(key, value, expected, durability))
         return await self.durable.put(key, value, expected=expected)
 
     async def delete(self, key: str, *, expected: int, durability: Durability = Durability.DURABLE) -> Record:
-        """Delete a key through the leader if it is volatile, and otherwise in etcd. See `Store.delete`."""
+        """Delete a key from etcd or, for an in-memory key, through the leading server.
+
+        See `Store.delete` for the arguments.
+        """
         if self.is_volatile(key):
             return await self._write(VolatileWrite(key, None, expected, durability))
         return await self.durable.delete(key, expected=expected)
 
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
-        """Yield batches of changes. Watches of volatile keys raise Compacted when the leader changes."""
+        """Yield batches of changes after revision `after`.
+
+        A watch of keys that are kept in memory raises Compacted when another server becomes the leader.
+        """
         return self._store_for(prefix).watch(prefix, after=after)
 
     async def revision(self) -> int:
-        """Return the current revision of durable keys."""
+        """Return the current revision of the keys that are stored in etcd."""
         return await self.durable.revision()
 
     async def snapshot(self, path: Path) -> int:
-        """Write a backup of the durable keys."""
+        """Write a backup of the keys in etcd to `path`, and return the backup's revision."""
         return await self.durable.snapshot(path)
 
     async def close(self) -> None:
@@ -105,13 +117,14 @@ class ReplicatedStore:
         await self.durable.close()
 
     def is_volatile(self, key: str) -> bool:
-        """Return whether a key or prefix is stored in the leader's memory."""
+        """Return whether a key or prefix is kept in the leading server's memory instead of etcd."""
         return key.startswith(self._keys.prefixes)
 
     async def sync(self) -> int:
-        """Catch up with the leader and return the revision of the volatile keys.
+        """Wait until this server has caught up with the leading server's in-memory keys.
 
-        When this returns, local watchers have received every volatile write that any server has acknowledged.
+        Return the revision of those keys. Before this method returns, local watchers receive every write to
+        those keys that any server has acknowledged.
         """
         async with _leader_timeout():
             while True:
@@ -127,7 +140,9 @@ class ReplicatedStore:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def leader(self) -> Term | PeerConnection:
-        """Return this server's term if it is the leader, or else a connection to the leader.
+        """Return the current `Term` if this server is the elected leader of the servers.
+
+        Otherwise, return a connection to the leader.
 
         Raises:
             StoreUnavailable: No leader responded in time.
@@ -139,7 +154,10 @@ class ReplicatedStore:
 
     @asynccontextmanager
     async def leading(self, term: Term) -> AsyncIterator[None]:
-        """Act as the leader, which orders all volatile writes, for the duration of the `with` block."""
+        """Act as the leading server inside the `with` block.
+
+        The leader orders all writes of the keys that the servers keep in memory.
+        """
         if isinstance(self._leader, PeerConnection):
             self._leader.close()
             await self.changed.until(lambda: self._leader is None)
@@ -153,7 +171,7 @@ class ReplicatedStore:
             primary.end()
 
     async def follow(self, connection: PeerConnection, name: str) -> None:
-        """Replicate the leader's volatile keys until it disconnects or stops responding.
+        """Copy the leading server's in-memory keys until that server disconnects or stops responding.
 
         `name` is the name of this server.
         """
@@ -188,7 +206,7 @@ class ReplicatedStore:
             leader = await self._find_leader()
             if isinstance(leader, PeerConnection):
                 if self.durable.is_fenced:
-                    raise StoreUnavailable("this server is no longer the leader")
+                    raise StoreUnavailable("this server is no longer the leader of the control plane")
                 result = await leader.call("write", write, returns=WriteResult)
             else:
                 result = await leader.write(write)
@@ -209,7 +227,7 @@ class ReplicatedStore:
 
     def _primary(self) -> VolatilePrimary:
         if not isinstance(self._leader, VolatilePrimary):
-            raise StoreUnavailable("this server is not the leader")
+            raise StoreUnavailable("this server is not the leader of the control plane")
         self._leader.check()
         return self._leader
 
@@ -228,4 +246,6 @@ async def _leader_timeout() -> AsyncIterator[None]:
         async with asyncio.timeout(LEADER_TIMEOUT_SECONDS):
             yield
     except TimeoutError as error:
-        raise StoreUnavailable(f"no leading server answered within {LEADER_TIMEOUT_SECONDS:g} s") from error
+        raise StoreUnavailable(
+            f"the store is unavailable: no leading server answered within {LEADER_TIMEOUT_SECONDS:g} s"
+        ) from error

@@ -1,8 +1,8 @@
-"""Implements the leader's handling of volatile keys, which servers share without writing them to flash.
+"""Implements volatile keys, which servers share in memory to avoid writing them to disk.
 
-The leader orders all writes in its memory and sends each change to the followers. A durable write of a
-volatile key, such as a new Lease holder, goes to etcd first. Each leadership term uses a range of revisions
-above those of all earlier terms.
+This module runs on the elected leading server. The leader orders all writes in its memory and sends each
+change to the other servers. If a write of a volatile key must be durable, such as a new Lease holder, it is
+written to etcd first. Each new leader uses revisions above those of all earlier leaders.
 """
 
 import asyncio
@@ -25,7 +25,10 @@ TERM_REVISIONS = 1 << 36
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VolatileKeys:
-    """Defines which keys are volatile and how a new leader initializes them."""
+    """Defines which keys are volatile, which means that they are kept in the servers' memory.
+
+    It also defines how a newly elected leader initializes these keys.
+    """
 
     prefixes: tuple[str, ...]
     inherited: tuple[str, ...] = ()
@@ -38,7 +41,7 @@ class VolatileKeys:
 
 
 class VolatileWrite(msgspec.Struct, frozen=True, array_like=True):
-    """A request to write a volatile key, or to delete it if `value` is None."""
+    """A request to write a key that the servers keep in memory. A `value` of None deletes it."""
 
     key: str
     value: bytes | None
@@ -47,16 +50,20 @@ class VolatileWrite(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WriteResult(msgspec.Struct, frozen=True, array_like=True):
-    """The result of a volatile write: the new record, or the current one after a revision mismatch."""
+    """The result of writing an in-memory key.
+
+    It holds the new record, or the key's current record if the expected revision did not match.
+    """
 
     is_written: bool
     record: Record | None
 
 
 class VolatilePrimary:
-    """Orders the volatile writes of one leadership term and replicates them to the followers.
+    """Runs on the leading server and orders the writes of in-memory keys.
 
-    Writes raise StoreUnavailable as soon as the term may have ended.
+    It copies each write to the other servers. Writes raise StoreUnavailable as soon as this server may have
+    lost its leadership.
     """
 
     def __init__(self, memory: MemoryStore, durable: EtcdStore, *, term: Term) -> None:
@@ -74,7 +81,10 @@ class VolatilePrimary:
         self._key_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def begin(self, keys: VolatileKeys) -> None:
-        """Reserve the revisions for this term and load the initial records into memory."""
+        """Prepare a newly elected leading server to handle writes of the in-memory keys.
+
+        This reserves a range of revisions in etcd and loads the initial records into memory.
+        """
         reserved = await self._durable.get(RESERVED_REVISIONS_KEY)
         first = max(int(reserved.value) if reserved else 0, self.term.token.revision) + 1
         await self._durable.put(
@@ -92,24 +102,27 @@ class VolatilePrimary:
         self._memory.replace(RecordPage(records, first))
 
     def end(self) -> None:
-        """Disconnect all followers."""
+        """Disconnect all other servers from this server, which is the control plane's leader."""
         for follower in self._followers.values():
             follower.close()
 
     def check(self) -> None:
-        """Raise StoreUnavailable unless this server is certain to still be the leader."""
+        """Raise StoreUnavailable unless this server is certain that it still leads the servers."""
         if not self.term.is_valid():
-            raise StoreUnavailable("this server is no longer the leader")
+            raise StoreUnavailable("this server is no longer the leader of the control plane")
 
     async def add_follower(self, connection: PeerConnection, name: str) -> None:
-        """Send all records to a follower, and send it every change from now on."""
+        """Send all in-memory records to another server, and then keep sending it every change."""
         if name in self._followers:
             self._followers[name].close()
         connection.notify("replace", await self._memory.list(""))
         self._followers[name] = connection
 
     async def write(self, write: VolatileWrite) -> WriteResult:
-        """Apply a put or delete if the key has the expected revision."""
+        """Write or delete an in-memory key if it has the expected revision.
+
+        The change is then sent to the other servers.
+        """
         key = write.key
         value = write.value
         async with self._key_locks.setdefault(key, asyncio.Lock()):

@@ -17,7 +17,7 @@ MAX_BYTES = 4 << 20
 
 
 class _Watcher:
-    """The state of one watch: its prefix and its undelivered events."""
+    """The state of one watch, which consists of its key prefix and its undelivered events."""
 
     __slots__ = ("lagging", "prefix", "waiting", "wake")
 
@@ -83,7 +83,7 @@ class WatchHistory:
         watcher.wake.set()
 
     def restart(self, revision: int) -> None:
-        """Discard the history and continue at `revision`. All watches raise Compacted."""
+        """Discard all stored events and continue at `revision`. All open watches raise Compacted."""
         self.revision = self.compacted_revision = revision
         self._history.clear()
         self._bytes = 0

@@ -1,4 +1,4 @@
-"""An in-memory board for tests, which reports the values that the test sets."""
+"""A fake of a node's hardware for tests, which reports the values that the test sets."""
 
 import asyncio
 from collections.abc import Sequence
@@ -46,7 +46,10 @@ STATS = BoardStats(
 
 
 class FakeBoard:
-    """A board with fixed facts, statistics and preflight failures that the `set_*` methods change."""
+    """A fake machine whose properties, measurements and failed host checks are set by tests.
+
+    Tests change these values with the `set_*` methods.
+    """
 
     def __init__(
         self, facts: BoardFacts = FACTS, stats: BoardStats = STATS, failures: Sequence[PreflightFailure] = ()
@@ -57,15 +60,15 @@ class FakeBoard:
         self._waiting: dict[asyncio.Event, int] = {}
 
     def facts(self) -> BoardFacts:
-        """Return the configured facts."""
+        """Return the machine's hardware and operating system properties, as set by the test."""
         return self._facts
 
     def stats(self, *, sensors: bool = True) -> BoardStats:  # noqa: ARG002 - required by the interface
-        """Return the configured statistics."""
+        """Return the machine's measurements, such as its temperature, as set by the test."""
         return self._stats
 
     async def wait_for_memory_growth(self, size: int) -> None:
-        """Wait until `set_stats` has lowered the available memory by `size` bytes."""
+        """Wait until a test has lowered the fake machine's available memory by `size` bytes."""
         reached = asyncio.Event()
         self._waiting[reached] = self._stats.memory_available - size
         try:
@@ -74,24 +77,24 @@ class FakeBoard:
             del self._waiting[reached]
 
     def condition_failures(self) -> Sequence[PreflightFailure]:
-        """Return the configured preflight failures that map to a node condition."""
+        """Return the failed host checks that set a node condition, as configured by the test."""
         return [failure for failure in self._failures if failure.condition]
 
     def preflight_failures(self) -> Sequence[PreflightFailure]:
-        """Return the configured preflight failures."""
+        """Return the failed checks of the host's prerequisites, as set by the test."""
         return self._failures
 
     def set_facts(self, **changes: Any) -> None:
-        """Change some facts, such as `boot_id` to simulate a reboot."""
+        """Change the fake machine's properties, such as `boot_id` to simulate a reboot."""
         self._facts = replace(self._facts, **changes)
 
     def set_stats(self, **changes: Any) -> None:
-        """Change some statistics, such as `temperature`."""
+        """Change some of the fake machine's measurements, such as `temperature`."""
         self._stats = replace(self._stats, **changes)
         for reached, limit in self._waiting.items():
             if self._stats.memory_available <= limit:
                 reached.set()
 
     def set_preflight_failures(self, failures: Sequence[PreflightFailure]) -> None:
-        """Replace the preflight failures."""
+        """Set the failed checks of the host's prerequisites that the fake board reports."""
         self._failures = tuple(failures)

@@ -22,7 +22,10 @@ DEFAULT_POOL_SIZE = 16
 
 
 def open_cloud(_url: str) -> CloudProvider:
-    """Return an empty fake cloud. Its `size` setting is the number of load balancer addresses."""
+    """Return an empty fake cloud provider.
+
+    Its `size` setting is the number of IP addresses that are available for load balancers.
+    """
     return FakeCloud()
 
 
@@ -57,7 +60,10 @@ class FakeVolumes:
 
 
 class FakeCloud:
-    """A fake cloud provider. Its load balancers are external, so nodes announce no addresses."""
+    """A fake cloud provider.
+
+    Its load balancers are outside the cluster, so nodes do not announce their IP addresses on the LAN.
+    """
 
     name = "fake"
 
@@ -72,16 +78,16 @@ class FakeCloud:
 
     @property
     def instances(self) -> "FakeCloud":
-        """This provider, which also implements the instances interface."""
+        """Return this fake cloud provider, which also implements the interface for instances."""
         return self
 
     @property
     def load_balancers(self) -> "FakeCloud":
-        """This provider, which also implements the load balancers interface."""
+        """Return this fake cloud provider, which also implements the interface for load balancers."""
         return self
 
     def configure(self, data: Mapping[str, str]) -> None:
-        """Apply the `size` setting, which is the number of load balancer addresses."""
+        """Read `size`, the number of available load balancer IP addresses, from the configuration."""
         size = data.get("size", str(DEFAULT_POOL_SIZE))
         if not size.isdigit():
             raise BadCloudConfig(f"size must be a number, got {size!r}")
@@ -92,7 +98,7 @@ class FakeCloud:
         return self.machines.get(node.name)
 
     def adopt(self, known: Iterable[LoadBalancer]) -> None:
-        """Restore the address assignments from the statuses of existing Services."""
+        """Restore the IP address of each load balancer from the status of its existing Service."""
         for balancer in known:
             for address in balancer.current_ips[:1]:
                 self._address_owners.setdefault(address, balancer.uid)

@@ -26,7 +26,10 @@ from edgekube.network.pods.ipam import next_free_address
 
 
 class MemoryPodNetwork:
-    """An in-memory PodNetwork and PeerRoutes. The gateway has the first address of `pod_cidr`."""
+    """An in-memory fake of the PodNetwork and PeerRoutes interfaces.
+
+    The pods' gateway has the first IP address in `pod_cidr`.
+    """
 
     def __init__(self, pod_cidr: str = "10.244.0.0/24") -> None:
         self._network = IPv4Network(pod_cidr)
@@ -43,7 +46,7 @@ class MemoryPodNetwork:
         """The name by which peers know this node."""
 
     async def prepare(self) -> None:
-        """Do nothing, because the fake needs no setup."""
+        """Do nothing, because the fake pod network needs no setup."""
 
     async def reserve(self, uid: str) -> Attachment:
         """Reserve an IP address for a pod."""
@@ -84,17 +87,17 @@ class MemoryPodNetwork:
         self.loopbacks.pop(uid, None)
 
     async def list(self) -> Sequence[Attachment]:
-        """Return the attachments of all pods."""
+        """Return the network attachment, including the IP address, of each pod."""
         return list(self._pods.values())
 
     async def traffic(self, uid: str) -> TrafficCounters:
-        """Return zero counters, because the fake carries no traffic."""
+        """Return zero traffic counters for a pod, because the fake network carries no packets."""
         if uid not in self._pods:
             raise NetworkError(f"pod {uid} has no interface")
         return TrafficCounters(0, 0, 0, 0)
 
     async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
-        """Store the peers, so that tests can inspect them."""
+        """Store the other nodes to which pod traffic would be routed, so that tests can inspect them."""
         self.peers = dict(peers)
         self.own = own
 
@@ -102,7 +105,7 @@ class MemoryPodNetwork:
         """Do nothing, because the fake has no kernel state to restore."""
 
     async def clear(self) -> None:
-        """Remove all pods and peers."""
+        """Remove all pods and all routes to other nodes from the fake network."""
         self._pods.clear()
         self.peers = {}
 
@@ -115,17 +118,17 @@ class MemoryHostAddresses:
         self._changed = asyncio.Event()
 
     def set(self, addresses: Iterable[NodeAddress]) -> None:
-        """Replace the addresses and wake up the caller of `changed`."""
+        """Replace the node's fake IP addresses, and wake up the task that is waiting for a change."""
         self._addresses = tuple(addresses)
         self._changed.set()
 
     async def changed(self) -> None:
-        """Wait until `set` is called."""
+        """Wait until the test changes the node's IP addresses by calling `set`."""
         await self._changed.wait()
         self._changed.clear()
 
     async def addresses(self) -> Sequence[NodeAddress]:
-        """Return the current addresses."""
+        """Return the node's IP addresses, as set by the test."""
         return self._addresses
 
     def close(self) -> None:
@@ -150,7 +153,7 @@ class MemoryServiceRules:
         self._intact = False
 
     async def replace(self, rules: Mapping[Frontend, ForwardingRule]) -> None:
-        """Replace all rules."""
+        """Replace all Service forwarding rules."""
         self.rules = dict(rules)
         self._round_robin_counters.clear()
         self._affinities.clear()
@@ -158,7 +161,7 @@ class MemoryServiceRules:
         self.transactions += 1
 
     async def change(self, put: Mapping[Frontend, ForwardingRule], drop: Collection[Frontend]) -> None:
-        """Add or replace the rules in `put` and remove those in `drop`."""
+        """Add or replace the Service rules in `put`, and remove those in `drop`."""
         absent = [frontend for frontend in drop if frontend not in self.rules]
         if absent or not self._intact:
             raise NetworkError(f"no rule for {absent[0]}" if absent else "the rules are gone")
@@ -170,23 +173,26 @@ class MemoryServiceRules:
         self.transactions += 1
 
     async def intact(self) -> bool:
-        """Return whether the rules are installed and have not been flushed."""
+        """Return whether the Service rules are installed and `flush` has not deleted them."""
         return self._intact
 
     async def watch(self, connecting: Callable[[Frontend], None]) -> None:
-        """Register the callback that `connect` calls for a watched frontend."""
+        """Register a callback for simulated new connections to Services.
+
+        The callback runs only for Service rules that have `watched` set.
+        """
         self._connecting = connecting
 
     async def conntrack_usage(self) -> ConntrackUsage:
-        """Return the value of `tracked`, which tests can set."""
+        """Return the simulated usage of the conntrack table, which tests set through `tracked`."""
         return self.tracked
 
     async def clear(self) -> None:
-        """Remove all rules."""
+        """Remove all Service forwarding rules."""
         self.flush()
 
     def flush(self) -> None:
-        """Simulate another program flushing all rules."""
+        """Simulate another program deleting all Service forwarding rules from the kernel."""
         self.rules = {}
         self._intact = False
 

@@ -17,28 +17,31 @@ class MemoryPolicyRules:
         self._intact = False
 
     async def replace(self, desired: DesiredPolicies) -> None:
-        """Replace all rules with `desired`."""
+        """Replace all network policy rules with `desired`."""
         self._check(desired)
         self.desired = desired
         self._intact = True
         self.transactions += 1
 
     async def change(self, desired: DesiredPolicies) -> None:
-        """Update the rules to `desired`. Raise NetworkError if they have been flushed."""
+        """Update the network policy rules to `desired`.
+
+        Raise NetworkError if the test has deleted the rules with `flush`.
+        """
         if not self._intact:
             raise NetworkError("the rules are gone")
         await self.replace(desired)
 
     async def intact(self) -> bool:
-        """Return whether the rules are installed and have not been flushed."""
+        """Return whether the network policy rules are installed and `flush` has not deleted them."""
         return self._intact
 
     async def clear(self) -> None:
-        """Remove all rules."""
+        """Remove all network policy rules."""
         self.flush()
 
     def flush(self) -> None:
-        """Simulate another program flushing all rules."""
+        """Simulate another program deleting all network policy rules from the kernel."""
         self.desired = DesiredPolicies()
         self._intact = False
 
@@ -92,7 +95,10 @@ class MemoryPolicyRules:
         )
 
     def _check(self, desired: DesiredPolicies) -> None:
-        """Raise NetworkError if a rule refers to an undefined name, as the kernel would."""
+        """Raise NetworkError if the rules refer to an undefined policy, address set or port set.
+
+        The kernel would reject such rules too.
+        """
         rules = [rule for policy in desired.policies.values() for rule in policy]
         named: list[tuple[Iterable[object], Iterable[object]]] = [
             ((policy for policies in desired.isolated.values() for policy in policies), desired.policies),

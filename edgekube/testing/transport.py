@@ -43,7 +43,7 @@ class MemoryBroker:
         self._clients.clear()
 
     def start(self) -> None:
-        """Accept connections again after `stop`."""
+        """Make the fake broker accept connections again after it was stopped."""
         self.online = True
 
     def disconnect(self, client_id: str) -> None:
@@ -75,7 +75,7 @@ class MemoryBroker:
             self._publish_will(client)
 
     def route(self, sender: str, message: Message) -> None:
-        """Deliver a message to every subscriber."""
+        """Deliver a message to every client that subscribes to its topic."""
         for tap in self.taps:
             tap(sender, message)
         if self.drops(message):
@@ -164,7 +164,10 @@ class MemoryTransport:
         self._inbox_changed.set()
 
     def deliver(self, message: Message) -> None:
-        """Queue a message if it matches a subscription. The broker calls this method."""
+        """Queue a message if it matches one of this client's subscriptions.
+
+        The fake broker calls this method.
+        """
         if not self._disconnected.is_set() and any(
             matches(topic_filter, message.topic) for topic_filter, _ in self._filters
         ):

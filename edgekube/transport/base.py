@@ -113,9 +113,9 @@ local API.
 
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The parameters with which a stream is opened.
+    """The parameters with which the server opens a stream to a node.
 
-    `kind` is "exec", "attach", "log" or "portforward" for a pod, or NODE_LOGS for the node itself.
+    `kind` is "exec", "attach", "log" or "portforward" for a pod, or NODE_LOGS for the node's own logs.
     """
 
     kind: str
@@ -141,10 +141,13 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class Stream(Protocol):
-    """A bidirectional stream of (channel, data) frames with flow control."""
+    """A bidirectional stream with flow control, used for logs, exec, attach and port-forward.
+
+    It carries (channel number, data) frames.
+    """
 
     async def send(self, channel: int, data: bytes) -> None:
-        """Send data on a channel, and wait if the peer has too much unread data.
+        """Send data on one of the stream's channels. Wait if the other end has too much unread data.
 
         Raises:
             StreamClosed: The stream has ended.
@@ -177,10 +180,10 @@ If it raises an exception, the peer receives the error as the reason for closing
 
 
 class StreamGateway(Protocol):
-    """The interface through which the API server opens streams to nodes."""
+    """The interface through which the API server opens streams, such as logs and exec, to nodes."""
 
     async def open(self, node: str, request: StreamRequest) -> Stream:
-        """Open a stream to a node.
+        """Open a log, exec, attach or port-forward stream to a node.
 
         Raises:
             ServiceUnavailable: The node is offline.

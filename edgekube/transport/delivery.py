@@ -11,7 +11,7 @@ log = logging.getLogger(__name__)
 class MessageDelivery:
     """Calls message handlers, and drops a message if its handler raises an exception.
 
-    Only the 1st, 2nd, 4th, 8th and so on failure is logged.
+    To limit log output, a failure is logged only if the total number of failures is a power of two.
     """
 
     def __init__(self) -> None:

@@ -1,9 +1,9 @@
-"""Shortens a node's digest by replacing the objects that all nodes share with checksums.
+"""Shortens the list of objects that a node sends to the server to resynchronize.
 
-A digest lists the key and version of every object that a node has. In a large cluster, most of these are
-Nodes, Services and EndpointSlices. They are hashed into buckets, and the node sends one checksum per bucket,
-which takes 1.5 kB regardless of the cluster's size. The hub answers with the objects in the buckets that
-differ.
+The list, called a digest, has the key and version of every object that the node has. In a large cluster, most
+of these are Nodes, Services and EndpointSlices, which all nodes share. They are hashed into buckets, and the
+node sends only one checksum per bucket. The checksums take 1.5 kB regardless of the cluster's size. The
+server responds with the objects in the buckets whose checksums differ from its own.
 
 The functions in this module do no I/O.
 """
@@ -28,7 +28,11 @@ _PREFIXES = ("v1/nodes/", "v1/services/", "discovery.k8s.io/v1/endpointslices/")
 
 
 def bucket_of(key: str) -> int | None:
-    """Return the bucket number of an object, or None if the object is always listed individually."""
+    """Return the number of the hash bucket for the API object with this key.
+
+    To resynchronize, a node sends the server one checksum per bucket. Return None if the object is in no
+    bucket and is always listed individually.
+    """
     return (
         zlib.crc32(key.encode()) % BUCKETS
         if key.startswith(_PREFIXES) and PER_NODE_MARKER not in key
@@ -37,14 +41,19 @@ def bucket_of(key: str) -> int | None:
 
 
 def checksum_of(key: str, version: str) -> int:
-    """Return the checksum of one object. A bucket's checksum is the XOR of its objects' checksums."""
+    """Return the checksum of one API object's key and version.
+
+    The checksum of a group of objects is the XOR of the checksums of its objects.
+    """
     return int.from_bytes(blake2b(f"{key} {version}".encode(), digest_size=CHECKSUM_BYTES).digest())
 
 
 def shorten(digest: Mapping[str, str]) -> tuple[dict[str, str], bytes]:
-    """Split a digest into individually listed objects and the bucket checksums of the rest.
+    """Shorten a node's map of object keys to versions by replacing some entries with checksums.
 
-    The checksums are empty if the digest is small enough to list every object.
+    Returns:
+        The entries that are still listed individually, and the concatenated checksums of the others. The
+        checksums are b"" if the map is small enough to list every entry.
     """
     named = {}
     sums = [0] * BUCKETS
@@ -59,7 +68,17 @@ def shorten(digest: Mapping[str, str]) -> tuple[dict[str, str], bytes]:
 
 
 def equal_buckets(checksums: bytes, sums: list[int]) -> bytes:
-    """Return the buckets in which a node's `checksums` match the hub's `sums`, one byte per bucket."""
+    """Compare a node's checksums of its objects with the server's checksums.
+
+    Objects are hashed into numbered buckets, and each bucket has one checksum.
+
+    Args:
+        checksums: The node's checksums, concatenated.
+        sums: The server's checksums.
+
+    Returns:
+        The numbers of the buckets whose checksums are equal, as one byte each.
+    """
     return bytes(
         bucket
         for bucket, own in enumerate(sums)

@@ -1,7 +1,8 @@
-"""Detects an unresponsive broker faster than MQTT keep-alives do, if another broker responds.
+"""Detects an unresponsive MQTT broker by comparing it with the other brokers.
 
-The check runs only after a message was sent, so an idle connection causes no traffic. If the client's own
-network is slow, all brokers are delayed equally, and the client does not switch.
+This is faster than MQTT keep-alives. The check runs only after a message was sent, so an idle connection
+causes no traffic. The client switches only if another broker responds. If the client's own network is slow,
+all brokers are delayed equally, and the client does not switch.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ class BrokerWatch:
         self._unanswered = asyncio.Event()
 
     def record_sent(self) -> None:
-        """Record that a message was sent, so that a response from the broker is expected."""
+        """Record that an MQTT message was sent, so that a response from the broker is expected."""
         self._unanswered.set()
 
     def record_received(self) -> None:
@@ -63,7 +64,10 @@ class BrokerWatch:
 
 
 async def _compare(current: Address, others: Sequence[Address]) -> Address:
-    """Probe the brokers repeatedly, until another one responds and the current one does not."""
+    """Probe the MQTT brokers until another broker responds and the current broker does not.
+
+    Return the address of the broker that responded.
+    """
     now = asyncio.get_running_loop().time
     pause = RESPONSE_TIMEOUT_SECONDS
     while True:

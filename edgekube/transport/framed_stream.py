@@ -32,7 +32,10 @@ CHANNELS = range(RESIZE + 1)
 
 
 class FrameType(IntEnum):
-    """The type of a frame. The numbers are part of the protocol and must never change."""
+    """The type of a frame in a log, exec, attach or port-forward stream.
+
+    The numbers are part of the protocol and must never change.
+    """
 
     OPEN = 1
     """Opens the stream. `data` contains a StreamRequest."""
@@ -45,7 +48,10 @@ class FrameType(IntEnum):
 
 
 class Frame(msgspec.Struct, array_like=True, frozen=True):
-    """One frame of a stream. `number` counts the frames in one direction, starting at 1."""
+    """One frame of a log, exec, attach or port-forward stream.
+
+    `number` counts the frames in one direction, starting at 1.
+    """
 
     number: int
     type: int
@@ -54,7 +60,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True):
 
 
 def encode_reset(reason: str) -> bytes:
-    """Encode a CLOSE frame that ends a stream regardless of its current frame number."""
+    """Encode a CLOSE frame that the receiver accepts without checking its sequence number."""
     return msgspec.msgpack.encode(Frame(0, int(FrameType.CLOSE), 0, reason.encode()))
 
 
@@ -62,10 +68,12 @@ Send = Callable[[str, bytes], Awaitable[None]]
 
 
 class FramedStream:
-    """One end of a stream, with frame numbering and flow control.
+    """One end of a log, exec, attach or port-forward stream.
+
+    It numbers the frames and applies flow control.
 
     Args:
-        topic: The topic on which this end publishes its frames.
+        topic: The MQTT topic on which this end publishes its frames.
         send: Publishes a payload on a topic.
         on_finished: Called once when the stream has ended.
     """
@@ -91,7 +99,7 @@ class FramedStream:
         """Set when either side has ended the stream."""
 
     async def send(self, channel: int, data: bytes) -> None:
-        """Send data on a channel, and wait if the peer has too much unread data.
+        """Send data on one of the stream's channels. Wait if the other end has too much unread data.
 
         Raises:
             StreamClosed: The stream has ended.
@@ -109,7 +117,7 @@ class FramedStream:
                 await self.send_frame(FrameType.DATA, channel, chunk)
 
     async def receive(self) -> tuple[int, bytes] | None:
-        """Return the next (channel, data) frame, or None if the stream was closed normally.
+        """Return the stream's next (channel number, data) frame, or None after a normal close.
 
         Raises:
             StreamClosed: The stream ended with an error.
@@ -144,11 +152,14 @@ class FramedStream:
         self._inbox.clear()
 
     async def send_frame(self, kind: FrameType, channel: int = 0, data: bytes = b"") -> None:
-        """Number and send one frame. If there is no connection, the stream ends.
+        """Send one frame of the stream with the next sequence number.
+
+        If there is no connection to the MQTT broker, the stream ends.
 
         Args:
             kind: The type of the frame.
-            channel: The channel of a DATA frame, or the number of bytes of a CREDIT frame.
+            channel: For a DATA frame, the channel number. For a CREDIT frame, the number of additional bytes
+                that the peer may send.
             data: The content, whose meaning depends on `kind`.
         """
         self._last_sent_number += 1
@@ -157,13 +168,15 @@ class FramedStream:
         )
 
     def handle_frame(self, frame: Frame) -> None:
-        """Process an incoming frame. The stream multiplexer calls this method."""
+        """Process a frame (data, flow control credit, accept or close) from the stream's other end."""
         if frame.number == 0 and frame.type == FrameType.CLOSE:
             self.abort(frame.data.decode(errors="replace"))
         if self._end_reason is not None or frame.number <= self._last_received_number:
             return
         if frame.number != self._last_received_number + 1:
-            self._abort_both("frames of the stream were lost")
+            self._abort_both(
+                "frames of the stream were lost between the node and the server. Run the command again"
+            )
             return
         self._last_received_number = frame.number
         match frame.type:
@@ -190,12 +203,12 @@ class FramedStream:
         self._inbox_changed.set()
 
     def _abort_both(self, reason: str) -> None:
-        """End the stream after a protocol error. `close` later notifies the peer."""
+        """End the stream after a protocol error. The other end is notified when `close` is called."""
         self._peer_unaware = True
         self.abort(reason)
 
     def abort(self, reason: str) -> None:
-        """End a broken stream without notifying the peer. The stream multiplexer calls this method."""
+        """End a broken stream without notifying the other end."""
         if self._end_reason is None:
             self._end(reason)
 
@@ -211,7 +224,7 @@ class FramedStream:
 
 
 def decode_frame(message: Message) -> Frame | None:
-    """Decode the frame in a message. Return None if it is malformed."""
+    """Decode the stream frame in an MQTT message. Return None if the frame is malformed."""
     try:
         return decode_msgpack(message.payload, Frame)
     except MalformedData:

@@ -144,7 +144,8 @@ class MqttTransport:
         if len(message.payload) > MAX_PAYLOAD_BYTES:
             # The broker would close the connection every time this message is sent.
             raise Disconnected(
-                f"{message.topic}: the payload of {len(message.payload)} bytes is too large for one message"
+                f"cannot publish to {message.topic}: the payload of {len(message.payload)} bytes "
+                "is too large for one message"
             )
         if len(self._addresses) > 1 and not self._is_metered:
             self._watch.record_sent()
@@ -223,17 +224,19 @@ class MqttTransport:
                 self._notify_state(ConnectionState.DISCONNECTED)
 
     def _cancel_publishes(self) -> None:
-        """Time out all publishes in progress, because their acknowledgments can no longer arrive."""
+        """Make all pending MQTT publish calls time out, because no acknowledgment can arrive anymore."""
         now = asyncio.get_running_loop().time()
         for publish_timeout in self._publish_timeouts:
             if not publish_timeout.expired():
                 publish_timeout.reschedule(now)
 
     async def _wait_closed(self, client: aiomqtt.Client, address: Address) -> Address | None:
-        """Wait until the connection must end, and raise an exception if it breaks.
+        """Wait until the connection to the MQTT broker should be replaced.
+
+        An exception is raised if the connection breaks.
 
         Returns:
-            The broker to fail over to, or None if a reconnection was requested.
+            The address of the broker to fail over to, or None if a reconnection was requested.
         """
 
         async def lost() -> None:
@@ -305,7 +308,7 @@ class MqttTransport:
             codes = await client.subscribe(topic_filter, qos=1)
             subscribed.add(topic_filter)
             if any(getattr(code, "value", code) >= 0x80 for code in codes):
-                log.error("the broker rejected the subscription to %s", topic_filter)
+                log.error("the MQTT broker rejected the subscription to %s", topic_filter)
 
     async def _subscribe_new_filters(self, client: aiomqtt.Client, subscribed: set[str]) -> None:
         while True:
@@ -314,7 +317,7 @@ class MqttTransport:
             try:
                 await self._subscribe(client, subscribed)
             except aiomqtt.MqttError as error:
-                log.info("cannot subscribe: %s", error)
+                log.info("cannot subscribe to MQTT topics: %s", error)
                 return
 
     async def _publish_will(self, client: aiomqtt.Client) -> None:

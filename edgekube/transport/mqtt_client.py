@@ -4,7 +4,7 @@
 - When a connection ends, aiomqtt also leaves an exception unretrieved.
 - Any publisher can crash or stall subscribers with message properties, which Mosquitto forwards. paho raises
   an exception for some properties and takes quadratic time to parse them.
-- paho reads only one message per event loop iteration, so a busy hub falls behind until the broker
+- paho reads only one message per event loop iteration, so a busy server falls behind until the broker
   disconnects it.
 - After a connection reset, uvloop reads the socket once more and then stops watching it. That read may return
   a message instead of the error.
@@ -50,9 +50,9 @@ class _PropertylessClient(PahoClient):
         return self._loop_rc_handle(result) if result > 0 else MQTTErrorCode.MQTT_ERR_SUCCESS
 
     def _sock_recv(self, bufsize: int) -> bytes:
-        """Read from the socket, and abort the connection if paho would buffer too much.
+        """Read from the socket, and abort the connection if paho would buffer too much data.
 
-        Without TLS, any host can impersonate the broker.
+        The broker is not trusted, because any host can impersonate it on a connection without TLS.
         """
         command = self._in_packet["command"]
         is_message = command & 0xF0 == MessageType.PUBLISH
@@ -88,7 +88,10 @@ class _PropertylessClient(PahoClient):
         return self._do_on_publish(number, None, None)  # type: ignore[arg-type]  # see above
 
     def _packet_write(self) -> MQTTErrorCode:
-        """Send the queued packets in as few TCP segments as possible, because each wakes the broker."""
+        """Send the queued MQTT packets in as few TCP segments as possible.
+
+        Each segment wakes up the broker process.
+        """
         sock = self._sock
         if len(self._out_packet) < _CORKED_PACKETS or not isinstance(sock, socket.socket):
             return super()._packet_write()
@@ -111,7 +114,10 @@ class _PropertylessClient(PahoClient):
 
 
 class MqttClient(aiomqtt.Client):
-    """An MQTT 5 client for one connection to a broker, with the workarounds of this module."""
+    """An MQTT 5 client for one connection to a broker.
+
+    It works around problems in aiomqtt, paho and uvloop, which the module docstring lists.
+    """
 
     async def __aenter__(self) -> Self:
         """Connect to the broker, and close the socket if that fails."""
@@ -127,7 +133,8 @@ class MqttClient(aiomqtt.Client):
     ) -> None:
         """Disconnect from the broker and close the socket.
 
-        An earlier connection error is marked as retrieved, because its waiters have already received it.
+        An earlier connection error has already been raised to the callers. It is marked as retrieved, so that
+        asyncio does not log it again.
         """
         try:
             await super().__aexit__(exc_type, exc, tb)
@@ -142,11 +149,14 @@ class MqttClient(aiomqtt.Client):
             self._disconnected.exception()
 
     def _on_socket_register_write(self, client: PahoClient, userdata: Any, sock: socket.socket) -> None:  # noqa: ARG002 - paho's callback
-        """Write in the next event loop iteration, and write the rest when the socket is writable.
+        """Send the pending MQTT packets in the next event loop iteration.
 
-        This method can be called from any thread. It checks the socket again before using it, because the
-        broker may have closed the connection by then. aiomqtt would watch a file descriptor that is closed or
-        belongs to another connection.
+        Data that does not fit is sent when the socket becomes writable. This method can be called from any
+        thread.
+
+        The socket is checked again before it is used, because the broker may have closed the connection by
+        then. Without this check, aiomqtt would watch a file descriptor that is closed or belongs to another
+        connection.
         """
 
         def register() -> None:

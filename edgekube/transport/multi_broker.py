@@ -1,7 +1,7 @@
-"""Combines the brokers of all servers into one Transport.
+"""Combines the MQTT brokers of all servers into one Transport.
 
-The brokers are not bridged, so a message for a node is sent to the broker through which the node last sent a
-message. Broadcasts, and messages for a node whose broker is unknown, are sent to every broker.
+The brokers do not forward messages to each other. A message for a node is therefore sent to the broker that
+the node last used. Broadcasts, and messages for a node whose broker is unknown, are sent to every broker.
 """
 
 import asyncio
@@ -27,13 +27,13 @@ class NodeRoute:
 
 
 class MultiBrokerTransport:
-    """A Transport that uses several brokers, and counts as connected while any of them is.
+    """A Transport that uses several MQTT brokers. It is connected if any broker is connected.
 
     Args:
         connect: Creates the transport for one broker URL.
         topics: The MQTT topics of the cluster.
-        routes: The route to each node. A transport that only publishes shares the routes of one that
-            subscribes.
+        routes: The broker that each node last used. Routes are learned from incoming messages, so a transport
+            that only publishes must be given the routes of a subscribing transport.
         is_entitled: Returns whether this process may publish. Nothing is sent while it returns False.
     """
 
@@ -59,9 +59,10 @@ class MultiBrokerTransport:
         self._group: asyncio.TaskGroup | None = None
 
     def set_brokers(self, urls: Collection[str], *, alive: Collection[str]) -> None:
-        """Set the broker URLs. `alive` contains the URLs of those whose server is running.
+        """Set the URLs of the MQTT brokers. Each server runs one broker.
 
-        When a server fails or returns, its broker is reconnected without waiting for a timeout.
+        `alive` contains the URLs of the brokers whose server is running. When a server fails or recovers, the
+        transport reconnects to that server's broker without waiting for a timeout.
         """
         self._desired_brokers = {url: url in alive for url in urls}
         self._changed.notify()
@@ -106,7 +107,7 @@ class MultiBrokerTransport:
         raise Disconnected(message.topic)
 
     def subscribe(self, topic_filter: str, handler: Handler) -> None:
-        """Call `handler` for the matching messages of nodes on all brokers."""
+        """Call `handler` for each message from a node that matches `topic_filter`, on any broker."""
         self._filters.append((topic_filter, handler))
         for url, (transport, _task) in self._transports.items():
             transport.subscribe(topic_filter, partial(self._receive, url, handler))
@@ -172,9 +173,10 @@ class MultiBrokerTransport:
 
 
 def _topic_prefix(message: Message) -> int:
-    """Return a hash of the topic prefix that both directions of a session or stream share.
+    """Return a hash of a message's MQTT topic without the topic's last segment.
 
-    The prefix is hashed because nodes control its length.
+    The topics for both directions between a node and the server have the same hash. So do the two topics of a
+    stream, such as exec. A hash is used because a node could make the topic very long.
     """
     return hash(message.topic.rpartition("/")[0])
 

@@ -1,4 +1,4 @@
-"""Defines the settings with which a client connects to a broker."""
+"""Defines the settings with which a client connects to an MQTT broker."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -8,7 +8,7 @@ from edgekube.transport.base import Message
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransportOptions:
-    """The connection settings that `open_transport` takes in every transport implementation."""
+    """The settings for connecting to an MQTT broker, which all transport implementations accept."""
 
     brokers: tuple[str, ...]
     """The broker URLs, which are tried in order: `mqtts://host:port`, `mqtt://host:port` (no TLS) or

@@ -16,7 +16,10 @@ LENGTHS = struct.Struct(">HI")
 
 
 class PipeTransport:
-    """A Transport for streams that uses a socket instead of a broker. It never reconnects."""
+    """A Transport between two local processes that uses a socket instead of an MQTT broker.
+
+    It carries streams such as logs and exec, and it never reconnects.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader

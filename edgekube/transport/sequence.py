@@ -1,8 +1,11 @@
-"""Numbers, encodes and decodes messages, so that receivers can detect loss, duplicates and reordering.
+"""Numbers, encodes and decodes messages, so that receivers detect loss and duplicates.
 
-A sender numbers its messages on one topic from 1. Each message also carries an epoch, which identifies the
-current run of the sender. Lost messages are not retransmitted here. Instead, the receiver requests a resync,
-in which the digests of both sides are compared.
+A sender numbers its messages on each topic, starting at 1, which also reveals reordering. Each message also
+carries an `epoch`, an ID that changes whenever the sender restarts its numbering. This happens when its
+process restarts, and when the server reconnects to the MQTT broker.
+
+This module does not retransmit lost messages. Instead, the receiver requests a resynchronization, in which
+the node and the server compare the versions of their objects.
 
 The code in this module does no I/O and does not read the clock.
 """
@@ -33,11 +36,11 @@ mistaken for a new epoch.
 
 
 class MalformedMessage(TransportError):
-    """A payload is not a valid envelope, or its body does not match its kind."""
+    """A received message cannot be decoded, or its body has the wrong type for its kind."""
 
 
 class ReceiveResult(Enum):
-    """The relation of a received message to the earlier messages of its sequence."""
+    """Whether a received message is in order, is a duplicate, or follows a gap or a restart."""
 
     ACCEPT = "accept"
     DUPLICATE = "duplicate"
@@ -61,14 +64,14 @@ class SequenceSender:
         return encode(self.epoch, self.seq, kind, body)
 
     def wrap(self, kind: int, raw: bytes) -> Envelope:
-        """Wrap an encoded body in an envelope with the next sequence number."""
+        """Add the header fields, including the next sequence number, to an encoded message body."""
         self.seq += 1
         return Envelope(VERSION, self.epoch, self.seq, kind, raw)
 
 
 @dataclass(slots=True)
 class SequenceReceiver:
-    """Tracks the epoch and sequence number of incoming messages to detect gaps and duplicates."""
+    """Detects gaps, duplicates and sender restarts from the numbering of incoming messages."""
 
     epoch: str = ""
     seq: int = 0
@@ -78,7 +81,11 @@ class SequenceReceiver:
     """The last sequence number of each earlier epoch."""
 
     def receive(self, envelope: Envelope) -> ReceiveResult:
-        """Record a message, and return whether it is in order, a duplicate, after a gap or in a new epoch."""
+        """Record a message's sequence number, and classify the message.
+
+        The result shows whether the message is in order, is a duplicate, follows a gap or comes from a
+        restarted sender.
+        """
         if envelope.epoch != self.epoch:
             return self._follow_epoch(envelope)
         if envelope.seq <= self.seq:
@@ -89,9 +96,10 @@ class SequenceReceiver:
         return result
 
     def _follow_epoch(self, envelope: Envelope) -> ReceiveResult:
-        """Switch to the message's epoch, unless the message is a leftover from an earlier one.
+        """Start tracking a different epoch, unless this is a late message from an old one.
 
-        An earlier epoch is resumed if its sequence number has advanced, because its sender is still running.
+        An epoch is an ID that changes whenever the sender restarts its numbering. If the sequence number of
+        an old epoch has advanced, its sender is still running, so that epoch is tracked again.
         """
         if envelope.seq <= self._former.get(envelope.epoch, 0):
             self.duplicates += 1
@@ -106,7 +114,10 @@ class SequenceReceiver:
         return ReceiveResult.NEW_EPOCH
 
     def reset(self) -> None:
-        """Treat the next message as the start of the sequence. Call this when a resync begins."""
+        """Treat the next message as the start of the sequence.
+
+        Call this when the node and the server begin to resynchronize their state.
+        """
         self.epoch = ""
         self.seq = 0
         self._former.clear()
@@ -116,8 +127,8 @@ def encode(epoch: str, seq: int, kind: MessageKind, body: object = None) -> byte
     """Encode one message, and compress its body if it is large.
 
     Args:
-        epoch: Identifies the current run of the sender.
-        seq: The sequence number within that epoch.
+        epoch: An ID that changes whenever the sender restarts its numbering.
+        seq: The message's sequence number, counted from 1 within that epoch.
         kind: The kind of message.
         body: A Struct from `transport.wire`, or None for an empty body.
     """
@@ -126,7 +137,10 @@ def encode(epoch: str, seq: int, kind: MessageKind, body: object = None) -> byte
 
 
 def compress(kind: int, raw: bytes) -> tuple[int, bytes]:
-    """Return the kind and body to send. A large body is compressed, which negates the kind."""
+    """Compress a message body if it is large, and return the message kind and the body.
+
+    The returned kind number is negative if the body was compressed.
+    """
     if len(raw) <= COMPRESSION_THRESHOLD_BYTES:
         return int(kind), raw
     # Size zlib's tables to the body. Allocating the largest ones takes longer than compressing a pod.
@@ -136,7 +150,9 @@ def compress(kind: int, raw: bytes) -> tuple[int, bytes]:
 
 
 def decode(payload: bytes, *, limit: int = MAX_BODY_BYTES) -> Envelope:
-    """Decode an envelope. A compressed body is decompressed, and the kind is made positive.
+    """Decode a received message's envelope, and decompress the body if necessary.
+
+    On the wire, a negative message kind marks a compressed body. The returned kind is always positive.
 
     Raises:
         MalformedMessage: The payload is invalid, or the body decompresses to more than `limit` bytes.
@@ -144,7 +160,7 @@ def decode(payload: bytes, *, limit: int = MAX_BODY_BYTES) -> Envelope:
     try:
         envelope = decode_msgpack(payload, Envelope)
     except MalformedData as error:
-        raise MalformedMessage(f"invalid envelope: {error}") from error
+        raise MalformedMessage(f"an MQTT message has an invalid envelope: {error}") from error
     if envelope.version != VERSION:
         raise MalformedMessage(f"unsupported protocol version {envelope.version}, expected {VERSION}")
     if len(envelope.epoch) > MAX_EPOCH_LENGTH:
@@ -159,11 +175,16 @@ def decode(payload: bytes, *, limit: int = MAX_BODY_BYTES) -> Envelope:
 
 
 def decode_body(envelope: Envelope, body_type: type[B]) -> B:
-    """Decode the body of an envelope as `body_type`. Raise MalformedMessage if it does not match."""
+    """Decode the body of a received message as `body_type`.
+
+    Raise MalformedMessage if the body does not match that type.
+    """
     try:
         return decode_msgpack(envelope.body, body_type)
     except MalformedData as error:
-        raise MalformedMessage(f"kind {envelope.kind}: {error}") from error
+        raise MalformedMessage(
+            f"cannot decode the body of a message of kind {envelope.kind}: {error}"
+        ) from error
 
 
 @dataclass(slots=True)
@@ -192,7 +213,10 @@ class MessageDispatcher:
         self._handlers[int(kind)] = serve
 
     def decode(self, payload: bytes) -> Envelope | None:
-        """Decode the envelope of a payload. Count a malformed payload and return None for it."""
+        """Decode the envelope (header fields and encoded body) of a received message.
+
+        If the payload is malformed, increment the `malformed` counter and return None.
+        """
         try:
             return decode(payload)
         except MalformedMessage:
@@ -200,7 +224,7 @@ class MessageDispatcher:
             return None
 
     def dispatch(self, envelope: Envelope) -> None:
-        """Call the handler that is registered for the envelope's kind."""
+        """Call the handler that is registered for the received message's kind."""
         handler = self._handlers.get(envelope.kind)
         if handler is None:
             self.unknown_kinds += 1

@@ -1,7 +1,7 @@
 """Encodes a node's metrics summary as its difference from the previous summary.
 
 Usually only numbers and timestamps change between two summaries. The encoding works on the JSON text, so the
-hub restores exactly the same bytes. A summary of ten idle pods takes about 100 bytes instead of 1,400.
+server restores exactly the same bytes. A summary of ten idle pods takes about 100 bytes instead of 1,400.
 """
 
 import re
@@ -22,7 +22,7 @@ _INTEGER = re.compile(rb"0|-?[1-9]\d{0,17}")
 
 
 def encode_delta(previous: bytes, summary: bytes) -> StatsDelta | None:
-    """Return the delta from the previous summary to the new one.
+    """Return the changes from a node's previous metrics summary to its new summary.
 
     Returns:
         The delta, or None if the summaries are too large or differ in more than numbers and timestamps.
@@ -43,10 +43,10 @@ def encode_delta(previous: bytes, summary: bytes) -> StatsDelta | None:
 
 
 class PackedSummary(msgspec.Struct, frozen=True, gc=False):
-    """A metrics summary in the compressed form in which the hub stores it.
+    """A node's metrics summary in the compressed form in which the server stores it.
 
-    After the first delta, the values are stored separately from the surrounding text. That text is then
-    parsed and compressed only once.
+    Once the node has sent its first incremental update, the values are stored separately from the JSON text
+    around them. That text is then parsed and compressed only once.
     """
 
     text: bytes
@@ -56,18 +56,18 @@ class PackedSummary(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def of(cls, text: bytes) -> Self:
-        """Compress the JSON of a complete summary."""
+        """Create a PackedSummary by compressing the JSON of a node's complete metrics summary."""
         packer = zlib.compressobj(1, wbits=12, memLevel=4)
         return cls(packer.compress(text) + packer.flush())
 
     def unpack(self) -> bytes:
-        """Return the summary as uncompressed JSON."""
+        """Return the node's metrics summary as uncompressed JSON."""
         text = zlib.decompress(self.text)
         return text % tuple(msgspec.msgpack.decode(self.values)) if self.values else text
 
 
 def apply_delta(previous: PackedSummary, delta: StatsDelta) -> PackedSummary:
-    """Apply a delta to the previous summary, and return the new summary.
+    """Apply a node's metrics changes to its previous metrics summary, and return the result.
 
     Raises:
         MalformedData: The delta is malformed or is based on a different summary.

@@ -43,7 +43,10 @@ MAX_NAMESPACE_STREAMS = 192
 
 
 class _StreamMultiplexer:
-    """The base class of both ends. It holds the open streams by node and ID, and `run` owns their tasks."""
+    """The base class of the server's and the node's side of streams such as logs and exec.
+
+    It holds the open streams by node name and stream ID. Their tasks run inside `run`.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -57,7 +60,7 @@ class _StreamMultiplexer:
         return len(self._streams)
 
     async def run(self) -> None:
-        """Run the task group for the streams' tasks until canceled."""
+        """Run the task group that holds the tasks of all log, exec and other streams until canceled."""
         async with asyncio.TaskGroup() as group:
             self._group = group
             try:
@@ -83,7 +86,10 @@ class _StreamMultiplexer:
                 framed_stream.abort(reason)
 
     def _reset_unknown_stream(self, topic: str, frame: Frame) -> None:
-        """Reset a stream that is unknown here but on which the peer still sends, because CLOSE was lost."""
+        """Close a stream, such as exec, that this end has forgotten but the other end still uses.
+
+        This happens when a CLOSE frame was lost.
+        """
         has_room = topic not in self._resets and len(self._resets) < MAX_RESETS
         if frame.type == FrameType.DATA and self._group is not None and has_room:
             self._resets.add(topic)
@@ -138,7 +144,7 @@ class NodeStreamGateway(_StreamMultiplexer):
         )
 
     async def open(self, node: str, request: StreamRequest) -> Stream:
-        """Open a stream to a node.
+        """Open a log, exec, attach or port-forward stream to a node.
 
         Raises:
             ServiceUnavailable: The node is offline or rejects the stream.
@@ -164,14 +170,17 @@ class NodeStreamGateway(_StreamMultiplexer):
             raise ServiceUnavailable(f"node {node}: {error.reason}") from error
         except TimeoutError as error:
             await framed_stream.close("timed out")
-            raise Timeout(f"node {node} did not answer within {self._open_timeout:g}s") from error
+            raise Timeout(
+                f"cannot open a stream (logs, exec, attach or port-forward): node {node} did not "
+                f"answer within {self._open_timeout:g}s"
+            ) from error
         except asyncio.CancelledError:
             await framed_stream.close("cancelled")
             raise
         return framed_stream
 
     def node_disconnected(self, node: str) -> None:
-        """Abort all streams of a node that has disconnected."""
+        """Abort all log, exec, attach and port-forward streams of a node that has disconnected."""
         self._abort_streams("the node disconnected", node=node)
 
     def _handle_message(self, message: Message) -> None:
@@ -188,7 +197,7 @@ class NodeStreamGateway(_StreamMultiplexer):
 
 
 class StreamServer(_StreamMultiplexer):
-    """Accepts streams on a node, and serves each one by calling `handler`."""
+    """Accepts log, exec, attach and port-forward streams on a node, and calls `handler` for each."""
 
     def __init__(self, transport: Transport, topics: Topics, node: str, handler: StreamHandler) -> None:
         super().__init__(transport)
@@ -248,7 +257,10 @@ class StreamServer(_StreamMultiplexer):
         self._namespaces[framed_stream] = namespace
 
     async def _handle(self, request: StreamRequest, framed_stream: FramedStream) -> None:
-        """Run the handler, and cancel it if it does not return soon after the stream has ended."""
+        """Run the handler of a stream, such as exec, on the node.
+
+        The handler is canceled if it is still running HANDLER_GRACE_SECONDS after the stream ends.
+        """
         serving = asyncio.ensure_future(self._handler(request, framed_stream))
         ended = asyncio.ensure_future(framed_stream.ended.wait())
         try:

@@ -13,38 +13,41 @@ class Topics:
     cluster: str
 
     def to_node(self, node: str) -> str:
-        """Return the topic on which the hub sends messages to a node."""
+        """Return the MQTT topic on which the server sends messages to a node."""
         return f"ek/{self.cluster}/n/{node}/down"
 
     def from_node(self, node: str) -> str:
-        """Return the topic on which a node sends messages to the hub. Pass "+" to match all nodes."""
+        """Return the MQTT topic on which a node sends messages to the server.
+
+        Pass "+" as `node` to get a topic filter that matches all nodes.
+        """
         return f"ek/{self.cluster}/n/{node}/up"
 
     def node_will(self, node: str) -> str:
-        """Return the topic of a node's MQTT will message, which announces that it has disconnected."""
+        """Return the MQTT topic of the will message that announces that a node has disconnected."""
         return f"ek/{self.cluster}/n/{node}/gone"
 
     def stream_to_node(self, node: str, stream: str) -> str:
-        """Return the topic for the frames of a stream that are sent to the node."""
+        """Return the MQTT topic on which a node receives the frames of a stream, such as exec."""
         return f"ek/{self.cluster}/n/{node}/s/{stream}/in"
 
     def stream_from_node(self, node: str, stream: str) -> str:
-        """Return the topic for the frames of a stream that the node sends."""
+        """Return the MQTT topic on which a node sends the frames of a stream, such as logs or exec."""
         return f"ek/{self.cluster}/n/{node}/s/{stream}/out"
 
     @property
     def broadcast(self) -> str:
-        """The topic on which the hub sends messages to all nodes."""
+        """The MQTT topic on which the server sends messages to all nodes."""
         return f"ek/{self.cluster}/all/down"
 
     @property
     def hub_will(self) -> str:
-        """The topic of the hub's MQTT will message, which announces that it has disconnected."""
+        """The MQTT topic of the will message that announces that the server has disconnected."""
         return f"ek/{self.cluster}/all/gone"
 
 
 def node_of(topic: str) -> str:
-    """Return the node name in a topic below `n/`.
+    """Return the node name in an MQTT topic of the form `ek/<cluster>/n/<node>/...`.
 
     The name can be trusted, because the broker's ACL restricts each node to its own topics.
     """
@@ -52,7 +55,7 @@ def node_of(topic: str) -> str:
 
 
 def stream_of(topic: str) -> str:
-    """Return the stream ID in a stream topic."""
+    """Return the stream ID in the MQTT topic of a log, exec, attach or port-forward stream."""
     return topic.split("/", 6)[5]
 
 

@@ -1,4 +1,7 @@
-"""Defines the messages with which nodes and the hub set up the WireGuard tunnel between sites."""
+"""Defines the messages that set up a WireGuard tunnel between nodes in different locations.
+
+The messages are exchanged between a node and the server.
+"""
 
 from typing import Annotated
 
@@ -21,9 +24,10 @@ class TunnelRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TunnelGrant(msgspec.Struct, array_like=True, frozen=True):
-    """The hub's reply to a TunnelRequest, with the relay's UDP port and the node's relay secret.
+    """The server's reply to a node's request to set up a WireGuard tunnel to other nodes.
 
-    An empty secret means that the node has no peers and does not need its tunnel.
+    `port` is the UDP port of the relay that forwards the tunnel's packets. `secret` is the node's secret for
+    that relay. It is empty if the node has no peers and needs no tunnel.
     """
 
     port: int
@@ -35,4 +39,7 @@ class TunnelGrant(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TunnelChanged(msgspec.Struct, array_like=True, frozen=True):
-    """The empty body of TUNNEL_CHANGED, which makes a node repeat its TunnelRequest."""
+    """An empty message that makes a node request its WireGuard tunnel settings again.
+
+    The server sends it when those settings, such as the peers' WireGuard keys, have changed.
+    """

@@ -1,8 +1,8 @@
-"""Defines the messages between the hub and nodes.
+"""Defines the messages between nodes and the hub, the server component that talks to agents.
 
-Each message is the msgpack array `[version, epoch, seq, kind, body]`. `epoch` identifies one run of the
-sender, and `seq` counts its messages to one receiver from 1. Together they reveal gaps, restarts and
-duplicates.
+Each message is the msgpack array `[version, epoch, seq, kind, body]`. `epoch` is an ID that changes whenever
+the sender restarts its numbering. `seq` numbers the sender's messages to one receiver, starting at 1.
+Together they reveal gaps, restarts and duplicates.
 
 The body is also msgpack. A body above 1 KiB is compressed with zlib, and `kind` is then negative. A message
 of an unknown kind is counted and dropped.
@@ -68,13 +68,19 @@ class MessageKind(IntEnum):
 
 
 class DuplicateAgent(msgspec.Struct, array_like=True, frozen=True):
-    """The body of DUPLICATE_AGENT, with the epoch of the agent that started second."""
+    """The server's notice that two agents are running with the same node's key.
+
+    `epoch` is the ID of the agent process that started second.
+    """
 
     epoch: str
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True):
-    """The outer structure of every message, which wraps the encoded body."""
+    """The outer structure of every message between a node and the server.
+
+    It wraps the encoded body. `epoch` is an ID that changes whenever the sender restarts its numbering.
+    """
 
     version: int
     epoch: str
@@ -99,20 +105,24 @@ class ObjectDelta(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def key(self) -> str:
-        """The object's key in a digest, in the form `path/namespace/name`."""
+        """The string that identifies the object when a node and the server compare versions.
+
+        Its form is `path/namespace/name`, where `path` is the API version and resource, such as `v1/pods`.
+        """
         return f"{self.path}/{self.namespace}/{self.name}"
 
 
 class Objects(msgspec.Struct, array_like=True, frozen=True):
-    """The body of OBJECTS, which contains changed and deleted objects."""
+    """A message in which the server sends changed and deleted API objects to nodes."""
 
     deltas: tuple[ObjectDelta, ...]
 
 
 class SnapshotEnd(msgspec.Struct, array_like=True, frozen=True):
-    """The body of SNAPSHOT_END, which lists the objects that the node should have.
+    """The message that ends a resynchronization. It lists the objects that the node should have.
 
-    `digest` maps `path/namespace/name` to the version of each object.
+    `digest` maps `path/namespace/name` to the version of each object. `path` is the API version and resource,
+    such as `v1/pods`.
     """
 
     digest: dict[str, str]
@@ -126,15 +136,19 @@ class SnapshotEnd(msgspec.Struct, array_like=True, frozen=True):
 
 
 class UsedServices(msgspec.Struct, array_like=True, frozen=True):
-    """The body of USED_SERVICES, with the namespace and name of each Service. None means all Services."""
+    """A message in which a node lists the Services whose complete endpoints it needs.
+
+    Each Service is a (namespace, name) pair. If `services` is None, the node needs all Services.
+    """
 
     services: Annotated[tuple[tuple[_Label, _Label], ...], msgspec.Meta(max_length=MAX_USED_SERVICES)] | None
 
 
 class Resync(msgspec.Struct, array_like=True, frozen=True):
-    """The body of RESYNC, which lists the objects that the node has.
+    """A message in which a node lists its objects, so that the server sends those that differ.
 
-    `digest` maps `path/namespace/name` to the version of each object.
+    `digest` maps `path/namespace/name` to the version of each object. `path` is the API version and resource,
+    such as `v1/pods`.
     """
 
     digest: dict[str, str]
@@ -147,7 +161,7 @@ class Resync(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Bundle(msgspec.Struct, array_like=True, frozen=True):
-    """The body of BUNDLE, which contains several messages.
+    """A message in which a node sends several other messages at once.
 
     A bundle has no sequence number of its own. Its messages cannot be compressed or be bundles themselves.
     """
@@ -156,7 +170,7 @@ class Bundle(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PodStatusReport(msgspec.Struct, array_like=True, frozen=True):
-    """The body of POD_STATUS, which contains a pod's complete status as JSON."""
+    """A message in which a node reports a pod's complete status as JSON."""
 
     namespace: str
     name: str
@@ -165,7 +179,7 @@ class PodStatusReport(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PodTerminated(msgspec.Struct, array_like=True, frozen=True):
-    """The body of POD_TERMINATED, which identifies a pod that has been stopped and cleaned up."""
+    """A message in which a node reports that a pod has been stopped and cleaned up."""
 
     namespace: str
     name: str
@@ -173,20 +187,20 @@ class PodTerminated(msgspec.Struct, array_like=True, frozen=True):
 
 
 class VolumeDeleted(msgspec.Struct, array_like=True, frozen=True):
-    """The body of VOLUME_DELETED, which identifies a PersistentVolume whose data was removed."""
+    """A message in which a node reports that it has removed the data of a PersistentVolume."""
 
     name: str
     uid: str
 
 
 class MirrorPod(msgspec.Struct, array_like=True, frozen=True):
-    """The body of MIRROR_POD, which contains the static pod as JSON."""
+    """A message in which a node requests a mirror pod. It contains the static pod as JSON."""
 
     raw: bytes
 
 
 class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True):
-    """The body of NODE_STATUS, which contains a Node object as JSON.
+    """A message in which a node reports its status, as a Node object in JSON.
 
     The object has the labels, annotations, taints and status that the agent reports.
     """
@@ -195,7 +209,7 @@ class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True):
 
 
 class EventReport(msgspec.Struct, array_like=True, frozen=True):
-    """The body of EVENT, which describes an event about this node or one of its objects.
+    """A message in which a node reports a Kubernetes Event about itself or one of its objects.
 
     `type` is Normal or Warning.
     """
@@ -216,15 +230,15 @@ class EventReport(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StatsReport(msgspec.Struct, array_like=True, frozen=True):
-    """The body of STATS, which contains JSON in the format of the kubelet's summary API."""
+    """A message with a node's metrics, as JSON in the format of the kubelet's summary API."""
 
     summary: bytes
 
 
 class StatsDelta(msgspec.Struct, array_like=True, frozen=True):
-    """The body of STATS_DELTA, which contains the changes since the previous metrics summary.
+    """A message with the changes in a node's metrics since its previous metrics summary.
 
-    `base` is the CRC-32 of that summary. See `transport.stats_delta`.
+    `base` is the CRC-32 of that previous summary. See `transport.stats_delta`.
     """
 
     base: int
@@ -232,19 +246,20 @@ class StatsDelta(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StatsWanted(msgspec.Struct, array_like=True, frozen=True):
-    """The empty body of STATS_WANTED, with which the hub requests a complete metrics summary."""
+    """An empty message with which the server requests a node's complete metrics summary."""
 
 
 class PodStatusWanted(msgspec.Struct, array_like=True, frozen=True):
-    """The body of POD_STATUS_WANTED: the UIDs of the pods whose status the hub requests."""
+    """The server's request that a node send the status of the pods with these UIDs again."""
 
     uids: tuple[str, ...]
 
 
 class Ack(msgspec.Struct, array_like=True, frozen=True):
-    """The body of ACK, with the last sequence numbers that the node has stored on disk.
+    """A node's acknowledgment that it has stored the server's messages on disk.
 
-    `node_seq` refers to the node's own topic, and `broadcast_seq` to the broadcast topic.
+    `node_seq` is the sequence number of the last stored message from the node's own MQTT topic.
+    `broadcast_seq` is the same for the topic that all nodes share.
     """
 
     epoch: str
@@ -253,9 +268,10 @@ class Ack(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Written(msgspec.Struct, array_like=True, frozen=True):
-    """The body of WRITTEN, with the sequence numbers of the reports that the hub confirms.
+    """The server's confirmation that it has stored a node's reports, such as pod statuses.
 
-    `epoch` is the epoch of the agent that sent the reports.
+    `seqs` holds the sequence numbers of those reports. `epoch` identifies the agent process that sent them,
+    and changes whenever the agent restarts.
     """
 
     epoch: str
@@ -263,9 +279,10 @@ class Written(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Request(msgspec.Struct, array_like=True, frozen=True):
-    """The body of REQUEST, with which a node requests something from the hub.
+    """A request from a node to the server, such as for a ServiceAccount token.
 
-    `subject` determines the format of `body`. The node chooses `id`, which is unique within its epoch.
+    `subject` names the type of request and determines the format of `body`. The node chooses `id`, and does
+    not reuse it until the agent restarts.
     """
 
     id: int
@@ -274,7 +291,7 @@ class Request(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Reply(msgspec.Struct, array_like=True, frozen=True):
-    """The body of REPLY, which answers the request with the same `id`.
+    """The server's reply to the node's request that has the same `id`.
 
     `error` is a human-readable message, or "" if the request succeeded and `body` contains the result.
     """
@@ -314,7 +331,7 @@ The node repeats it until the reply is a PodCertificate.
 
 
 class PodCertificateOrder(msgspec.Struct, array_like=True, frozen=True):
-    """A request for the certificate of one source in a pod's projected volume.
+    """A node's request for the certificate of one source in a pod's projected volume.
 
     `source` is the index of that source. `stub` is a PKCS#10 request as base64-encoded DER.
     """

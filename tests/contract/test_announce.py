@@ -183,7 +183,7 @@ async def assert_owners_stay(testbed, *names, seconds):
     await until(testbed, *names)
 
 
-async def test_node_probes_a_load_balancer_ip_first_and_answers_for_it_only_while_assigned(testbed):
+async def test_node_answers_for_load_balancer_ip_only_between_duplicate_address_check_and_release(testbed):
     testbed.announcers["one"].set_addresses({testbed.address})
     assert await testbed.owners(testbed.address) == []
     await until(testbed, "one")
@@ -233,7 +233,7 @@ async def test_reconnected_node_stops_announcing_a_load_balancer_ip_that_another
 
 
 @pytest.mark.parametrize("kind", KERNEL_TESTBEDS)
-async def test_load_balancer_ip_announcement_points_client_neighbor_table_to_the_new_node(kind):
+async def test_announcing_a_load_balancer_ip_updates_its_mac_address_in_client_neighbor_caches(kind):
     """The announcement replaces the entry in the kernel's table without waiting for a timeout."""
     testbed = TESTBEDS[kind]()
     announcers = {name: AddressAnnouncer(testbed.open_socket(name)) for name in ("one", "two")}

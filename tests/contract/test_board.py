@@ -66,14 +66,14 @@ def test_board_cpu_counter_and_timestamp_never_decrease(board: Board) -> None:
     assert second.time >= first.time
 
 
-def test_each_failed_board_check_describes_the_problem_and_a_fix(board: Board) -> None:
+def test_each_failed_board_preflight_check_describes_the_problem_and_a_fix(board: Board) -> None:
     for failure in board.preflight_failures():
         assert isinstance(failure, PreflightFailure)
         assert failure.problem
         assert failure.fix
 
 
-def test_fake_board_returns_the_configured_hardware_info_metrics_and_failed_checks() -> None:
+def test_fake_board_returns_the_hardware_info_and_metrics_and_failed_checks_that_were_set() -> None:
     board = FakeBoard()
     board.set_facts(boot_id="other")
     board.set_stats(temperature=90.0)

@@ -69,7 +69,7 @@ async def test_deleting_a_load_balancer_frees_its_address(cloud):
     assert (await cloud.load_balancers.ensure(balancer(9), NODES)).addresses == held[0].addresses
 
 
-async def test_load_balancers_keep_their_addresses_after_a_provider_restart(cloud, request):
+async def test_load_balancers_keep_their_addresses_after_a_cloud_provider_restart(cloud, request):
     first = await cloud.load_balancers.ensure(balancer(1), NODES)
     restarted = open_cloud(f"{cloud.name}://")
     restarted.configure(CONFIG[request.node.callspec.params["cloud"]])
@@ -99,7 +99,7 @@ async def test_invalid_cloud_config_is_rejected_and_the_previous_config_stays_ac
     assert await cloud.load_balancers.ensure(balancer(1), NODES) == before
 
 
-async def test_unknown_node_is_missing_in_fake_cloud_provider_but_running_in_edge_cloud_provider(cloud):
+async def test_cloud_instance_lookup_of_unknown_node_finds_none_in_fake_but_succeeds_in_edge_provider(cloud):
     if cloud.name == "fake":
         assert await cloud.instances.instance(NODES[0]) is None
     else:

@@ -101,7 +101,7 @@ class TestPodNetwork:
         await network.detach("a")
         assert (await network.attach("b", "web", sysctls={})).address != first.address
 
-    async def test_detaching_an_unknown_or_already_detached_pod_succeeds(self, network):
+    async def test_pod_network_detach_succeeds_for_an_unknown_or_already_detached_pod(self, network):
         await network.detach("nobody")
         await network.attach("uid", "web", sysctls={})
         await network.detach("uid")
@@ -207,7 +207,7 @@ class TestServiceRules:
         assert await rules.intact()
         assert connect(WEB) == 0
 
-    async def test_removing_an_unknown_service_address_fails_and_leaves_the_rules_unchanged(
+    async def test_removing_rule_for_an_unknown_service_address_fails_and_changes_no_service_rule(
         self, service_rules
     ):
         rules, backends, connect, _flush = service_rules
@@ -348,7 +348,7 @@ class TestTraffic:
         with pytest.raises(NetworkError, match=r"elements of services: No such file"):
             await each_node.rules.change({}, [WEB])
 
-    async def test_service_rule_integrity_check_ignores_other_tables_but_detects_a_flushed_chain(
+    async def test_service_rule_integrity_check_ignores_other_nftables_tables_but_detects_a_flushed_chain(
         self, each_node
     ):
         await each_node.rules.replace(
@@ -382,7 +382,7 @@ class TestLinuxPodNetwork:
         assert list(await third.list()) == []
         assert not Path(pods[0].netns).exists()
 
-    async def test_ipv6_only_cluster_gives_pods_one_ipv6_address_and_routes_to_peers(
+    async def test_ipv6_only_pod_network_gives_each_pod_one_address_and_adds_routes_to_other_nodes(
         self, namespace, tmp_path
     ):
         for command in (
@@ -437,7 +437,9 @@ class TestLinuxPodNetwork:
         await again.clear()
         network.close()
 
-    async def test_attach_repairs_a_pod_whose_network_namespace_was_unmounted(self, namespace, tmp_path):
+    async def test_pod_network_attach_recreates_a_network_namespace_that_was_unmounted(
+        self, namespace, tmp_path
+    ):
         network = linux(namespace, tmp_path)
         await network.prepare()
         pod = await network.attach("uid", "web", sysctls={})
@@ -487,7 +489,7 @@ class TestLinuxPodNetwork:
         assert size(pod.interface) == 1400
         await network.clear()
 
-    async def test_bandwidth_limits_configure_ingress_and_egress_queues_for_a_pod(self, namespace, tmp_path):
+    async def test_pod_bandwidth_limits_create_ingress_and_egress_tc_qdiscs(self, namespace, tmp_path):
         network = linux(namespace, tmp_path)
         await network.prepare()
         limits = Bandwidth(ingress=8_000_000, egress=2_000_000)
@@ -559,7 +561,9 @@ class TestLinuxPodNetwork:
         assert "10.96.0.10/32" in shown
         await network.clear()
 
-    async def test_a_pod_keeps_its_ipv6_address_when_the_cidr_changes(self, namespace, tmp_path):
+    async def test_existing_pod_keeps_its_ipv6_address_when_the_pod_cidr_of_the_node_changes(
+        self, namespace, tmp_path
+    ):
         network = linux6(namespace, tmp_path)
         await network.prepare()
         old = await network.attach("old", "web", sysctls={})
@@ -577,7 +581,9 @@ class TestLinuxPodNetwork:
         again.close()
 
     @pytest.mark.parametrize("uid", ["", "../x", "a/b", ".."])
-    async def test_attach_rejects_pod_uids_that_are_not_valid_file_names(self, namespace, tmp_path, uid):
+    async def test_pod_network_attach_rejects_pod_uids_that_are_not_valid_file_names(
+        self, namespace, tmp_path, uid
+    ):
         with pytest.raises(NetworkError, match="cannot be used as a file name"):
             await linux(namespace, tmp_path).attach(uid, "web", sysctls={})
 

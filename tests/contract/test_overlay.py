@@ -206,7 +206,7 @@ def direct_routes(machine: Machine) -> dict[str, str]:
     return {fields[0]: fields[2] for fields in lines if fields[1] == "via" and "ekvx" not in fields}
 
 
-async def test_auto_routing_mode_uses_direct_routes_within_a_lan_and_vxlan_between_lans(testbed):
+async def test_auto_routing_mode_uses_plain_ip_routes_within_a_lan_and_vxlan_between_lans(testbed):
     for name in NODE_ADDRESSES:
         await testbed.add(name, mode=RoutingMode.AUTO)
     await testbed.sync_peers()
@@ -296,7 +296,7 @@ async def test_service_reaches_backends_on_other_nodes_through_the_vxlan_tunnel(
 
 
 @pytest.mark.parametrize("mode", [RoutingMode.ROUTES, RoutingMode.VXLAN])
-async def test_routing_mode_can_force_direct_routes_or_vxlan_between_nodes_on_one_lan(testbed, mode):
+async def test_routing_mode_can_force_plain_ip_routes_or_vxlan_between_nodes_on_one_lan(testbed, mode):
     for name in "ac":
         await testbed.add(name, mode=mode)
     await testbed.sync_peers()
@@ -307,7 +307,7 @@ async def test_routing_mode_can_force_direct_routes_or_vxlan_between_nodes_on_on
     assert a.ask(c, from_node=True).startswith("c ")
 
 
-async def test_direct_routing_mode_fails_for_a_node_on_another_lan(testbed):
+async def test_routing_mode_without_vxlan_fails_for_a_node_on_another_lan(testbed):
     for name in "ab":
         await testbed.add(name, mode=RoutingMode.ROUTES)
     with pytest.raises(
@@ -480,7 +480,7 @@ async def test_pod_network_cleanup_removes_only_its_own_devices_and_routes(testb
 
 
 class TestHostAddresses:
-    async def test_host_ip_addresses_are_listed_and_their_changes_are_reported(self, testbed):
+    async def test_host_address_monitor_lists_ip_addresses_and_signals_their_changes(self, testbed):
         await testbed.add("a", mode=RoutingMode.AUTO)
         a = testbed.machines["a"]
         host_addresses = netns.run_inside(a.namespace, LinuxHostAddresses)
@@ -540,7 +540,9 @@ class TestDualStack:
         assert a.ask6("fd60:1::1") == f"world {a.address6}"
         assert_all_pods_connected(testbed)
 
-    async def test_ipv6_routes_and_rules_are_repaired_after_damage_and_removed_on_cleanup(self, testbed):
+    async def test_pod_network_repairs_deleted_ipv6_routes_and_nftables_rules_and_removes_them_on_cleanup(
+        self, testbed
+    ):
         for name in "ab":
             await testbed.add(name, mode=RoutingMode.AUTO, dual=True)
         await testbed.sync_peers()

@@ -359,7 +359,7 @@ class TestNftables:
             with pytest.raises(TimeoutError):
                 client.recv(100)
 
-    async def test_detaching_a_pod_deletes_its_conntrack_flows(self, kernel):
+    async def test_detaching_a_pod_from_the_network_deletes_its_conntrack_flows(self, kernel):
         assert await kernel.reaches(B, A, UDP)
         assert await kernel.reaches(C, A)
         await kernel.node.network.detach("uid-0")
@@ -477,7 +477,7 @@ async def test_nft_command_can_list_and_parse_the_installed_ipv6_network_policy_
 
 
 @pytest.mark.root
-async def test_detaching_a_pod_deletes_its_ipv6_conntrack_flows(kernel6):
+async def test_detaching_a_pod_from_the_network_deletes_its_ipv6_conntrack_flows(kernel6):
     await kernel6.rules.replace(single_policy())  # The kernel tracks flows only if a rule needs it.
     assert await kernel6.reaches(A, B, UDP)
     assert await kernel6.reaches(B, C, UDP)

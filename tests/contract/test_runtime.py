@@ -297,7 +297,9 @@ async def test_creating_a_container_from_an_unknown_image_raises_image_not_found
         await harness.runtime.containers.create(harness.spec(image="localhost/nosuch:1"))
 
 
-async def test_new_runtime_client_adopts_running_containers(harness: RuntimeHarness) -> None:
+async def test_new_container_runtime_client_can_manage_containers_that_are_already_running(
+    harness: RuntimeHarness,
+) -> None:
     container, spec = await harness.start_sleeper()
     before = await harness.runtime.containers.inspect(container)
     await harness.runtime.close()

@@ -61,14 +61,14 @@ def nft(*arguments: str) -> None:
     subprocess.run(["nft", *arguments], check=True, timeout=20)
 
 
-async def test_ipv4_only_cluster_creates_no_ip6_table(rules):
+async def test_ipv4_only_cluster_creates_no_nftables_ip6_table(rules):
     await rules[0].replace(IPV4_RULES)
     await rules[0].change({Frontend(ANY_IPV4, TCP, 30080): ForwardingRule("a/web", ())}, [])
     assert "table ip6" not in nft_list()
     assert await rules[0].intact()
 
 
-async def test_replacing_service_rules_removes_a_stale_ip6_table(rules):
+async def test_replacing_service_rules_with_ipv4_only_rules_removes_the_nftables_ip6_table(rules):
     await rules[1].replace(IPV4_RULES | IPV6_RULES)
     assert "table ip6 edgekube" in nft_list()
     await rules[0].replace(IPV4_RULES)

@@ -38,7 +38,7 @@ NO_REPLY_SECONDS = 0.5
 class TestInMemory:
     """Checks that `MemoryServiceRules` behaves like the kernel does in the tests below."""
 
-    async def test_in_memory_service_proxy_routes_pod_clients_by_internal_traffic_policy(self):
+    async def test_fake_service_rules_send_pod_traffic_to_the_backends_for_internal_clients(self):
         rules = MemoryServiceRules("10.244.0.0/16")
         far = Backend("10.244.2.2", 80)
         near = Backend("10.244.1.2", 80, local=True)
@@ -46,7 +46,7 @@ class TestInMemory:
         assert rules.connect(WEB, client="10.244.1.7") == far
         assert rules.connect(WEB, client="10.50.0.2") == near
 
-    async def test_in_memory_service_proxy_drops_or_refuses_connections_without_backends(self):
+    async def test_fake_service_rules_drop_or_refuse_connections_to_a_service_without_backends(self):
         rules = MemoryServiceRules("10.244.0.0/16")
         await rules.replace(
             {WEB: ForwardingRule("x", (), drop_without_backends=True), PORT: ForwardingRule("x", ())}
@@ -55,7 +55,7 @@ class TestInMemory:
             rules.connect(WEB)
         assert rules.connect(PORT) is None
 
-    async def test_in_memory_service_proxy_accepts_only_clients_in_the_source_ranges(self):
+    async def test_fake_service_rules_accept_only_clients_in_the_load_balancer_source_ranges(self):
         rules = MemoryServiceRules("10.244.0.0/16")
         await rules.replace({WEB: ForwardingRule("x", (UNREACHABLE,), source_ranges=("10.50.0.0/30",))})
         assert rules.connect(WEB, client="10.50.0.2") == UNREACHABLE
@@ -185,9 +185,7 @@ class TestHostPortsOnLoopback:
                 assert client.recv(100) == b"pod-0 10.50.0.1"
 
     @pytest.mark.parametrize("transport", [TCP, UDP])
-    async def test_localhost_reaches_host_ports_that_have_no_host_ip_but_not_node_ports(
-        self, node, transport
-    ):
+    async def test_localhost_serves_a_host_port_without_host_ip_but_not_a_node_port(self, node, transport):
         await node.network.attach("uid-0", "pod-0", sysctls={}, loopback=True)
         pod = with_host_port(host_port=8081, protocol=transport.name)
         port = Frontend(ANY_IPV4, transport, 30080)
@@ -553,7 +551,7 @@ async def test_changing_a_service_backend_address_updates_only_nftables_elements
 
 
 @pytest.mark.root
-async def test_connections_to_monitored_service_addresses_trigger_a_callback_and_are_forwarded(each_node):
+async def test_service_rule_with_watched_flag_forwards_connections_and_reports_them_to_a_callback(each_node):
     reported = asyncio.Queue()
     rule = ForwardingRule("a/web", each_node.backends(0), watched=True)
     dns_frontend = WEB._replace(transport=UDP, port=53)

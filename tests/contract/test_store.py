@@ -88,7 +88,7 @@ async def take(iterator, count):
     return changes
 
 
-async def test_store_get_returns_the_record_that_was_put(store, durability):
+async def test_key_value_store_get_returns_the_record_that_put_wrote(store, durability):
     before = await store.revision()
     record = await store.put("/a/x", b"1", expected=0, durability=durability)
     assert record == Record("/a/x", b"1", record.revision, record.revision)
@@ -154,7 +154,7 @@ async def test_recreated_store_key_gets_a_new_create_revision(store, durability)
 @pytest.mark.parametrize("first", Durability)
 @pytest.mark.parametrize("second", Durability)
 @pytest.mark.parametrize("third", Durability)
-async def test_store_key_can_be_written_with_a_different_durability_level_each_time(
+async def test_store_key_can_be_updated_and_deleted_with_any_combination_of_durability_levels(
     store, first, second, third
 ):
     one = await store.put("/a/x", b"1", expected=0, durability=first)

@@ -139,7 +139,7 @@ async def test_second_mqtt_connection_with_the_same_client_name_disconnects_the_
             assert (await take(wills))[0].payload == b"old"
 
 
-async def test_clients_reconnect_and_resubscribe_after_a_broker_restart(lab):
+async def test_mqtt_clients_reconnect_and_resubscribe_after_a_broker_restart(lab):
     hub = lab.open("hub")
     node = lab.open("n1")
     own = inbox(node, "ek/c/n/n1/down")
@@ -157,7 +157,7 @@ async def test_clients_reconnect_and_resubscribe_after_a_broker_restart(lab):
         assert (await take(own))[0].payload == b"again"
 
 
-async def test_exception_in_a_message_handler_does_not_affect_other_messages(lab, caplog):
+async def test_exception_in_an_mqtt_message_handler_does_not_affect_other_messages(lab, caplog):
     hub = lab.open("hub")
     node = lab.open("n1")
     seen = inbox(hub, "ek/c/n/+/up")
@@ -206,7 +206,7 @@ async def test_oversized_mqtt_message_is_rejected_without_closing_the_connection
         await node.publish(Message("ek/c/n/n1/up", b"on"))
 
 
-async def test_node_cannot_read_or_publish_on_the_topics_of_another_node(mqtt_lab):
+async def test_node_cannot_read_or_publish_on_the_mqtt_topics_of_another_node(mqtt_lab):
     hub = mqtt_lab.open("hub")
     one = mqtt_lab.open("n1")
     two = mqtt_lab.open("n2")
@@ -227,7 +227,7 @@ async def test_node_cannot_read_or_publish_on_the_topics_of_another_node(mqtt_la
         assert spied.empty()
 
 
-async def test_deleted_node_is_still_rejected_after_a_broker_restart(mqtt_lab):
+async def test_deleted_node_is_still_rejected_after_an_mqtt_broker_restart(mqtt_lab):
     node = mqtt_lab.open("n1")
     async with running(mqtt_lab.open("hub"), node):
         await node.publish(Message("ek/c/n/n1/up", b"x"))
@@ -254,7 +254,7 @@ def test_certificate_revocation_is_retried_after_writing_the_revocation_list_fai
     assert b"X509 CRL" in revoked.read_bytes()
 
 
-async def test_transport_tries_the_next_broker_if_the_first_is_unreachable(mqtt_lab):
+async def test_mqtt_client_tries_the_next_broker_if_the_first_is_unreachable(mqtt_lab):
     dead = f"mqtts://127.0.0.1:{free_port()}"
     transport = mqtt_lab.open("n1", brokers=(dead, f"mqtts://127.0.0.1:{mqtt_lab.port}"))
     async with running(transport):
@@ -276,7 +276,7 @@ async def test_node_cannot_take_over_another_mqtt_session_by_using_its_client_id
 
 
 @pytest.mark.parametrize("name", ["hub", "n1"])
-async def test_broker_rejects_clients_without_a_certificate_from_its_own_ca(mqtt_lab, name):
+async def test_mqtt_broker_rejects_clients_without_a_certificate_from_its_own_ca(mqtt_lab, name):
     """The broker rejects both a missing certificate and one from another CA of the cluster."""
     url = f"mqtts://127.0.0.1:{mqtt_lab.port}"
     anonymous = TransportOptions(brokers=(url,), client_id=name, ca_certificate=mqtt_lab.folder / "ca.crt")
@@ -399,7 +399,7 @@ async def test_explicit_mqtt_reconnect_skips_the_backoff_delay(lab):
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_tcp_keepalive_is_enabled_on_both_ends_of_a_broker_connection(tmp_path):
+async def test_tcp_keepalive_is_enabled_on_both_ends_of_an_mqtt_connection(tmp_path):
     lab = MqttLab(tmp_path)
     await lab.start_broker()
 
@@ -419,7 +419,7 @@ async def test_tcp_keepalive_is_enabled_on_both_ends_of_a_broker_connection(tmp_
         await lab.kill_broker()
 
 
-async def test_transport_fails_over_from_an_unresponsive_broker_to_a_working_one(tmp_path, monkeypatch):
+async def test_mqtt_client_fails_over_from_an_unresponsive_broker_to_a_working_one(tmp_path, monkeypatch):
     monkeypatch.setattr("edgekube.transport.failover.RESPONSE_TIMEOUT_SECONDS", 0.05)
     first = MqttLab(tmp_path)
     second = copy.copy(first)

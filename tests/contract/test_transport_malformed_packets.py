@@ -122,7 +122,7 @@ async def test_server_receives_the_largest_mqtt_message_that_the_broker_accepts(
         assert len((await take(received))[0].payload) == 4 << 20
 
 
-async def test_broker_disconnects_a_client_whose_subscriptions_use_too_much_memory(lab, attacker):
+async def test_mqtt_broker_disconnects_a_client_whose_subscriptions_use_too_much_memory(lab, attacker):
     for number in range(400):
         packet_type, _ = await attacker.request(SUBSCRIBE, b"\0\1\0" + text(f"{number}{'/' * 190}") + b"\0")
         if packet_type != SUBACK:
@@ -140,7 +140,9 @@ async def assert_other_nodes_are_served(lab):
         await take(received)
 
 
-async def test_broker_access_updates_call_fsync_outside_the_event_loop_thread(lab, api_client, monkeypatch):
+async def test_updating_mqtt_broker_access_rules_calls_fsync_outside_the_event_loop_thread(
+    lab, api_client, monkeypatch
+):
     informers = Informers(api_client)
     threads = set()
     access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)

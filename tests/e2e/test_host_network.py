@@ -250,7 +250,7 @@ class TestOnlineCluster:
     def test_ingress_is_reachable_from_host(self, host):
         create_ingress(host)
 
-    def test_node_external_ip_and_dashboard_link_are_reachable_from_host(self, host):
+    def test_node_external_ip_and_dashboard_url_are_reachable_from_host(self, host):
         external = '--output=jsonpath={..addresses[?(@.type=="ExternalIP")].address}'
         address = eventually(
             lambda: host.kubectl("get", "nodes", external), "the node has an external address"

@@ -123,7 +123,7 @@ def test_lan_client_reaches_node_port_and_load_balancer_over_ipv6(web_lab):
         assert set(lan.ask("spread", target, 9)) == set(web_lab.lab.names)
 
 
-def test_network_policy_with_ipv6_block_is_enforced(web_lab):
+def test_network_policy_with_an_ipv6_cidr_in_ip_block_is_enforced(web_lab):
     tree = {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",

@@ -17,7 +17,9 @@ subprocess.run(["nsenter", f"--net={sys.argv[1]}", "busybox", "nslookup", "-type
 """  # noqa: E501
 
 
-def test_node_matches_k3s_for_log_paths_port_53_localhost_node_ports_and_exec(cluster, namespace_name, k):
+def test_node_behaves_like_k3s_for_log_paths_and_port_53_and_node_ports_on_localhost_and_exec(
+    cluster, namespace_name, k
+):
     script = (
         "echo hello; echo hello > /index.html; httpd -p 8080 -h /; trap 'touch /signaled' TERM; "
         "until [ -e /go ]; do sleep 1; done"

@@ -59,7 +59,7 @@ def fetch_from_lan(cluster, address, path="/"):
 
 
 @pytest.mark.long
-def test_load_balancer_moves_from_node_ips_to_a_pool_ip_that_survives_node_failure(cluster):
+def test_load_balancer_switches_from_node_ips_to_an_address_pool_ip_that_survives_node_failure(cluster):
     cluster.kubectl("apply", "-f", "-", stdin=WEB)
     cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
     nodes = sorted(cluster.lab.address(node) for node in cluster.lab.names)
@@ -129,7 +129,7 @@ def test_ip_of_deleted_load_balancer_returns_to_the_address_pool_and_is_reused(c
     )
 
 
-def test_node_health_check_fails_while_node_is_tainted_for_deletion(cluster):
+def test_kube_proxy_healthz_fails_while_node_has_the_cluster_autoscaler_deletion_taint(cluster):
     node = cluster.lab.names[0]
     page = (f"{cluster.lab.address(node)}:10256", "/healthz")
     eventually(

@@ -116,7 +116,7 @@ def has_event(cluster, reason, node):
     return any(item["involvedObject"]["name"] == node for item in items)
 
 
-def test_service_masquerade_and_policy_rules_are_restored_after_nftables_flush(cluster):
+def test_rules_for_services_masquerading_and_network_policies_return_after_nftables_flush(cluster):
     """Flush the rules of an otherwise idle node, as `systemctl restart nftables` does."""
     pod = web(cluster, "flushed", "node1")
     node = TrafficSource(cluster.lab, "node1")

@@ -242,7 +242,7 @@ def policy_lab(tmp_path_factory, request):
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_network_policy_recipe_allows_exactly_the_expected_traffic(policy_lab, name):
+def test_each_example_network_policy_allows_exactly_the_expected_traffic(policy_lab, name):
     steps = RECIPES[name]
     before = policy_lab.expected_traffic(OPEN)
     try:

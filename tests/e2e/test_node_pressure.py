@@ -137,7 +137,7 @@ def test_disk_pressure_evicts_pod_that_filled_the_disk_and_node_recovers(board):
     (disk / "ballast").unlink()
 
 
-def test_reserved_resources_are_not_allocatable(board):
+def test_reserved_cpu_is_subtracted_from_the_allocatable_cpu_of_a_node(board):
     status = board.json("get", "node", "edge1")["status"]
     cores = int(status["capacity"]["cpu"])
     assert status["allocatable"]["cpu"] == f"{cores * 1000 - 100}m"

@@ -15,7 +15,7 @@ def sites(tmp_path_factory):
         yield lab
 
 
-def test_direct_route_is_used_only_for_node_on_same_lan_despite_overlapping_addresses(sites):
+def test_pod_traffic_is_routed_without_tunnel_only_within_a_lan_even_if_lan_subnets_overlap(sites):
     eventually(
         lambda: "via 192.168.1.11 " in sites.lab.run("node1", ["ip", "route"]).stdout,
         "node1 has a direct route to node3",
@@ -50,7 +50,7 @@ def test_pod_source_addresses_and_node_ports_work_between_separate_lans(sites):
     )
 
 
-def test_tunnel_between_lans_does_not_expose_ports_of_the_node_itself(sites):
+def test_wireguard_tunnel_between_lans_does_not_expose_ports_of_the_node_itself(sites):
     url = f"http://{sites.pods['node2'].address.rpartition('.')[0]}.1:10256/livez"
     eventually(
         lambda: sites.pods["node2"].ask("knock", 3, url) != [None], "a local pod reaches the node's port"

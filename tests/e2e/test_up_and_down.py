@@ -174,7 +174,7 @@ sys.stdin.read()
 """
 
 
-def test_thousand_idle_connections_do_not_lock_out_nodes_or_users(cluster, tmp_path):
+def test_1000_idle_connections_do_not_block_access_to_api_server_or_mqtt_broker(cluster, tmp_path):
     """The number of connections exceeds the default limit on open files."""
     handle = sandbox.find(cluster.options.run_dir, cluster.options.name)
     attackers = [

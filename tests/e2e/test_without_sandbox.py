@@ -29,7 +29,7 @@ def lab(tmp_path_factory):
         yield cluster.lab
 
 
-def test_edgekube_up_and_down_work_directly_in_the_host_namespaces(lab, tmp_path):
+def test_edgekube_up_and_down_work_without_creating_separate_linux_namespaces(lab, tmp_path):
     (machine,) = lab.clients
     flags = (
         "--no-sandbox",

@@ -124,7 +124,7 @@ def pods(cluster):
     return cluster.kubectl("get", "pods", "-l", "app=web", "-o", "name").split()
 
 
-def test_first_connection_succeeds_to_a_service_whose_endpoints_are_loaded_on_demand(cluster):
+def test_first_connection_to_a_service_succeeds_before_the_node_has_fetched_its_endpoints(cluster):
     lab = cluster.lab
     address = cluster.json("get", "pods", "-l", "app=web")["items"][0]["status"]["podIP"]
     unready = [{"addresses": [f"10.244.200.{n}"], "conditions": {"ready": False}} for n in range(1, 20)]

@@ -94,7 +94,7 @@ def build_package(wheel: Path, architecture: str, *, python: Path, options: argp
     Args:
         wheel: The edgekube wheel to install into the package.
         architecture: The Debian architecture, such as "arm64".
-        python: The result of `native_python()`.
+        python: The path of Debian 12's Python interpreter for the build machine.
         options: The parsed `--source`, `--output` and `--fast` options.
     """
     debian = debian_files(architecture)

@@ -1,8 +1,8 @@
 """Assemble the Python runtime that the Debian package bundles.
 
-It consists of Debian 12's interpreter and the libraries from the lock file. That interpreter also runs on
-every later release. No program for the target architecture is executed, so any machine can build the package
-for any architecture.
+The runtime consists of Debian 12's Python interpreter and the libraries from the lock file. That interpreter
+also runs on every later Debian release. The build executes no program for the target architecture, so any
+machine can build the package for any architecture.
 """
 
 import fcntl
@@ -192,7 +192,10 @@ def native_python() -> Path:
 
 
 def locked_libraries(source: Path, architecture: Architecture) -> list[Pin]:
-    """Return the pins in requirements/runtime.txt for an architecture, without their markers."""
+    """Return the locked libraries in requirements/runtime.txt that apply to an architecture.
+
+    Their environment markers (PEP 508) are removed.
+    """
     environment = {
         "platform_machine": architecture.machine,
         "python_version": PYTHON.removeprefix("python"),
@@ -206,25 +209,27 @@ def locked_libraries(source: Path, architecture: Architecture) -> list[Pin]:
 
 
 def compile_bytecode(folder: Path, prefix: Path, *, python: Path) -> None:
-    """Compile modules to bytecode, so that a board never has to compile or write to /usr.
+    """Compile modules to bytecode, so that a node never has to compile them or write to /usr.
 
     Args:
         folder: The directory with the modules. It must be below `prefix`.
         prefix: The build directory that becomes /usr/lib/edgekube.
-        python: The result of `native_python()`.
+        python: The path of Debian 12's Python interpreter for the build machine.
     """
     options = ("-q", "--invalidation-mode", "unchecked-hash", "-s", prefix, "-p", PREFIX)
     output_of((python, "-I", "-m", "compileall", *options, folder))
 
 
 def runtime(name: str, source: Path, *, debian: DebianFiles, python: Path) -> Path:
-    """Return a cached directory with all of /usr/lib/edgekube except edgekube itself.
+    """Return a cached directory with the bundled Python interpreter and libraries.
+
+    It contains all of /usr/lib/edgekube except edgekube's own code.
 
     Args:
         name: The Debian architecture.
         source: The checkout whose lock files are used.
-        debian: The result of `debian_files(name)`.
-        python: The result of `native_python()`.
+        debian: The unpacked Debian packages of that architecture.
+        python: The path of Debian 12's Python interpreter for the build machine.
     """
     architecture = ARCHITECTURES[name]
     pins = locked_libraries(source, architecture)
@@ -281,7 +286,7 @@ def _install(
     options: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
 ) -> None:
-    """Install exactly these libraries into `target`, verifying the hashes from the lock file."""
+    """Install exactly the libraries in `pins` into `target`, verifying their locked hashes."""
     pip = (sys.executable, "-m", "pip", "--python", python, "--quiet", "install", "--no-compile")
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
         file.writelines(map(str, pins))
@@ -293,7 +298,10 @@ def _install(
 def _cross_compile(
     pins: Sequence[Pin], architecture: Architecture, *, tools: Sequence[Pin], sysroot: Path, python: Path
 ) -> Path:
-    """Return a cached directory with these libraries, compiled against `sysroot`'s headers."""
+    """Cross-compile the Python libraries in `pins`, and return their cached directory.
+
+    They are compiled against the headers in `sysroot`.
+    """
     triplet = architecture.triplet
     builtin_headers = output_of((f"{triplet}-gcc", "-print-file-name=include")).strip()
     headers = (builtin_headers, sysroot / "usr/include" / triplet, sysroot / "usr/include")

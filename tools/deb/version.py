@@ -65,8 +65,9 @@ def package_version(version: str, checkout: Checkout, *, bundled_dates: Iterable
     Args:
         version: The project's version (PEP 440).
         checkout: The state of the source code, which includes the lock files.
-        bundled_dates: The release date of each bundled Debian package, in seconds since 1970. The revision is
-            their sum in hours since 2023. Unlike the latest date, the sum grows when any of them is updated.
+        bundled_dates: The release date of each bundled Debian package, in seconds since 1970. Each date is
+            converted to hours since 2023, and the sum becomes the Debian revision. A sum is used because it
+            grows whenever any of the packages is updated.
     """
     upstream = re.sub(r"\.?(a|b|rc|dev)", r"~\1", version)
     if not checkout.on_tag:

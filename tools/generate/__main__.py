@@ -30,7 +30,7 @@ TOP = Path(__file__).parents[2]
 
 
 def definitions() -> dict[str, Any]:
-    """Download the schema package and return the definitions in it.
+    """Download the package with the Kubernetes JSON schemas, and return its definitions.
 
     The package is not installed, because it unpacks to thousands of files.
     """

@@ -106,5 +106,5 @@ class Builder:
 
 
 def generate(definitions: dict[str, Any]) -> dict[str, bytes]:
-    """Return the content of the generated file, keyed by its path."""
+    """Return the contents of fields.bin, the table of protobuf field numbers, keyed by its path."""
     return {"edgekube/api/protobuf/fields.bin": Builder(json.loads(FIELDS.read_text()), definitions).build()}

@@ -55,7 +55,7 @@ def packed(parts: dict[str, dict[str, bytes]]) -> dict[str, bytes]:
 
 
 def generate(definitions: dict[str, Any]) -> dict[str, bytes]:
-    """Return the content of both generated files, keyed by path."""
+    """Return the contents of definitions.bin and descriptions.bin, keyed by path."""
     kinds: dict[str, str] = {}
     shapes: dict[str, dict[str, bytes]] = defaultdict(dict)
     descriptions: dict[str, dict[str, bytes]] = defaultdict(dict)

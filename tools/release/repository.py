@@ -41,9 +41,9 @@ def fingerprint_of(key: str) -> str:
 
 @contextmanager
 def local_key(home: Path) -> Iterator[str]:
-    """Make gpg use the keyring in `home`, and yield the fingerprint of the local build key.
+    """Make gpg use the keyring in `home`, and yield the fingerprint of its signing key.
 
-    The key is created on first use.
+    This key signs local builds, and is created on first use.
     """
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     previous = os.environ.get("GNUPGHOME")
@@ -61,7 +61,11 @@ def local_key(home: Path) -> Iterator[str]:
 
 
 def publish(folder: Path, fingerprint: str) -> None:
-    """Add the index, public key, installer and checksums to `folder`, and sign them."""
+    """Turn `folder` into a signed apt repository.
+
+    This adds the package index, the public key, the installer script and checksums. The index and the
+    checksums are signed with the GnuPG key `fingerprint`.
+    """
     bundle.write_index(folder)
     index = folder / "Packages"
     (folder / "Release").write_text(

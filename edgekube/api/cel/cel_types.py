@@ -37,7 +37,7 @@ class CelType:
 
     @property
     def certain(self) -> bool:
-        """Whether the type and all of its type parameters are known."""
+        """Whether the type checker has inferred this CEL type and all of its type parameters."""
         return self.name != "?" and all(part.certain for part in self.of)
 
     def __str__(self) -> str:
@@ -75,12 +75,12 @@ def list_of(item: CelType) -> CelType:
 
 
 def map_of(value: CelType, key: CelType = STRING) -> CelType:
-    """Return the type of a map with the given value and key types."""
+    """Return the CEL type of a map with the given value and key types."""
     return CelType("map", (key, value))
 
 
 def record(name: str, /, **fields: CelType) -> CelType:
-    """Return an object type with the given name and fields."""
+    """Return a CEL object type with the given name and fields."""
     return CelType(name, (), lambda: fields)
 
 

@@ -106,7 +106,8 @@ def _schema_of(node: Node, scope: Scope) -> Schema:
 def _max_elements(schema: Schema) -> int:
     """Return the maximum number of elements of a list or map, or 1 for any other schema.
 
-    If the schema sets no maximum, the result is the number of elements that fit into one request.
+    If the schema sets no maximum, the result is the number of elements that fit into the largest allowed API
+    request body.
     """
     for keyword, bound, overhead in (("items", "maxItems", 1), ("additionalProperties", "maxProperties", 6)):
         if inner := _subschema(schema, keyword):

@@ -77,7 +77,7 @@ def _format(text: str, values: list[Any]) -> str:
         if match[2] == "%":
             return "%"
         if match[1] and len(match[1]) > MAX_PRECISION_LENGTH:
-            raise ValueError("format: precision is too large")
+            raise ValueError("format: precision is too large in a format specifier. Use fewer digits")
         return _FORMATTERS[match[2]](next(remaining), int(match[1][1:]) if match[1] else 6)
 
     try:
@@ -151,7 +151,7 @@ def _validity_check(parse: Callable[[str], Any]) -> Callable[[str], bool]:
 
 
 def _amount(value: Any) -> Any:
-    """Return the comparison key of a CEL quantity or semantic version."""
+    """Convert a CEL quantity or semantic version to a value that Python can compare."""
     if not isinstance(value, dict):
         return value * NANO
     return int(value["quantity"]) if "quantity" in value else next(iter(value.values()))

@@ -39,7 +39,10 @@ class Token(NamedTuple):
 
 
 def tokenize(text: str) -> list[Token]:
-    """Return the tokens without whitespace and comments. The last token is of the kind `end`."""
+    """Split a CEL expression into tokens, leaving out whitespace and comments.
+
+    The last token has the kind `end`.
+    """
     tokens = [
         Token(match.lastgroup or "symbol", match.group(), match.start())
         for match in _TOKEN.finditer(text)

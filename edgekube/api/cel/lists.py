@@ -14,7 +14,7 @@ SORT_PAIRS = "__sort_pairs__"
 
 
 def _key(value: Any) -> Hashable:
-    """Convert a value to a hashable form, so that it can be put in a set."""
+    """Convert a CEL value to a hashable form, so that it can be put in a set."""
     if isinstance(value, dict):
         return frozenset((name, _key(item)) for name, item in value.items())
     return tuple(map(_key, value)) if isinstance(value, list) else value

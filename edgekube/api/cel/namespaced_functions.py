@@ -40,7 +40,10 @@ NAMESPACES: Mapping[str, frozenset[str]] = {
 
 
 def qualified_name(namespace: str, name: str) -> str:
-    """Return the name, such as `sets_contains`, that replaces `sets.contains` for the CEL library."""
+    """Return a namespaced CEL function's flat name, such as `sets_contains` for `sets.contains`.
+
+    The third-party CEL library knows the function only by this name.
+    """
     return f"{namespace}_{name}"
 
 

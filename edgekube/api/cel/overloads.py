@@ -59,7 +59,7 @@ _BINARY_OVERLOADS: Mapping[str, Sequence[Overload]] = {
 
 
 def is_assignable(one: CelType, other: CelType) -> bool:
-    """Return whether values of the two types can have the same type at run time."""
+    """Return whether a value can have both of the given CEL types at run time."""
     if one.open or other.open:
         return True
     if "null" in {one.name, other.name}:
@@ -134,7 +134,7 @@ _OTHER_OPERATORS: Mapping[str, Callable[..., CelType | None]] = {
 
 
 def operator_type(name: str, operands: Sequence[CelType]) -> CelType | None:
-    """Return the result type of an operator, or None if it does not accept these operand types."""
+    """Return a CEL operator's result type, or None if it does not accept these operand types."""
     if name in _BINARY_OVERLOADS:
         return _binary_result_type(name, *operands)
     return _OTHER_OPERATORS[name](*operands) if name in _OTHER_OPERATORS else UNKNOWN

@@ -100,17 +100,17 @@ class Node:
 
 
 class CelSyntaxError(Exception):
-    """An expression is malformed, too long or too deeply nested."""
+    """A CEL expression is malformed, too long or too deeply nested."""
 
 
 @lru_cache(maxsize=16)
 def parse(text: str) -> Node:
-    """Return the syntax tree of an expression.
+    """Return the syntax tree of a CEL expression.
 
-    The most recent trees are cached, so that the checks of an expression and its compilation share one.
+    Recent results are cached, so that checking and then compiling an expression parses it only once.
 
     Raises:
-        CelSyntaxError: The expression is malformed, or exceeds one of this module's limits.
+        CelSyntaxError: The expression is malformed, too long or too deeply nested.
     """
     if len(text) > MAX_LENGTH:
         raise CelSyntaxError(f"expression is longer than {MAX_LENGTH} characters")
@@ -136,7 +136,7 @@ def format_error(text: str, at: int, *, message: str) -> str:
 
 
 class _Parser:
-    """A recursive-descent parser for one expression."""
+    """A recursive-descent parser for one CEL expression."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -224,7 +224,10 @@ class _Parser:
         return node
 
     def _method(self, at: int, name: str, *, parts: tuple[Node, ...]) -> Node:
-        """Decide whether `receiver.name(arguments)` is a namespaced function, a macro or a method call."""
+        """Return the syntax tree node for a call of the form `receiver.name(arguments)`.
+
+        The call can be a namespaced function such as `sets.contains`, a macro or an ordinary method.
+        """
         receiver = parts[0]
         arguments = parts[1:]
         namespace = receiver.name if receiver.kind == "name" else ""
@@ -275,7 +278,10 @@ class _Parser:
         return Node("call", bracket.at, token.text, arguments)
 
     def _message(self) -> Node | None:
-        """Parse a literal such as `Object.spec{replicas: 1}` (KEP-3962). Return None if none starts here."""
+        """Parse a CEL message literal such as `Object.spec{replicas: 1}` (KEP-3962).
+
+        Return None if no such literal starts at the current token.
+        """
         start = self._peek()
         if start.text not in {"Object", "JSONPatch"}:
             return None

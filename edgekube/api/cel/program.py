@@ -106,7 +106,7 @@ BUDGET_EXCEEDED = (
 
 
 class CelError(EdgekubeError):
-    """An expression cannot be compiled or evaluated."""
+    """A CEL expression cannot be compiled or evaluated."""
 
 
 class CostExceeded(CelError):
@@ -159,7 +159,9 @@ class Budget:
         self._steps = 0
 
     def charge(self, iterations: int = 1) -> bool:
-        """Subtract loop iterations from this CEL cost budget. The result is always True.
+        """Subtract loop iterations from this CEL cost budget.
+
+        The result is always True, so that a CEL expression can use the call as a condition.
 
         Raises:
             ValueError: The budget is used up. The exception aborts the running expression.
@@ -180,8 +182,9 @@ class Budget:
     def metered_function(self, name: str) -> Callable[..., Any]:
         """Return the named CEL function, wrapped so that its calls count against this cost budget.
 
-        Every call counts as a step toward the next periodic check of the CPU time limit. A call to a regular
-        expression function also subtracts from the number of loop iterations that remain.
+        The budget limits CPU time and loop iterations. The CPU time is checked after every fixed number of
+        calls. A call to a regular expression function also uses up loop iterations, in proportion to its
+        matching work.
         """
         if name == CHARGE_FUNCTION:
             return lambda: self.charge()  # noqa: PLW0108 - an expression must not set the amount
@@ -299,7 +302,7 @@ def compile_with(text: str, known: Collection[str]) -> Program:
 
 
 def compile_expression(text: str) -> Program:
-    """Compile an expression, or return its cached program.
+    """Compile a CEL expression, or return the cached result of compiling the same text.
 
     Raises:
         CelError: The expression is invalid. For a syntax error, the message shows the position.

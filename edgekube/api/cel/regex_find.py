@@ -58,7 +58,7 @@ def _error_message(error: Exception) -> str:
 
 
 def bounded_search(pattern: str) -> Find:
-    """Return a search function for a pattern that uses Python's `re` module.
+    """Return a function that finds the matches of a regular expression with Python's `re`.
 
     The returned function raises ValueError for a string on which the search could take too long.
 

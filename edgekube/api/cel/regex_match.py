@@ -74,7 +74,7 @@ _PARTS = re.compile(r"\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]\\])*\]|\{(\d+)(,?)(\d*)\
 
 @lru_cache(maxsize=512)
 def pattern_size(pattern: str) -> int:
-    """Return the size of a pattern after expanding counted repetitions such as `a{5}`."""
+    """Return a regular expression's size after expanding counted repetitions such as `a{5}`."""
     groups = [0]
     last = 0
     for part in _PARTS.finditer(pattern):
@@ -134,7 +134,7 @@ _TOKEN = re.compile(r"\\(.)|(\[:\^?\w+:\])|(\[)|(\])", re.DOTALL)
 
 @lru_cache(maxsize=512)
 def _ascii(pattern: str) -> str:
-    """Expand shorthand character classes so that they match only ASCII, as in RE2."""
+    r"""Expand classes such as `\d` in a regular expression to match only ASCII, as in RE2."""
     inside = False
 
     def expand(match: re.Match[str]) -> str:

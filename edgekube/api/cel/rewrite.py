@@ -53,11 +53,12 @@ _RESULT_CONVERSIONS = {
 
 
 def rewrite(tree: Node, *, lenient: bool = False) -> str:
-    """Return source text that the CEL library can compile and that has the same value as the tree.
+    """Translate a CEL syntax tree into equivalent source text for the third-party CEL library.
 
     Args:
-        tree: The result of `parse`.
-        lenient: Whether `all` and `exists` continue after an error. See the `quantifiers` module.
+        tree: The syntax tree from `parser.parse`.
+        lenient: Whether the `all` and `exists` macros continue with the next item after an error. See the
+            `quantifiers` module.
     """
     return _Translator(lenient=lenient).translate(tree, {})
 
@@ -160,7 +161,7 @@ class _Translator:
         return f"{items}.map({item}, {condition}, {result}){_RESULT_CONVERSIONS.get(node.name, '')}"
 
     def _macro_items(self, node: Node, scope: Scope) -> str:
-        """Return the CEL source text of the list or map that a translated macro iterates over."""
+        """Return the CEL source text of the list or map that a macro such as `all` loops over."""
         if node.name == "bind":
             return f"[{self.translate(node.parts[0], scope)}]"
         receiver = self.translate(node.parts[0], scope, precedence=_MEMBER)
@@ -214,7 +215,7 @@ def _precedence(node: Node) -> int:
 
 
 def _is_field_path(node: Node) -> bool:
-    """Return whether a node has the form `a.b.c`, which is cheap to evaluate twice."""
+    """Return whether a syntax tree node has the form `a.b.c`, which is cheap to evaluate twice."""
     while node.kind == "select" and not node.optional:
         node = node.parts[0]
     return node.kind == "name"

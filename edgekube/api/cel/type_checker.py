@@ -54,7 +54,7 @@ _NAMES = {"null": "null_type"}
 
 
 class _Checker:
-    """Infers the types of one expression."""
+    """Infers the type of each part of one CEL expression, and collects the type errors."""
 
     def __init__(self) -> None:
         self.errors: list[tuple[int, str]] = []
@@ -84,7 +84,7 @@ class _Checker:
         return map_of(_common(parts[1::2]), _common(parts[::2]))
 
     def optional_item(self, node: Node, scope: Scope) -> CelType:
-        """Return the type that an item marked with `?` contributes to a list or map."""
+        """Return the CEL type of the value inside an optional literal item, such as `?a` in `[?a]`."""
         kind = self.infer(node.parts[0], scope)
         return kind.of[0] if kind.name == "optional" else UNKNOWN
 
@@ -95,7 +95,7 @@ class _Checker:
         return scope.get(node.name, UNKNOWN)
 
     def select(self, node: Node, scope: Scope) -> CelType:
-        """Return the type of a field selection such as `a.b`."""
+        """Return the CEL type of a field selection such as `a.b`."""
         return self._select(node, self.infer(node.parts[0], scope), node.at)
 
     def _select(self, node: Node, of: CelType, at: int) -> CelType:
@@ -117,7 +117,7 @@ class _Checker:
         return of.fields[node.name]
 
     def call(self, node: Node, scope: Scope) -> CelType:
-        """Return the result type of a function call or an operator."""
+        """Return the CEL result type of a function call or an operator."""
         if node.name == "has":
             field = node.parts[0]
             self._select(field, self.infer(field.parts[0], scope), node.at)

@@ -1,4 +1,4 @@
-"""Find the variables that a CEL expression requires from its caller."""
+"""Finds the variables that a CEL expression uses but does not define itself."""
 
 from edgekube.api.cel.parser import Node
 
@@ -24,7 +24,10 @@ TYPES = frozenset(
 
 
 def free_variables(node: Node) -> set[str]:
-    """Return the names that an expression uses without binding them in a macro. Type names are left out."""
+    """Return the variables that a CEL expression uses but does not bind in a macro.
+
+    Type names such as `int` are left out.
+    """
     if node.kind == "name":
         return set() if node.name in TYPES else {node.name}
     names: set[str] = set()

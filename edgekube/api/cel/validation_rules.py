@@ -41,7 +41,7 @@ class Rule:
 
 @dataclass(slots=True)
 class _Node:
-    """The compiled rules of one schema node and its descendants."""
+    """The compiled CEL validation rules of one node in a CRD schema and of its descendants."""
 
     type: str
     convert: bool
@@ -53,11 +53,11 @@ class _Node:
 
 
 def compiled_rules(schema: JsonObject) -> Callable[[JsonObject, JsonObject | None, FieldErrors], None] | None:
-    """Compile the rules of a schema into a validation function.
+    """Compile the CEL validation rules of a CRD schema into a validation function.
 
     Returns:
-        A function that takes the new object, the old object (None on creation) and an error collector. None
-        if the schema has no rules.
+        A function that takes the new object, the old object (None on creation) and an error collector. If the
+        schema has no rules, the result is None instead of a function.
     """
     node = _compile(schema)
     if node is None:
@@ -101,7 +101,7 @@ def _scope(schema: JsonObject, *, optional_old: bool, root: bool) -> Mapping[str
 
 
 def _compile_error(text: str, scope: Mapping[str, CelType], expected_type: str) -> str:
-    """Return the reason why an expression is invalid, or "" if it is valid."""
+    """Return why a CEL expression in a validation rule is invalid, or "" if it is valid."""
     reason = type_error(text, scope, expected_type)
     if reason.startswith("must"):
         return f"cel expression must evaluate to a {expected_type}"
@@ -113,7 +113,7 @@ def _compile_error(text: str, scope: Mapping[str, CelType], expected_type: str) 
 
 
 def _rules_in(schema: JsonObject, path: str) -> Iterator[tuple[str, JsonObject, JsonObject]]:
-    """Yield the field path, the definition and the enclosing schema of every rule."""
+    """Yield each CEL validation rule in a CRD schema as (field path, rule, enclosing schema)."""
     for number, rule in enumerate(schema.get(RULES) or ()):
         yield f"{path}.{RULES}[{number}]", rule, schema
     for name, inner in (schema.get("properties") or {}).items():

@@ -37,10 +37,12 @@ For all other CEL functions, the size of the result is the sum of those sizes.
 
 
 def check_selector_size(text: str) -> None:
-    """Check that a device selector cannot build a value that is larger than `SIZE_LIMIT`.
+    """Check that a DRA device selector's CEL expression cannot build an oversized value.
+
+    The maximum size is `SIZE_LIMIT`.
 
     Raises:
-        CelError: The selector could build such a value, or has a syntax error.
+        CelError: The expression could build a larger value, or has a syntax error.
     """
     try:
         tree = parse(text)
@@ -64,7 +66,9 @@ def _size(node: Node, scope: Mapping[str, int]) -> int:
         return sizes[-1]
     size = max(1 + sum(sizes), GROWTH[node.name](sizes) if node.name in GROWTH else 0)
     if size > SIZE_LIMIT:
-        raise CostExceeded(f"may build a value of more than {SIZE_LIMIT} characters: simplify the expression")
+        raise CostExceeded(
+            f"the expression may build a value of more than {SIZE_LIMIT} characters. Simplify the expression"
+        )
     return ATTRIBUTE_SIZE if "device" not in scope and _is_attribute(node) else size
 
 

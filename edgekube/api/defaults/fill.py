@@ -26,7 +26,7 @@ def fill_empty(tree: JsonObject, values: Mapping[str, Any]) -> None:
 
 
 def items(tree: JsonObject, *fields: str) -> Iterator[JsonObject]:
-    """Yield the items of the lists in the given fields. Missing fields are skipped."""
+    """Yield the items of each list `tree[field]`, skipping the fields that are missing."""
     for field in fields:
         yield from tree.get(field, ())
 

@@ -1,8 +1,8 @@
-"""Annotations and labels that bind a Node to the board that joined under its name.
+"""Annotations and labels that tie a Node object to the physical board that registered it.
 
-When a board joins, it proves that it has its private key and receives two certificates. Both certificates
-contain the SHA-256 hash of the board's public key. The certificates are valid only as long as a Node with the
-same name and key exists.
+When a board joins the cluster, it proves that it has its private key and receives two certificates. Both
+certificates contain the first 32 hexadecimal digits of the SHA-256 hash of the board's public key. They are
+valid only while a Node exists that has the same name and the same key hash.
 """
 
 from collections.abc import Mapping

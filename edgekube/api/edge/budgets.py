@@ -20,12 +20,13 @@ MAX_RANGES = 24
 
 
 class Budgets(NamedTuple):
-    """The daily limits of a node.
+    """The daily limits on a node's network traffic and disk writes.
 
     Attributes:
         data: The network traffic in bytes per day. None means no limit.
         flash: The disk writes in bytes per day. None means no limit.
-        metered_hours: The start and end of each metered period, in minutes since midnight.
+        metered_hours: The periods in which traffic is costly, so that large image pulls are postponed. Each
+            is a start and an end, in minutes since midnight.
     """
 
     data: int | None = None
@@ -33,9 +34,10 @@ class Budgets(NamedTuple):
     metered_hours: tuple[tuple[int, int], ...] = ()
 
     def is_metered_at(self, minute: int) -> bool:
-        """Return whether the node's network traffic is metered at this minute of the day.
+        """Return whether a time of day is in one of the node's metered periods.
 
-        A metered period may span midnight.
+        During a metered period, the node treats network traffic as costly and postpones large image pulls. A
+        period may span midnight. `minute` counts from midnight.
         """
         return any(
             start <= minute < end if start < end else not end <= minute < start
@@ -55,7 +57,7 @@ def _parse_hours(text: str) -> tuple[tuple[int, int], ...]:
     ranges = []
     for part in text.split(",", MAX_RANGES - 1):
         if (found := re.fullmatch(f"{_TIME}-{_TIME}", part.strip())) is None:
-            raise ValueError("must be times of day, e.g. 08:00-12:00,14:00-22:00")
+            raise ValueError("must be ranges of times of day, e.g. 08:00-12:00,14:00-22:00")
         ranges.append((int(found[1]) * 60 + int(found[2]), int(found[3]) * 60 + int(found[4])))
     return tuple(ranges)
 

@@ -1,4 +1,7 @@
-"""Types for the CronJob pods that a node receives in advance and runs while it is offline."""
+"""Types for CronJob pods that the server sends to a node in advance.
+
+The node uses them to run the CronJob on schedule while it cannot reach the server.
+"""
 
 import msgspec
 
@@ -30,5 +33,5 @@ class CronSchedule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 def is_offline_run(pod: core_v1.Pod) -> bool:
-    """Return whether a node created this pod itself while it was offline."""
+    """Return whether a node created this pod from a CronJob while the node was offline."""
     return pod.metadata.uid.startswith(OFFLINE_UID_PREFIX)

@@ -30,12 +30,15 @@ MAX_DEVICES = 64
 
 
 def resource_name(kind: str) -> str:
-    """Return the extended resource name of a device kind, which is also its node label key."""
+    """Return the extended resource name for a kind of board device, such as GPIO or I2C.
+
+    The same name is the key of the node label for that kind of device.
+    """
     return f"{DRIVER}/{kind}"
 
 
 def class_name(kind: str) -> str:
-    """Return the name of the DeviceClass for a device kind."""
+    """Return the name of the DeviceClass for a kind of board device, such as GPIO or I2C."""
     return f"{kind}.{DRIVER}"
 
 

@@ -15,10 +15,10 @@ SUBSCRIPTIONS_PATH = "edgekube.io/v1/endpointsubscriptions"
 
 
 class EndpointSample(msgspec.Struct, frozen=True, kw_only=True):
-    """A sample of the endpoints of a Service whose full endpoint list is sent only on demand.
+    """A small subset of a Service's endpoints, which a node uses while it is offline.
 
-    This object has the same name as the Service. The endpoints in `slices` may be outdated. A node uses them
-    while it cannot reach the server.
+    It exists for Services whose full endpoint list the server sends to nodes only on demand. This object has
+    the same name as the Service. The endpoints in `slices` may be outdated.
     """
 
     metadata: meta_v1.ObjectMeta
@@ -26,9 +26,9 @@ class EndpointSample(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EndpointSubscription(msgspec.Struct, frozen=True, kw_only=True):
-    """Confirms to a node that it has received all endpoints of a Service.
+    """The server's confirmation that it has sent a node all endpoints of a Service.
 
-    This object has the same name as the Service.
+    It is used for Services whose endpoints are sent only on demand, and has the same name as the Service.
     """
 
     metadata: meta_v1.ObjectMeta

@@ -1,7 +1,8 @@
 """Computes the short code and the PIN that a board shows on screen while it joins a cluster.
 
-The person who approves a join request uses the code to verify that the request comes from this board. The PIN
-proves to the board that this person is the board's owner. The functions in this module do no I/O.
+An administrator compares the code to verify that a join request comes from this board. The administrator can
+also enter the PIN, which proves to the board that its owner approved the request. The functions in this
+module do no I/O.
 """
 
 import hashlib
@@ -52,12 +53,12 @@ def pin_proof(pin: str, authority: str) -> str:
 
 
 def normalized(text: str) -> str:
-    """Convert a code or PIN to upper case and remove hyphens and spaces."""
+    """Convert a joining board's code or PIN to upper case, and remove hyphens and spaces."""
     return text.upper().replace("-", "").replace(" ", "")
 
 
 def is_code(text: str) -> bool:
-    """Return whether a string has the format of a join request's code, such as `ABCD-EFGH`."""
+    """Return whether a string looks like the code that a joining board shows, as in `ABCD-EFGH`."""
     return len(letters := normalized(text)) == CODE_LENGTH and set(letters) <= set(ALPHABET)
 
 

@@ -105,7 +105,8 @@ class TokenTerms:
             now: The current Unix time, in seconds.
 
         Returns:
-            None if the board may join. Otherwise, the reason and the message for the rejection.
+            None if the board may join. Otherwise, a machine-readable reason such as "TokenNotForBoard" and a
+            message for the user.
         """
         for key, value, description in ((NODE_NAMES, name, "name"), (SERIALS, serial, "serial number")):
             if self.listed(key) and value not in self.listed(key):

@@ -29,7 +29,8 @@ def reconnect_grace_seconds(node_count: int) -> float:
 def stops_when_offline(pod: core_v1.Pod) -> bool:
     """Return whether a pod is annotated to stop when its node goes offline.
 
-    Such a pod may run only while the server keeps renewing the pod's lease.
+    Such a pod may run only while it has a lease, which is a time-limited permission that the server keeps
+    renewing.
     """
     return pod.metadata.annotations.get(WHEN_CUT_OFF) == STOP
 
@@ -37,8 +38,9 @@ def stops_when_offline(pod: core_v1.Pod) -> bool:
 def lease_seconds(pod: core_v1.Pod) -> float:
     """Return how many seconds a pod may keep running after its node goes offline.
 
-    This applies to pods that must stop when their node is offline. Such a pod runs under a lease that the
-    server renews. This many seconds after the last renewal, the pod is certain to have stopped.
+    This applies to pods that are annotated to stop when their node is offline. Such a pod runs under a lease,
+    a time-limited permission that the server keeps renewing. The pod is certain to have stopped once the
+    returned time has passed since the last renewal.
 
     The time is the pod's shortest `tolerationSeconds` for the unreachable and not-ready taints.
     """

@@ -39,17 +39,18 @@ class ClaimedDevices(msgspec.Struct, frozen=True, kw_only=True):
     """The UIDs of the pods for which the claim is reserved."""
 
     def of_request(self, request_name: str) -> list[str]:
-        """Return the devices that were allocated for a request or any of its subrequests.
+        """Return the devices allocated for one named request in the ResourceClaim.
 
-        An empty request name selects all devices.
+        The devices of its subrequests are included. An empty `request_name` selects all devices of the claim.
         """
         return [name for request, name in self.devices if request_name in {"", request.partition("/")[0]}]
 
 
 def pod_resource_claims(pod: core_v1.Pod) -> dict[str, Key]:
-    """Return the key of each ResourceClaim of a pod, indexed by the claim's name within the pod.
+    """Map the name of each entry in a pod's `resourceClaims` to the ResourceClaim it refers to.
 
-    If a ResourceClaim is generated for the pod, its object name is derived from the pod's name.
+    Each value is the namespace and name of the ResourceClaim. If the ResourceClaim is generated for the pod,
+    its name is derived from the pod's name.
     """
     names = {entry.name: entry.resource_claim_name for entry in pod.spec.resource_claims}
     for container in (*pod.spec.init_containers, *pod.spec.containers):
@@ -66,8 +67,9 @@ def pod_resource_claims(pod: core_v1.Pod) -> dict[str, Key]:
 def generated_claim(pod: core_v1.Pod, entry: str) -> Key:
     """Return the namespace and name of a ResourceClaim that is generated for a pod.
 
-    The name is computed from the pod's name and UID. It is never read from the pod's status, because the
-    pod's node can write that status and could make it refer to another claim.
+    The name is computed from the pod's name, the pod's UID and `entry`, which is the claim's name within the
+    pod. The name is never read from the pod's status, because the pod's node could change that status to
+    refer to another claim.
     """
     meta = pod.metadata
     return Key(meta.namespace, f"{meta.name[:128].rstrip('.')}-{entry}-{meta.uid[-8:]}")
@@ -87,7 +89,7 @@ def driver_resources(pod: core_v1.Pod) -> list[core_v1.ContainerExtendedResource
 
 
 def are_claims_generated(pod: core_v1.Pod) -> bool:
-    """Return whether the pod's status lists every claim that must be generated for the pod."""
+    """Return whether the pod's status lists every ResourceClaim that must be generated for it."""
     claims = pod_resource_claims(pod)
     if not claims:
         return True

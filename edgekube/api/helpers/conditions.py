@@ -14,7 +14,7 @@ class Condition(Protocol):
 
     @property
     def status(self) -> str:
-        """One of "True", "False" and "Unknown"."""
+        """The status of the condition, which is "True", "False" or "Unknown"."""
         ...
 
 

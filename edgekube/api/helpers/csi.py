@@ -31,10 +31,14 @@ class RegisteredDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
 
 def attachable(spec: core_v1.PersistentVolumeSpec) -> core_v1.CSIPersistentVolumeSource | None:
-    """Return the CSI source for a volume's VolumeAttachments, or None if it needs no attachment.
+    """Return the CSI source to use in a PersistentVolume's VolumeAttachments.
 
-    An iSCSI disk gets a synthetic CSI source, although nothing is attached. Its VolumeAttachment serves as
-    permission for one node to mount the disk. Mounting the disk on two nodes at once would corrupt it.
+    The result is None if the volume is neither a CSI volume nor an iSCSI disk, and therefore needs no
+    VolumeAttachment.
+
+    An iSCSI disk gets a synthetic CSI source, although no CSI driver attaches the disk. Its VolumeAttachment
+    only gives one node permission to mount the disk, because mounting it on two nodes at once would corrupt
+    it.
     """
     if (disk := spec.iscsi) is None:
         return spec.csi

@@ -23,7 +23,7 @@ class DeviceID(NamedTuple):
 
 
 def results_of(claim: resource_v1.ResourceClaim) -> Results:
-    """Return the devices allocated to a claim."""
+    """Return the devices that are allocated to a ResourceClaim."""
     allocation = claim.status.allocation
     return allocation.devices.results if allocation and allocation.devices else ()
 

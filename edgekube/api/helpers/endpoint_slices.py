@@ -8,15 +8,16 @@ MANAGED_BY_LABEL = "endpointslice.kubernetes.io/managed-by"
 
 
 def service_key(endpoint_slice: discovery_v1.EndpointSlice) -> Key | None:
-    """Return the key of the Service that an EndpointSlice belongs to, or None if it names no Service."""
+    """Return the namespace and name of an EndpointSlice's Service, or None if it has none."""
     name = endpoint_slice.metadata.labels.get(SERVICE_NAME_LABEL)
     return Key(endpoint_slice.metadata.namespace, name) if name else None
 
 
 def service_keys(endpoint_slice: discovery_v1.EndpointSlice) -> list[Key]:
-    """Return a list with the key of the Service that an EndpointSlice belongs to.
+    """Return the namespace and name of an EndpointSlice's Service, as a list with one item.
 
-    The list is empty if the slice belongs to no Service. Indexes and watches need the key in this form.
+    The list is empty if the slice belongs to no Service. A list is returned because the callbacks of indexes
+    and watches must return one.
     """
     key = service_key(endpoint_slice)
     return [key] if key else []

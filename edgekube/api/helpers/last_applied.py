@@ -142,7 +142,10 @@ def _is_shared_collection(element: str, children: Fields) -> bool:
 
 
 def _child(value: Any, element: str) -> Any:
-    """Return the field or list item that a FieldsV1 path element selects, or `_MISSING`."""
+    """Return the part of `value` that a FieldsV1 key such as `f:spec` selects.
+
+    The result is the sentinel `_MISSING` if there is no such field or list item.
+    """
     kind, _, text = element.partition(":")
     if kind == "f" and isinstance(value, dict):
         return value.get(text, _MISSING)

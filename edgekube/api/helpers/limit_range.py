@@ -54,7 +54,7 @@ def _fill_defaults(
 
 
 def pod_errors(pod: JsonObject, ranges: Sequence[JsonObject]) -> list[str]:
-    """Return a message for each Container or Pod limit that a pod violates."""
+    """Return a message for each LimitRange constraint that a pod or its containers violate."""
     spec = pod["spec"]
     problems: list[str] = []
     for item in items_of(ranges, "Container"):
@@ -67,7 +67,7 @@ def pod_errors(pod: JsonObject, ranges: Sequence[JsonObject]) -> list[str]:
 
 
 def claim_errors(claim: JsonObject, ranges: Sequence[JsonObject]) -> list[str]:
-    """Return a message for each PersistentVolumeClaim limit that a claim violates."""
+    """Return a message for each LimitRange constraint that a PersistentVolumeClaim violates."""
     requests = ((claim.get("spec") or {}).get("resources") or {}).get("requests") or {}
     problems: list[str] = []
     for item in items_of(ranges, "PersistentVolumeClaim"):

@@ -1,6 +1,6 @@
-"""Node declared features (KEP-5328), and the checks for pods that require them.
+"""Defines node declared features (KEP-5328), and detects the pods that require them.
 
-A node lists in its status the features that its version of the agent supports but older versions lack.
+A node declares a feature in its status if its agent supports the feature and older agent versions do not.
 """
 
 from edgekube.api.types import core_v1

@@ -29,9 +29,9 @@ Volume = core_v1.PersistentVolume
 
 
 def is_owned_by_pod(claim: Claim, pod: core_v1.Pod) -> bool:
-    """Return whether the claim of an ephemeral volume is owned by this pod.
+    """Return whether the PersistentVolumeClaim of an ephemeral volume is owned by this pod.
 
-    A claim that belongs to an earlier pod with the same name does not count.
+    A claim that belongs to a previous pod with the same name does not count.
     """
     return any(ref.controller and ref.uid == pod.metadata.uid for ref in claim.metadata.owner_references)
 
@@ -42,12 +42,12 @@ def storage_class_name(obj: Claim | Volume) -> str:
 
 
 def is_fully_bound(claim: Claim) -> bool:
-    """Return whether a claim names a volume and its binding is marked as complete."""
+    """Return whether a PersistentVolumeClaim names a volume and is marked as completely bound."""
     return bool(claim.spec.volume_name) and BIND_COMPLETED in claim.metadata.annotations
 
 
 def waits_for_first_consumer(claim: Claim, classes: Mapping[str, storage_v1.StorageClass]) -> bool:
-    """Return whether a claim is bound only after a pod that uses it has been scheduled.
+    """Return whether a PersistentVolumeClaim's binding waits until a pod using it is scheduled.
 
     This corresponds to IsDelayBindingMode in Kubernetes.
     """
@@ -123,12 +123,15 @@ def find_matching_volume(
 
 
 def is_being_reclaimed(volume: Volume) -> bool:
-    """Return whether a deleted local-path volume is waiting for its node to remove the data."""
+    """Return whether a deleted PersistentVolume is waiting for its node to remove the data.
+
+    This applies to local-path volumes, which are directories on one node's disk.
+    """
     return bool(volume.metadata.deletion_timestamp) and LOCAL_PATH in volume.metadata.finalizers
 
 
 def requested_bytes(claim: Claim) -> int:
-    """Return the storage size that a claim requests, in bytes."""
+    """Return the storage size that a PersistentVolumeClaim requests, in bytes."""
     requests = claim.spec.resources.requests if claim.spec.resources else {}
     return quantity.value(requests.get("storage", "0"))
 
@@ -171,7 +174,10 @@ def _satisfies(volume: Volume, claim: Claim) -> bool:
 
 
 def _is_available_for(volume: Volume, claim: Claim) -> bool:
-    """Return whether the phase, classes and labels of an unbound volume suit a claim."""
+    """Return whether an unbound PersistentVolume's phase, classes and labels suit a claim.
+
+    The classes are the StorageClass and the VolumeAttributesClass.
+    """
     if volume.status is not None and volume.status.phase not in {"", "Available", "Pending"}:
         return False
     if storage_class_name(volume) != storage_class_name(claim):

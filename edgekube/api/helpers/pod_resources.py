@@ -28,7 +28,7 @@ def text(amount: Decimal, *like: str) -> str:
 
 
 def plus(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amounts:
-    """Add two sets of amounts, resource by resource."""
+    """Add two maps of resource amounts, such as CPU and memory, for each resource name."""
     total = dict(left)
     for name, amount in right.items():
         total[name] = total.get(name, Decimal(0)) + amount
@@ -36,7 +36,7 @@ def plus(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amounts:
 
 
 def largest(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amounts:
-    """Return the larger of two amounts for each resource."""
+    """Return the larger amount for each resource name, such as `cpu`, in two maps of amounts."""
     return {
         n: max(left.get(n, right.get(n, Decimal(0))), right.get(n, left.get(n, Decimal(0))))
         for n in {**left, **right}

@@ -24,7 +24,7 @@ class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
 
 
 class BoardProblem(_Value, frozen=True, kw_only=True):
-    """A problem of a board, and its remedy."""
+    """A health problem of a board (a node's hardware), and how to fix it."""
 
     type: str
     """The type of a Node condition, a BoardStatus value, "NoLink" or "CutOff"."""
@@ -71,7 +71,7 @@ class BoardUsage(_Value, frozen=True, kw_only=True):
 
 
 class BoardWorkload(_Value, frozen=True, kw_only=True):
-    """The pods of one controller on a board, or a single pod that has no controller."""
+    """The pods on one node that belong to the same controller, or one pod without a controller."""
 
     namespace: str
     kind: str
@@ -115,7 +115,7 @@ class Board(_Value, frozen=True, kw_only=True):
 
 
 class Interruption(_Value, frozen=True, kw_only=True):
-    """A period during which a board had a problem."""
+    """A period during which a board (a node's hardware) had a health problem."""
 
     metadata: meta_v1.ObjectMeta
     board: str
@@ -132,9 +132,9 @@ class Interruption(_Value, frozen=True, kw_only=True):
 
 
 class WorkloadProblem(_Value, frozen=True, kw_only=True):
-    """The most specific cause of a workload's failure, and its remedy.
+    """The most specific known reason why a workload is unhealthy, and how to fix it.
 
-    No WorkloadProblem object exists for a healthy workload.
+    A workload is an object such as a Deployment. No WorkloadProblem object exists for a healthy workload.
     """
 
     metadata: meta_v1.ObjectMeta

@@ -18,11 +18,11 @@ class SchemaMismatch(EdgekubeError):
 
 
 def fields_of(tree: dict[str, Any], field_schema: FieldSchema, *, strict: bool = False) -> Fields:
-    """Return the set of fields that an object has.
+    """Return the fields of an object as a FieldsV1 set.
 
     Args:
         tree: The object as JSON.
-        field_schema: The ownership schema of the object.
+        field_schema: Describes which parts of the object can have separate field managers.
         strict: Whether undeclared fields and invalid list items are errors. If False, they are skipped.
 
     Raises:
@@ -32,7 +32,7 @@ def fields_of(tree: dict[str, Any], field_schema: FieldSchema, *, strict: bool =
 
 
 def _nested_fields(value: Any, field_schema: FieldSchema, *, strict: bool, path: str = "") -> Fields:
-    """Return the set of fields nested in a value. The set is empty if the value has no children."""
+    """Return the fields nested in a value as a FieldsV1 set, which is empty if there are none."""
     fields: Fields = {}
     if isinstance(value, dict) and field_schema.maps:
         is_map = field_schema.form is Ownership.MAP
@@ -65,11 +65,11 @@ def _nested_fields(value: Any, field_schema: FieldSchema, *, strict: bool, path:
 def items_of(
     value: list[Any], field_schema: FieldSchema, *, path: str = "", strict: bool = False
 ) -> Iterator[tuple[str, Any, FieldSchema | None]]:
-    """Yield the path element, the value and the schema of each item of a list.
+    """Yield the FieldsV1 key, the value and the schema of each item of a list.
 
     Args:
-        value: A list of the type `map` or `set`.
-        field_schema: The ownership schema of the list.
+        value: A list whose `listType` is `map` or `set`.
+        field_schema: Describes how the items of the list are identified.
         path: The field path of the list, for error messages.
         strict: Whether duplicate items and items without a key are errors. If False, they are skipped.
 
@@ -106,18 +106,18 @@ def compare(old: dict[str, Any], new: dict[str, Any], field_schema: FieldSchema)
     Args:
         old: The object before the write.
         new: The object after the write.
-        field_schema: The ownership schema of the object.
+        field_schema: Describes which parts of the object can have separate field managers.
     """
     return _compare(old, new, field_schema)
 
 
 def unchanged_paths(config: dict[str, Any], live: dict[str, Any], field_schema: FieldSchema) -> set[Path]:
-    """Return the paths in a configuration that have the same value in the live object.
+    """Return the field paths whose values are equal in `config` and in the stored object.
 
     Args:
         config: A partial object, such as an applied manifest.
         live: The stored object.
-        field_schema: The ownership schema of the object.
+        field_schema: Describes which parts of the object can have separate field managers.
     """
     fields = fields_of(config, field_schema)
     different = set(paths(compare(live, config, field_schema).changed))
@@ -125,7 +125,11 @@ def unchanged_paths(config: dict[str, Any], live: dict[str, Any], field_schema: 
 
 
 def _compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
-    """Compare two different values that are both maps, or both lists with separately owned items."""
+    """Return the fields that were added, changed or removed between `old` and `new`.
+
+    The two values must differ. Both must be maps, or both must be lists whose items can have different field
+    managers.
+    """
     change = FieldChanges()
     before = _children(old, field_schema, other=new)
     after = _children(new, field_schema, other=old)
@@ -151,14 +155,15 @@ def _compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
 
 
 def added_fields(item: Any, child: FieldSchema | None, parent: FieldSchema) -> Fields:
-    """Return the set of fields of a newly added value.
+    """Return the FieldsV1 set for a value that was newly added to an object.
 
-    The set includes the value's own path if that path is owned separately from its children.
+    The set includes the value's own path (".") if a field manager owns that path separately from the value's
+    children.
 
     Args:
         item: The new value.
-        child: The ownership schema of the value, or None if it has no owned parts.
-        parent: The ownership schema of the map, struct or list that contains the value.
+        child: Describes which parts of `item` can have separate field managers. None if it has no such parts.
+        parent: The same description for the map, struct or list that contains `item`.
     """
     inner = _nested_fields(item, child, strict=False) if child is not None else {}
     includes_self = parent.form is not Ownership.STRUCT or (child is not None and child.form is Ownership.MAP)
@@ -175,9 +180,10 @@ def _walkable(value: Any, field_schema: FieldSchema | None) -> bool:
 def _children(
     value: Any, field_schema: FieldSchema, *, other: Any
 ) -> dict[str, tuple[Any, FieldSchema | None]]:
-    """Map the FieldsV1 path element of each child of a map or list to its value and schema.
+    """Return the children of a map or list as {FieldsV1 key: (value, schema)}.
 
-    A map entry is skipped if `other` has the same value for that key.
+    `other` is the version of `value` that it is being compared with. A map entry that is equal in both is
+    skipped.
     """
     if isinstance(value, dict):
         children = field_schema.children

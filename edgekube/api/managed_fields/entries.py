@@ -57,7 +57,7 @@ class Manager(msgspec.Struct, frozen=True, order=True):
 
 
 class OwnedFields(msgspec.Struct, frozen=True):
-    """The fields that a manager owns, and the time of their last change (RFC 3339)."""
+    """The fields that a field manager owns, and the time of their last change (RFC 3339)."""
 
     fields: Fields
     time: str
@@ -69,7 +69,7 @@ Managers = Mapping[Manager, OwnedFields]
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """A field that an apply would change although another manager owns it."""
+    """A field that a server-side apply would change although another field manager owns it."""
 
     manager: Manager
     path: field_sets.Path
@@ -169,10 +169,10 @@ def updated(
         managers: The field managers and their fields before the write.
         old: The object before the write. It is empty for a create.
         new: The object after the write.
-        field_schema: The ownership schema of the object.
+        field_schema: Describes which parts of the object can have separate field managers.
         writer: The manager that makes the request.
         now: The current time in RFC 3339 format.
-        ignored: Top-level path elements, such as `f:status`, that this kind of write does not affect.
+        ignored: Top-level FieldsV1 keys, such as `f:status`, that this kind of write does not affect.
     """
     if not managers and old.get("metadata", {}).get("uid"):
         # The object was never tracked, or a client reset its managers. Tracking starts with the first apply.
@@ -189,7 +189,7 @@ def updated(
 
 
 def versions_of(managers: Managers) -> set[str]:
-    """Return the API versions in which the managers' field sets are recorded."""
+    """Return the API versions in which the field managers' `managedFields` entries are recorded."""
     return {owned.api_version for owned in managers.values()}
 
 
@@ -238,7 +238,10 @@ def record_changes(
 
 
 def without_server_fields(fields: Fields, ignored: Container[str]) -> Fields:
-    """Remove the fields that the server sets, and the top-level fields in `ignored`."""
+    """Return a FieldsV1 set without the fields that the API server itself sets.
+
+    The top-level keys in `ignored`, such as `f:status`, are also left out.
+    """
     return field_sets.difference({k: v for k, v in fields.items() if k not in ignored}, SERVER_FIELDS)
 
 
@@ -265,7 +268,7 @@ def _capped(managers: dict[Manager, OwnedFields]) -> dict[Manager, OwnedFields]:
 
 @dataclass(frozen=True, slots=True)
 class ApplyResult:
-    """The object and its managers after an apply."""
+    """The object and its field managers after a server-side apply."""
 
     tree: JsonObject
     managers: Managers
@@ -283,18 +286,18 @@ def applied(
     force: bool,
     ignored: Container[str] = (),
 ) -> ApplyResult:
-    """Merge an applied configuration into an object and update its managers.
+    """Perform a server-side apply, and return the merged object and its field managers.
 
     Args:
-        managers: The managers before the apply.
+        managers: The field managers before the apply.
         live: The stored object.
         config: The configuration that the client applies.
-        field_schema: The ownership schema of the object.
-        writer: The manager that makes the request.
+        field_schema: Describes which parts of the object can have separate field managers.
+        writer: The field manager that makes the request.
         version: The API version of the configuration.
         now: The current time in RFC 3339 format.
         force: Whether to take ownership of conflicting fields instead of failing.
-        ignored: Top-level path elements, such as `f:status`, that this kind of write does not affect.
+        ignored: Top-level FieldsV1 keys, such as `f:status`, that this kind of write does not affect.
 
     Raises:
         Conflicts: The apply changes fields that other managers own, and `force` is not set.
@@ -340,10 +343,10 @@ def applied_entry(last: OwnedFields | None, configured: Fields, version: str, no
 def take_over(
     managers: dict[Manager, OwnedFields], changes: Mapping[str, FieldChanges], *, force: bool
 ) -> None:
-    """Remove the fields that an apply changed from the other managers.
+    """Take the fields that a server-side apply changed away from the other field managers.
 
     Args:
-        managers: The other managers. The dict is modified in place.
+        managers: All field managers except the one that applies. The dict is modified in place.
         changes: The changed fields in each API version that a manager uses.
         force: Whether to take ownership of conflicting fields instead of failing.
 

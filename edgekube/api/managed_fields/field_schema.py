@@ -1,7 +1,8 @@
-"""Ownership schemas, which describe how server-side apply divides a value among managers.
+"""Describes which parts of a value can have separate field managers in server-side apply.
 
-A value is atomic, a struct, a map, a list with keys, or a set. The `listType` and `mapType` extensions of its
-OpenAPI schema determine which.
+Such a description is called an ownership schema. It classifies a value as atomic, a struct, a map, a list
+with keys, or a set. The class follows from the `listType` and `mapType` extensions of the value's OpenAPI
+schema.
 """
 
 from collections.abc import Callable, Container, Mapping
@@ -14,7 +15,7 @@ from edgekube.lib.json_types import JsonObject
 
 
 class Ownership(Enum):
-    """The granularity at which a value is owned: as a whole, by field, or by item."""
+    """Whether field managers own a value as a whole, field by field, or item by item."""
 
     WHOLE = "atomic"
     STRUCT = "named fields"
@@ -66,7 +67,10 @@ class FieldSchema:
         return self if self.form is Ownership.DEDUCED else None
 
     def element(self, item: Any) -> str | None:
-        """Return the path element that identifies a list item, or None if the item has no key."""
+        """Return the FieldsV1 key that identifies a list item, such as `k:{"name":"a"}`.
+
+        The result is None if the item has none of the list's key fields.
+        """
         if self.form is Ownership.SET:
             return field_sets.value_of(item)
         if not isinstance(item, dict):
@@ -78,10 +82,10 @@ class FieldSchema:
 
 
 class Children(dict[str, "FieldSchema | None"]):
-    """A dict that maps each field name of an object to its schema for field ownership.
+    """A dict that maps each field name of an object to the `FieldSchema` of that field.
 
-    A schema is created when it is accessed. It is cached only if the field name is in the constructor
-    argument `fixed`.
+    A `FieldSchema` describes which parts of a value can have separate field managers. Each schema is created
+    on access. It is cached only if its field name is in the constructor argument `fixed`.
     """
 
     def __init__(self, read: Callable[[str], FieldSchema | None], fixed: Container[str] = ()) -> None:
@@ -110,7 +114,7 @@ class BuiltInSchemas:
         self._schemas: dict[str, FieldSchema] = {}
 
     def of(self, name: str) -> FieldSchema:
-        """Return the ownership schema of the OpenAPI definition with this name."""
+        """Return which parts of the named OpenAPI definition can have separate field managers."""
         known = self._schemas.get(name)
         if known is None:
             known = self._schemas[name] = self._read(self._definition(name))
@@ -150,9 +154,10 @@ class BuiltInSchemas:
 
 
 def of_schema(schema: JsonObject, metadata: FieldSchema | None = None) -> FieldSchema:
-    """Build the ownership schema for the structural schema of a custom resource.
+    """Derive from a CRD's schema which parts of a value can have separate field managers.
 
-    `metadata` is the ownership schema of ObjectMeta. Pass it only for the root of a resource.
+    `metadata` is the same description for ObjectMeta. Pass it only if `schema` is the root schema of a
+    resource.
     """
     if schema.get(structural.INT_OR_STRING) or schema.get(structural.MAP_TYPE) == "atomic":
         return WHOLE

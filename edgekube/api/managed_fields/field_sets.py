@@ -16,13 +16,13 @@ Path = tuple[str, ...]
 
 
 def ordered(fields: Fields) -> Fields:
-    """Return a field set with its keys sorted in serialization order, starting with "."."""
+    """Return a copy of a FieldsV1 set with its keys sorted at every level, starting with "."."""
     result: Fields = msgspec.json.decode(msgspec.json.encode(fields, order="sorted"))
     return result
 
 
 def member(node: Fields) -> bool:
-    """Return whether a FieldsV1 set contains the path of `node` itself, not just paths below it."""
+    """Return whether a subtree of a FieldsV1 set includes its own path, not just its children."""
     return not node or SELF in node
 
 
@@ -96,7 +96,7 @@ def _make_node(children: Fields, *, is_member: bool) -> Fields | None:
 
 
 def paths(fields: Fields, prefix: Path = ()) -> Iterator[Path]:
-    """Yield every path of a field set in sorted order."""
+    """Yield every field path in a FieldsV1 set, in sorted order."""
     for key in sorted(fields):
         if key == SELF:
             continue
@@ -108,7 +108,7 @@ def paths(fields: Fields, prefix: Path = ()) -> Iterator[Path]:
 
 
 def text(path: Path) -> str:
-    """Format a path for messages, for example `.spec.containers[name="a"].image`."""
+    """Format a FieldsV1 path for error messages, such as `.spec.containers[name="a"].image`."""
     return "".join(_element(element) for element in path)
 
 
@@ -129,10 +129,10 @@ def _element(element: str) -> str:
 
 
 def key_of(keys: dict[str, Any]) -> str:
-    """Return the path element for an item of a list with `listType: map`."""
+    """Return the FieldsV1 key, such as `k:{"name":"a"}`, for an item of a `listType: map` list."""
     return "k:" + msgspec.json.encode(keys, order="sorted").decode()
 
 
 def value_of(value: Any) -> str:
-    """Return the path element for an item of a list with `listType: set`."""
+    """Return the FieldsV1 key, such as `v:"a"`, for an item of a `listType: set` list."""
     return "v:" + msgspec.json.encode(value).decode()

@@ -11,12 +11,15 @@ _MAPS = frozenset({Ownership.STRUCT, Ownership.MAP, Ownership.DEDUCED})
 
 
 def merge(live: Any, config: Any, field_schema: FieldSchema | None) -> Any:
-    """Merge an applied configuration into a live value, without modifying either.
+    """Merge the configuration of a server-side apply into a stored value, and return the result.
+
+    Neither argument is modified.
 
     Args:
         live: The stored value.
         config: The applied value, which takes precedence.
-        field_schema: The ownership schema of the value. With None, `config` replaces `live`.
+        field_schema: Describes which parts of the value are merged separately. With None, `config` replaces
+            `live`.
     """
     if field_schema is None or config is None:
         return config
@@ -36,7 +39,10 @@ def merge(live: Any, config: Any, field_schema: FieldSchema | None) -> Any:
 
 
 def _merge_list(live: list[Any], config: list[Any], field_schema: FieldSchema) -> list[Any]:
-    """Merge two lists. Existing items keep their order, and new items follow the order in `config`."""
+    """Merge a list from a server-side apply (`config`) into the stored list (`live`).
+
+    Existing items keep their order, and new items follow the order in `config`.
+    """
     existing = {element: item for element, item, _ in items_of(live, field_schema)}
     configured = {element: item for element, item, _ in items_of(config, field_schema)}
     child = field_schema.item() if field_schema.item is not None else None

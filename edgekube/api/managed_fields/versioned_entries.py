@@ -31,7 +31,7 @@ from edgekube.lib.json_types import JsonObject
 
 @dataclass(frozen=True, slots=True)
 class VersionedSchema:
-    """The ownership schema of one API version, and a function that converts objects to it."""
+    """The field ownership rules of one API version, and a converter to that version."""
 
     field_schema: FieldSchema
     convert: Callable[[JsonObject], Awaitable[JsonObject]]
@@ -106,7 +106,11 @@ async def applied(
 async def _pruned(
     merged: JsonObject, last: OwnedFields, owners: Iterable[OwnedFields], version: str, forms: Forms
 ) -> JsonObject:
-    """Return `merged` without the fields of the previous apply that no field manager owns now."""
+    """Remove the fields that a server-side apply dropped and that no field manager still owns.
+
+    `merged` is the object after the apply, and `last` describes the same field manager's previous apply.
+    Return the pruned object.
+    """
     owned: dict[str, field_sets.Fields] = {}
     for owner in owners:
         owned[owner.api_version] = field_sets.union(owned.get(owner.api_version, {}), owner.fields)
@@ -141,7 +145,10 @@ def _in_known_versions(managers: Managers, forms: Forms) -> dict[Manager, OwnedF
 async def _changes(
     old: JsonObject, new: JsonObject, versions: Iterable[str], forms: Forms, *, source_version: str = ""
 ) -> Mapping[str, FieldChanges]:
-    """Return the changed fields in each of the API versions."""
+    """Return the fields that differ between `old` and `new`, for each API version in `versions`.
+
+    Both objects are converted to each version before they are compared.
+    """
     found = {}
     for version in versions:
         before = await _convert(old, source_version, version, forms) if old else {}

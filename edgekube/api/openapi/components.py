@@ -20,7 +20,10 @@ def reference(name: str) -> JsonObject:
 
 
 def components(schemas: Schemas, roots: Iterable[str]) -> JsonObject:
-    """Return the schemas of the `roots` definitions and of all that they refer to, by name."""
+    """Return the named OpenAPI definitions and all definitions that they refer to.
+
+    `roots` holds the names to start from. The result maps each name to its schema.
+    """
     descriptions: dict[str, dict[str, dict[str, str]]] = {}
     result: JsonObject = {}
     pending = sorted(roots)

@@ -164,7 +164,7 @@ def _with_operation_ids(item: JsonObject, resource: AnyResource, suffix: str = "
 
 
 def _kinds(schemas: Schemas, resource: AnyResource) -> tuple[_Kind | None, _Kind | None]:
-    """Return the kind of a resource and the kind of its list."""
+    """Return the OpenAPI details of a resource's kind and of its list kind, such as `PodList`."""
     if resource.custom is not None:
         name = custom.name_of(resource)
         main_kind = _Kind(resource.group, resource.version, resource.kind, name, _CUSTOM_PATCHES)

@@ -30,7 +30,7 @@ COPIED = "copied"
 
 
 class _DoesNotApply(Exception):
-    """An operation cannot be applied. The message gives the reason."""
+    """A JSON patch operation cannot be applied. The message gives the reason."""
 
 
 @limit_depth
@@ -167,7 +167,11 @@ def _parent(
 
 
 def _walk(root: dict[str, Any], tokens: tuple[str, ...], path: tuple[str, ...], operation: str) -> Any:
-    """Return the value at `tokens`, which is a prefix of `path`. Errors report the whole path."""
+    """Return the value in `root` at the JSON Pointer whose segments are `tokens`.
+
+    `tokens` is a prefix of `path`, the full pointer of the patch operation. Error messages show the full
+    pointer.
+    """
     node: Any = root
     for token in tokens:
         if isinstance(node, list):

@@ -5,7 +5,7 @@ from typing import Protocol
 
 
 class PatchMetaLookup(Protocol):
-    """Provides the patch metadata of the fields of one struct."""
+    """Provides the strategic merge patch strategy and merge key of each field of one struct."""
 
     def field(self, name: str) -> "PatchMeta | None":
         """Return the patch metadata of a field, or None if the struct has no such field."""

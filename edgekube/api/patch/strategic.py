@@ -73,7 +73,7 @@ def _merge(tree: JsonObject, patch: JsonObject, lookup: PatchMetaLookup | None) 
 
 
 def _field(before: Any, value: Any, field: PatchMeta) -> Any:
-    """Return the new value of a field that the patch sets."""
+    """Return a field's new value, given its old value `before` and the `value` in the patch."""
     if isinstance(before, dict) and isinstance(value, dict) and "replace" not in field.strategies:
         return _merge(before, value, field.lookup)
     if isinstance(before, list) and isinstance(value, list) and "merge" in field.strategies:
@@ -126,7 +126,10 @@ def _merge_by_key(
         at = indexes.setdefault(_key_of(item, key), len(merged))
         repeats[at] += any(isinstance(value, dict | list) for value in item.values())
         if repeats[at] > MAX_REPEATS:
-            raise BadRequest(f"invalid patch: more than {MAX_REPEATS} items have the {key} {item[key]}")
+            raise BadRequest(
+                f"invalid patch: more than {MAX_REPEATS} items have the {key} {item[key]} in the "
+                "same list. Combine them into one item"
+            )
         if at == len(merged):
             merged.append(_strip_directives(item))
         else:
@@ -186,7 +189,10 @@ def _delete_from_list(tree: JsonObject, name: str, values: Any) -> None:
 
 
 def _strip_directives(value: Any) -> Any:
-    """Remove directives and nulls from a patch value that has no existing value to merge with."""
+    """Return a patch value without its nulls and its directives, such as `$patch`.
+
+    This is used when the patched object has no existing value to merge with.
+    """
     if isinstance(value, list):
         return [_strip_directives(item) for item in value if not _is_directive_item(item)]
     if not isinstance(value, dict):
@@ -201,7 +207,7 @@ def _strip_directives(value: Any) -> Any:
 
 
 def _is_directive_item(item: Any) -> bool:
-    """Return whether a list item is only a directive and must not appear in the result."""
+    """Return whether a list item in a patch is a `$patch` directive rather than data to keep."""
     return isinstance(item, dict) and (item.get(DIRECTIVE) == "delete" or item.keys() == {DIRECTIVE})
 
 

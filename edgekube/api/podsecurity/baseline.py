@@ -79,7 +79,7 @@ def apparmor(pod: Pod) -> Violation | None:
 
 
 def capabilities(pod: Pod) -> Violation | None:
-    """Check that containers add only capabilities from the default set."""
+    """Check that containers add only the Linux capabilities that the baseline level allows."""
     names, added = disallowed_capabilities(pod, CAPABILITIES)
     if not names:
         return None

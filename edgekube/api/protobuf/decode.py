@@ -39,7 +39,9 @@ class _Reader:
     def count(self, fields: int) -> None:
         self._left -= fields
         if self._left < 0:
-            raise RequestEntityTooLarge("the body has too many fields")
+            raise RequestEntityTooLarge(
+                "the protobuf request body has too many fields. Send a smaller object"
+            )
 
     def records(self, data: memoryview) -> Iterator[tuple[int, int, int | memoryview]]:
         for record in records(data):

@@ -64,7 +64,10 @@ def encode_fields(tree: dict[str, Any], *, table: FieldTable) -> bytes:
 
 
 class _MessageEncoder:
-    """Encodes one message type. It is compiled on first use, because messages can be recursive."""
+    """Encodes one protobuf message type.
+
+    The encoders for its fields are built on first use, because message types can be recursive.
+    """
 
     def __init__(self, message: str, table: FieldTable) -> None:
         self._fields = table.fields(message).values()
@@ -93,10 +96,12 @@ _encoder = cache(_MessageEncoder)
 
 
 def _field_writer(field: Field, table: FieldTable) -> tuple[bytes, Write]:
-    """Return a protobuf tag and a function that together encode a field.
+    """Return a protobuf tag and a function that encodes the value of a field.
 
-    For a length-delimited field that is not repeated, the function encodes only the content, without the tag
-    and the length. For any other field, the returned tag is b"" and the function encodes the whole field.
+    For a single length-delimited field, such as a string or a message, the function encodes only the content.
+    The caller must write the tag and the length before that content.
+
+    For any other field, the returned tag is b"" and the function encodes the whole field.
     """
     if field.repeated or field.kind == "map":
         return b"", _cache_last(_writer(field, table))

@@ -55,7 +55,7 @@ class FieldTable:
 
     @classmethod
     def load(cls) -> "FieldTable":
-        """Load the field table that is shipped with the package."""
+        """Load the protobuf field numbers of the built-in kinds from a file in this package."""
         return cls((files("edgekube.api.protobuf") / "fields.bin").read_bytes())
 
     def message_of(self, api_version: str, kind: str) -> str | None:

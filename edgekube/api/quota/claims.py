@@ -13,14 +13,15 @@ _OF_CLASS = tuple(CLASS_SUFFIX + name for name in ("persistentvolumeclaims", "re
 
 
 def claim_names(name: str) -> bool:
-    """Return whether a resource name in a quota applies to PersistentVolumeClaims."""
+    """Return whether a resource name in a ResourceQuota limits PersistentVolumeClaims."""
     return name in _NAMES or name.endswith(_OF_CLASS)
 
 
 def claim_usage(claim: Mapping[str, Any], _now: float) -> dict[str, str]:
-    """Return the quota usage of a claim.
+    """Return the quota usage of a PersistentVolumeClaim.
 
-    The claim's count and size are charged both to the overall totals and to those of its storage class.
+    The claim's count and size are charged to the general quota resources, such as `requests.storage`. They
+    are also charged to the quota resources of the claim's StorageClass.
     """
     spec = claim.get("spec") or {}
     usage = {"persistentvolumeclaims": "1", "count/persistentvolumeclaims": "1"}
@@ -41,7 +42,7 @@ def claim_usage(claim: Mapping[str, Any], _now: float) -> dict[str, str]:
 
 
 def claim_in_scope(scope: Mapping[str, Any], claim: Mapping[str, Any]) -> bool:
-    """Return whether a claim matches a quota scope.
+    """Return whether a PersistentVolumeClaim matches a ResourceQuota scope.
 
     While its VolumeAttributesClass is changing, a claim matches both the old and the new class.
     """

@@ -11,14 +11,15 @@ ALL_DEVICES = 32
 
 
 def device_names(name: str) -> bool:
-    """Return whether a resource name in a quota applies to ResourceClaims."""
+    """Return whether a resource name in a ResourceQuota limits ResourceClaims or their devices."""
     return name == CLAIMS or name.endswith(DEVICES)
 
 
 def device_usage(claim: Mapping[str, Any], _now: float) -> dict[str, str]:
     """Return the quota usage of a ResourceClaim.
 
-    If a request lists alternatives, the largest count for each device class is charged.
+    If a device request lists alternatives in `firstAvailable`, the largest count for each DeviceClass is
+    charged.
     """
     total = Counter({CLAIMS: 1})
     for request in claim.get("spec", {}).get("devices", {}).get("requests", ()):

@@ -87,7 +87,10 @@ def _counting(resource: str) -> Evaluator:
 
 
 def resources_of(names: Iterable[str]) -> set[str]:
-    """Return the group resources, such as `pods`, to which the resource names in a quota apply."""
+    """Return the API resources whose objects count toward the given ResourceQuota names.
+
+    For example, the name `requests.cpu` gives `pods`.
+    """
     found = set()
     for name in names:
         owner = next((resource for resource, evaluator in EVALUATORS.items() if evaluator.names(name)), None)
@@ -124,7 +127,10 @@ def matches_quota(quota: JsonMapping, evaluator: Evaluator, obj: JsonMapping, ha
 
 
 def total(usages: Iterable[Mapping[str, str]], names: Iterable[str]) -> Usage:
-    """Sum the usages for each of `names`. A name that appears in no usage gets "0"."""
+    """Add up the quota usage of several objects for each resource name in `names`.
+
+    A resource that none of the objects uses gets "0".
+    """
     result = dict.fromkeys(names, "0")
     for usage in usages:
         for name in result.keys() & usage.keys():
@@ -167,7 +173,7 @@ def delta(evaluator: Evaluator, obj: JsonMapping, old: JsonMapping | None) -> Us
 
 @dataclass(frozen=True, slots=True)
 class QuotaDecision:
-    """The result of checking a write against the quotas of its namespace."""
+    """The result of checking a create or update against the ResourceQuotas of its namespace."""
 
     refusal: str = ""
     """The reason why the write is rejected, or "" if it is allowed."""
@@ -226,12 +232,12 @@ def _pretty(amounts: Mapping[str, str], names: Iterable[str]) -> str:
 
 
 def charged(quota: JsonMapping, cost: Mapping[str, str]) -> dict[str, Any]:
-    """Return a copy of the quota with `cost` added to `status.used`."""
+    """Return a copy of a ResourceQuota with the usage in `cost` added to `status.used`."""
     return _with_used(quota, {n: plus(quota["status"]["used"].get(n, "0"), c) for n, c in cost.items()})
 
 
 def refunded(quota: JsonMapping, cost: Mapping[str, str]) -> dict[str, Any]:
-    """Return a copy of the quota with `cost` subtracted from `status.used`."""
+    """Return a copy of a ResourceQuota with the usage in `cost` subtracted from `status.used`."""
     used = (quota.get("status") or {}).get("used") or {}
     return _with_used(quota, {n: minus(used[n], c) for n, c in cost.items() if n in used})
 

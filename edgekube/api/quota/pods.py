@@ -23,7 +23,7 @@ _HUGE = ("hugepages-", "requests.hugepages-")
 
 
 def pod_names(name: str) -> bool:
-    """Return whether a resource name in a quota applies to pods."""
+    """Return whether a resource name in a ResourceQuota, such as `requests.cpu`, limits pods."""
     return name in _NAMES or name.startswith(_HUGE) or _extended(name)
 
 
@@ -86,7 +86,7 @@ def missing_in_pod(names: Iterable[str], pod: JsonMapping) -> str:
 
 
 def _specified_resources(container: JsonMapping) -> set[str]:
-    """Return the quota resource names that a container or PodSpec specifies."""
+    """Return the quota resource names, such as `requests.cpu`, that a container or PodSpec sets."""
     resources = container.get("resources") or {}
     requests = resources.get("requests") or {}
     limits = resources.get("limits") or {}
@@ -142,7 +142,10 @@ _OPERATORS: Mapping[str, Callable[[str, Iterable[str]], bool]] = {
 
 
 def selects_class(scope: JsonMapping, name: str) -> bool:
-    """Return whether a scope selector expression matches a class name ("" means no class)."""
+    """Return whether a ResourceQuota scope expression matches a class, such as a PriorityClass.
+
+    `name` is the name of the object's class, or "" if the object has none.
+    """
     return _OPERATORS[scope.get("operator", "Exists")](name, scope.get("values") or ())
 
 

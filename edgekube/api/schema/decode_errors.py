@@ -43,7 +43,7 @@ class Normalized(msgspec.Struct, frozen=True):
 
 
 class DecodeErrors(msgspec.Struct):
-    """Collects unknown fields and errors while decoding."""
+    """Collects unknown fields and errors while an API object is decoded from JSON."""
 
     unknown: list[str] = msgspec.field(default_factory=list)
     causes: list[Cause] = msgspec.field(default_factory=list)
@@ -94,7 +94,10 @@ def go_path(path: Path) -> str:
 
 
 def in_status(path: Path) -> bool:
-    """Return whether a path is inside an object's status, which is not validated by the schema."""
+    """Return whether a field path is inside an object's `status`.
+
+    A required field that is missing from the status is not reported as an error.
+    """
     return next(reversed(list(steps(path))), None) == "status"
 
 

@@ -110,7 +110,10 @@ class Compiler:
 
 
 class _Struct:
-    """The decoder for a Go struct. It drops unknown fields and is compiled on first use."""
+    """The decoder for a JSON object that corresponds to a Go struct in Kubernetes.
+
+    It drops unknown fields. The decoders for its fields are built on first use.
+    """
 
     __slots__ = (
         "_compiler",

@@ -8,7 +8,7 @@ from edgekube.api.schema.scalars import SPECIAL
 
 
 class DefinitionPatchMeta:
-    """The patch metadata of one OpenAPI definition, read on first access."""
+    """The strategic merge patch metadata of one OpenAPI definition, read on first access."""
 
     def __init__(
         self, name: str, definition: Callable[[str], Definition], patch_meta: Callable[[str], PatchMetaLookup]
@@ -19,7 +19,7 @@ class DefinitionPatchMeta:
         self._fields: dict[str, PatchMeta] | None = None
 
     def field(self, name: str) -> PatchMeta | None:
-        """Return the patch metadata of a field, or None if there is no such field."""
+        """Return a field's strategic merge patch metadata, or None if there is no such field."""
         if self._fields is None:
             specs = self._definition(self._name).get("properties", {})
             self._fields = {key: self._read(spec) for key, spec in specs.items()}

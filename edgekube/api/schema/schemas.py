@@ -1,4 +1,4 @@
-"""Provides the schemas of all built-in kinds, from the tables that are shipped with the package."""
+"""Provides the OpenAPI schemas of all built-in kinds, from files in this package."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ class Schemas:
 
     @classmethod
     def load(cls) -> "Schemas":
-        """Load the schema tables that are shipped with the package."""
+        """Load the OpenAPI definitions of the built-in kinds from a file in this package."""
         return cls(Table.shipped("definitions.bin"))
 
     def definition_of(self, api_version: str, kind: str) -> str | None:
@@ -44,10 +44,12 @@ class Schemas:
         return tree
 
     def descriptions(self, package: str) -> dict[str, dict[str, str]]:
-        """Return the descriptions in a Go package, by short definition name and property name.
+        """Return the OpenAPI descriptions of the types in one Go package of Kubernetes.
 
-        The description of a definition itself has the key "". The result is not cached, and callers should
-        keep it only while they build an OpenAPI document.
+        The result maps each unqualified type name to its descriptions by property name. The description of
+        the type itself has the key "".
+
+        The result is not cached. Callers should keep it only while they build an OpenAPI document.
         """
         table = self._descriptions or Table.shipped("descriptions.bin")
         return table.package(package)

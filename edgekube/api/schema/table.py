@@ -16,9 +16,10 @@ class _File(msgspec.Struct, frozen=True):
 
 
 class Table:
-    """A packaged `.bin` file that maps definition names to msgpack data.
+    """A `.bin` file in this package with OpenAPI definitions or their descriptions.
 
-    The file has one compressed block for each Go package.
+    The file maps definition names to msgpack data. It has one compressed block for each Go package of
+    Kubernetes.
     """
 
     def __init__(self, data: bytes) -> None:
@@ -51,9 +52,10 @@ class Table:
         return msgspec.msgpack.decode(block[short])
 
     def package(self, name: str) -> dict[str, Any]:
-        """Return the table entries for all types of a Go package, keyed by unqualified type name.
+        """Return this file's data for each type in a Go package, keyed by unqualified type name.
 
-        The result is empty if the package is unknown. The result is not cached.
+        The data is an OpenAPI definition or its descriptions, depending on the file. The result is not
+        cached, and is empty if the package is unknown.
         """
         if name not in self._file.packages:
             return {}

@@ -1,4 +1,4 @@
-"""Removes the fields that a structural schema does not declare from custom resources."""
+"""Prunes custom resources by removing the fields that their schema does not declare."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

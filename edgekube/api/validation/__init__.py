@@ -256,7 +256,7 @@ def validate_subresource(
 def _new_subresource_errors(
     resource: AnyResource, tree: JsonObject, old: JsonObject, subresource: str
 ) -> list[Cause]:
-    """Run the rules of a subresource, and ignore the errors that the stored object already has."""
+    """Validate a write to a subresource, ignoring errors that the stored object already has."""
     errors = FieldErrors()
     if rules := _UPDATE_OF_SUBRESOURCE.get((resource.group, resource.kind, subresource)):
         rules(tree, old, errors)

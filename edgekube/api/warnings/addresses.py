@@ -15,7 +15,7 @@ def address(path: str, text: str) -> Iterator[str]:
 
 
 def network(path: str, text: str) -> Iterator[str]:
-    """Yield a warning if a valid IPv6 CIDR is not in canonical form."""
+    """Yield a warning if a valid IPv4 or IPv6 CIDR is not in canonical form."""
     try:
         canonical = str(ipaddress.ip_network(text, strict=False))
     except ValueError:

@@ -46,7 +46,7 @@ def service(tree: JsonObject) -> Iterator[str]:
 
 
 def policy(tree: JsonObject) -> Iterator[str]:
-    """Yield the warnings for a NetworkPolicy."""
+    """Yield a warning for each CIDR of a NetworkPolicy that is not in canonical form."""
     for direction, peers in (("ingress", "from"), ("egress", "to")):
         for number, rule in enumerate(tree.get("spec", {}).get(direction) or ()):
             for index, peer in enumerate(rule.get(peers) or ()):

@@ -210,7 +210,10 @@ def _repeated(items: Iterable[JsonObject] | None, field: str, path: str) -> Iter
 
 
 def _shadowed_variables(variables: Iterable[JsonObject], path: str) -> Iterator[str]:
-    """Yield a warning for each variable that overrides an earlier one without referencing it."""
+    """Yield a warning for each environment variable that hides one with the same name.
+
+    A variable that refers to the previous definition, as in `$(PATH):/bin`, causes no warning.
+    """
     seen = set()
     for index, variable in enumerate(variables):
         name = variable.get("name", "")

@@ -85,10 +85,10 @@ def authorizer_functions(authorization: AuthorizerChain, user: User) -> Mapping[
 
 
 def offload_for_expressions(expressions: object, attributes: Attributes) -> Offload:
-    """Return the `Offload` that decides whether the expressions run outside the event loop.
+    """Return the object that decides whether CEL expressions run in a worker thread.
 
-    Expressions that mention `authorizer` always run on the event loop, because the authorizer reads data that
-    the event loop modifies.
+    Expressions that mention the CEL variable `authorizer` always run on the event loop, because the
+    authorizer reads data that the event loop modifies.
     """
     offload = attributes.offload
     return Offload() if offload.is_large and "authorizer" in str(expressions) else offload

@@ -47,7 +47,8 @@ class CertificateRequests:
         """Check a write to a CertificateSigningRequest, and record the requester of a new one.
 
         Raises:
-            Forbidden: The user approves or signs the request without that permission for its `signerName`.
+            Forbidden: The user approves or signs the request without that permission for its `signerName`,
+                or requests a client certificate in the `system:masters` group.
         """
         if attributes.verb == "create":
             _record_requester(attributes.obj.setdefault("spec", {}), attributes.user)

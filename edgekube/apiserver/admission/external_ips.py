@@ -12,7 +12,10 @@ from edgekube.apiserver.base.admission import Attributes
 
 
 class ServiceExternalIps:
-    """Rejects new external IPs outside the `allowed` CIDRs, or all of them if `allowed` is empty."""
+    """Rejects new `externalIPs` of a Service that are outside the CIDRs in `allowed`.
+
+    If `allowed` is empty, all new external IPs are rejected.
+    """
 
     verbs = frozenset({"create", "update"})
     resources = frozenset({"services"})

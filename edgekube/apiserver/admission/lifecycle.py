@@ -45,7 +45,7 @@ class ProtectedNames:
     resources = frozenset({"namespaces", "priorityclasses.scheduling.k8s.io"})
 
     async def admit(self, attributes: Attributes) -> None:
-        """Raise Forbidden if the resource's strategy lists the object's name as protected."""
+        """Raise Forbidden if the request deletes a protected object, such as the `default` namespace."""
         if attributes.obj["metadata"]["name"] in strategy_of(attributes.target.resource).protected:
             raise attributes.forbid(PROTECTED_REASONS[attributes.target.resource.plural])
 

@@ -21,7 +21,11 @@ class LimitRanger:
         return self._storage.is_empty(LIMIT_RANGES)
 
     async def admit(self, attributes: Attributes) -> None:
-        """Apply the defaults to a new pod, and raise Forbidden if the object violates any bound."""
+        """Apply LimitRange defaults to a new pod, and check the object against all LimitRanges.
+
+        Raises:
+            Forbidden: The object violates a bound of a LimitRange.
+        """
         target = attributes.target
         obj = attributes.obj
         plural = target.resource.plural

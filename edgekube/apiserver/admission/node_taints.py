@@ -12,7 +12,7 @@ class TaintNodesByCondition:
     resources = frozenset({"nodes"})
 
     async def admit(self, attributes: Attributes) -> None:
-        """Add the not-ready taint. The node lifecycle controller removes it later."""
+        """Add the not-ready taint to a new Node. The node lifecycle controller removes it later."""
         spec = attributes.obj.setdefault("spec", {})
         taints = spec.get("taints") or []
         if all((taint.get("key"), taint.get("effect")) != tuple(NOT_READY.values()) for taint in taints):

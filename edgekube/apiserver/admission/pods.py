@@ -79,10 +79,11 @@ class ServiceAccount:
 
 
 def _mountable_secrets(spec: JsonObject) -> Iterator[tuple[str, str]]:
-    """Yield the location and name of each Secret that `enforce-mountable-secrets` restricts.
+    """Yield each Secret that the ServiceAccount annotation `enforce-mountable-secrets` restricts.
 
-    As in Kubernetes, these are only the Secrets that a container can read. For all Secrets of a pod, use
-    `pod_secret_names`.
+    Each result is a description of where the pod spec refers to the Secret, and the Secret's name. As in
+    Kubernetes, only the Secrets that a container can read are restricted. For all Secrets of a pod, use the
+    function `pod_secret_names`.
     """
     for volume in spec.get("volumes") or ():
         projected = [
@@ -104,7 +105,10 @@ def _mountable_secrets(spec: JsonObject) -> Iterator[tuple[str, str]]:
 
 
 def _env_secrets(container: JsonObject) -> Iterator[tuple[str, str]]:
-    """Yield the location and name of each Secret that a container's environment refers to."""
+    """Yield each Secret that a container's environment refers to.
+
+    Each result is the place of the reference (`envVar <name>` or `envFrom`) and the Secret's name.
+    """
     for variable in container.get("env") or ():
         if name := ((variable.get("valueFrom") or {}).get("secretKeyRef") or {}).get("name"):
             yield f"envVar {variable['name']}", name

@@ -15,7 +15,7 @@ DEFAULT_POLICY = "PreemptLowerPriority"
 
 
 class Priority:
-    """Sets a Pod's priority from its class, or from the default class."""
+    """Sets a Pod's priority from its PriorityClass, or from the default PriorityClass."""
 
     verbs = CREATE
     resources = frozenset({"pods"})

@@ -61,7 +61,7 @@ class ResourceClaimAccess:
     def _require(
         self, attributes: Attributes, field: str, *, prefixes: Sequence[str], driver: str = ""
     ) -> None:
-        """Raise Invalid unless the user may update or patch a status field."""
+        """Raise Invalid unless the user may update or patch a field of a ResourceClaim's status."""
         subresource = "driver" if driver else "binding"
         verbs = [prefix + verb for prefix in prefixes for verb in ("update", "patch")]
         for verb in verbs:
@@ -98,7 +98,10 @@ def _admin_fields(attributes: Attributes) -> Iterator[str]:
 
 
 def _node_of(allocation: JsonObject) -> str | None:
-    """Return the name of the single node that an allocation is bound to, or None."""
+    """Return the name of the node that a ResourceClaim's allocation is bound to.
+
+    The result is None unless the allocation selects exactly one node by name.
+    """
     match allocation.get("nodeSelector"):
         case {"nodeSelectorTerms": [{"matchFields": [{"operator": "In", "values": [str(name)]}]}]}:
             return name

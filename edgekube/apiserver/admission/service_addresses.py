@@ -76,7 +76,7 @@ class ServiceAddressAllocation:
         )
 
     async def load(self, services: Iterable[JsonObject]) -> None:
-        """Mark the addresses of stored Services as allocated, and repair their IPAddress objects."""
+        """Mark the cluster IPs of stored Services as allocated, and repair their IPAddress objects."""
         services = tuple(services)
         self.forget()
         for service in services:
@@ -88,7 +88,10 @@ class ServiceAddressAllocation:
         await self.address_registry.repair(services, utcnow(), timedelta())
 
     def forget(self) -> None:
-        """Drop all in-memory allocations, for example when another server takes over allocation."""
+        """Drop the in-memory record of allocated cluster IPs and node ports.
+
+        This is needed, for example, when another API server takes over their allocation.
+        """
         self.ranges.retain((), math.inf)
         self.allocated_ports.retain((), math.inf)
 
@@ -249,7 +252,9 @@ class ServiceAddressAllocation:
                 )
                 raise _invalid(attributes, field, f"Invalid value: {number}: {reason}")
             if number in self._reserved_ports:
-                reason = "provided port is needed by the API server or the MQTT broker"
+                reason = (
+                    "provided port is needed by the API server or the MQTT broker. Choose another node port"
+                )
                 raise _invalid(attributes, field, f"Invalid value: {number}: {reason}")
             if not self.allocated_ports.allocate(number):
                 raise _invalid(

@@ -118,7 +118,7 @@ async def _post(url: str, name: str, body: JsonObject, bundle: str, seconds: flo
 
 
 async def _read_limited(content: "aiohttp.StreamReader") -> bytes:
-    """Read a response body, and stop as soon as it exceeds the size limit."""
+    """Read a webhook's response body, and stop as soon as it exceeds the size limit."""
     raw = bytearray()
     async for chunk in content.iter_any():
         raw += chunk
@@ -129,13 +129,13 @@ async def _read_limited(content: "aiohttp.StreamReader") -> bytes:
 
 def _decode_response(raw: bytes) -> JsonObject:
     if len(raw) > MAX_RESPONSE_BYTES:
-        raise WebhookError("the response is too large")
+        raise WebhookError("the webhook's response is too large")
     try:
         tree = decode_json(raw)
     except MalformedData as error:
-        raise WebhookError(f"the response is not JSON: {error}") from error
+        raise WebhookError(f"the webhook's response is not JSON: {error}") from error
     if not isinstance(tree, dict):
-        raise WebhookError("the response is not a JSON object")
+        raise WebhookError("the webhook's response is not a JSON object")
     return tree
 
 

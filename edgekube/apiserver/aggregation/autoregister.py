@@ -111,7 +111,7 @@ def plan(desired: Mapping[str, JsonObject], stored: Iterable[JsonObject]) -> Reg
 
 
 class AutoRegistrationController:
-    """Maintains one local APIService for each group version in the scheme."""
+    """Maintains one local APIService for each group version that this server serves itself."""
 
     def __init__(self, scheme: Scheme, registry: Registry) -> None:
         self._scheme = scheme
@@ -123,7 +123,7 @@ class AutoRegistrationController:
         self._changed.set()
 
     async def run(self) -> None:
-        """Reconcile the APIServices whenever the scheme changes, until cancelled."""
+        """Reconcile the APIServices whenever the set of served resources changes, until cancelled."""
         self._scheme.listen(self.request_reconcile)
         while True:
             self._changed.clear()

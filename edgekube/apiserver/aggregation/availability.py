@@ -56,11 +56,14 @@ class Availability:
 
     @property
     def available(self) -> bool:
-        """Whether requests may be proxied to the server."""
+        """Whether the extension API server is available, so that requests may be proxied to it."""
         return self.resources is not None
 
     def condition(self, old: JsonObject | None, now: str) -> JsonObject:
-        """Build the Available condition, and keep the old transition time if the status is unchanged."""
+        """Build an APIService's Available condition.
+
+        The old lastTransitionTime is kept if the condition's status is unchanged.
+        """
         status = "True" if self.available else "False"
         since = old["lastTransitionTime"] if old and old["status"] == status else now
         return {
@@ -189,7 +192,10 @@ class AvailabilityProber:
 
 
 async def _read_limited(content: "aiohttp.StreamReader") -> bytes:
-    """Read a response body up to the size limit. A truncated body later fails to parse as JSON."""
+    """Read at most `MAX_DOCUMENT_BYTES` of an extension API server's response body.
+
+    A truncated body later fails to parse as JSON.
+    """
     body = bytearray()
     async for chunk in content.iter_any():
         body += chunk

@@ -98,7 +98,7 @@ class ApiServiceController:
         ]
 
     def extensions(self) -> Sequence[ExtensionGroupVersion]:
-        """Return the group versions of extension API servers for discovery."""
+        """Return the group versions that extension API servers serve, for the discovery documents."""
         return [
             ExtensionGroupVersion(
                 group=group,

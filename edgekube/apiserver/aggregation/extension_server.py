@@ -48,12 +48,12 @@ class ExtensionServer:
 
     @property
     def host(self) -> str:
-        """The DNS name that the server's certificate must contain."""
+        """The DNS name that the extension API server's certificate must contain."""
         return f"{self.service}.{self.namespace}.svc"
 
     @property
     def root(self) -> str:
-        """The URL path of the server's discovery document."""
+        """The URL path of the extension API server's discovery document."""
         return f"/apis/{self.group}/{self.version}"
 
 
@@ -90,7 +90,9 @@ def tls_context(bundle: str, proxy: FrontProxy | None, *, insecure: bool) -> ssl
     try:
         context = ssl.create_default_context(cadata=base64.b64decode(bundle).decode() if bundle else None)
     except (ValueError, binascii.Error, ssl.SSLError) as error:
-        raise InvalidCaBundle(f"caBundle cannot be read: {error}") from error
+        raise InvalidCaBundle(
+            f"the APIService's caBundle cannot be read as base64-encoded PEM certificates: {error}"
+        ) from error
     if insecure:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

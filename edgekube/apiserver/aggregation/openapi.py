@@ -50,7 +50,7 @@ class InvalidDocument(ValueError):
 
 
 class OpenApiDownloader:
-    """Downloads an extension's OpenAPI v3 document, or its v2 document if it has no v3."""
+    """Downloads an extension API server's OpenAPI v3 document, or else its v2 document."""
 
     def __init__(self, prober: AvailabilityProber) -> None:
         self._prober = prober
@@ -76,7 +76,9 @@ class OpenApiDownloader:
         if response.code == 304:
             return known
         if response.code != 200:
-            raise InvalidDocument(f"{url or V2_PATH}: HTTP status {response.code}")
+            raise InvalidDocument(
+                f"GET {url or V2_PATH} on the extension API server returned HTTP status {response.code}"
+            )
         return await asyncio.to_thread(
             _parse_document, response.body, remote, tag=response.tag, is_v3=bool(url)
         )

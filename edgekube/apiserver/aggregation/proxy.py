@@ -109,7 +109,7 @@ class AggregatedProxy:
 
 
 def _headers(raw: web.BaseRequest, request: Request, host: str) -> list[tuple[str, str]]:
-    """Return the headers to forward.
+    """Return the request headers to forward to an extension API server.
 
     The client's credentials, impersonation headers and X-Remote-* headers are replaced by headers that
     identify the authenticated user.

@@ -53,7 +53,7 @@ Compile = Callable[[JsonObject], Mapping[str, Rules]]
 
 
 def compile_rules(definition: JsonObject) -> Mapping[str, Rules]:
-    """Compile a definition's CEL validation rules, and return them by version name."""
+    """Compile a CustomResourceDefinition's CEL validation rules, and return them by version name."""
     found = {}
     for version in definition["spec"]["versions"]:
         schema = (version.get("schema") or {}).get("openAPIV3Schema")
@@ -68,7 +68,7 @@ Converter = Callable[[JsonObject], Convert]
 
 @dataclass(frozen=True, slots=True)
 class _ServedDefinition:
-    """The resources that are registered in the scheme for one definition."""
+    """The API resources that this server serves for one CustomResourceDefinition."""
 
     resources: Sequence[AnyResource]
     fingerprint: bytes
@@ -99,7 +99,10 @@ class CrdController:
         self._cleaning: set[str] = set()
 
     async def load(self) -> None:
-        """Start serving all established definitions. Call this before serving the first request."""
+        """Start serving the resources of all established CustomResourceDefinitions.
+
+        Call this before serving the first request.
+        """
         for definition in await self._registry.storage.all(DEFINITIONS):
             if crd_status.is_established(definition):
                 await self._serve(definition)
@@ -115,7 +118,7 @@ class CrdController:
         return ANY_OBJECT
 
     async def run(self) -> None:
-        """Watch and reconcile the definitions until cancelled."""
+        """Watch and reconcile the CustomResourceDefinitions until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
                 try:
@@ -205,7 +208,10 @@ class CrdController:
 
     @staticmethod
     def _storage_resource(definition: JsonObject, rules: Mapping[str, Rules]) -> AnyResource:
-        """Return the resource of the storage version, even if that version is not served."""
+        """Return the API resource for the storage version of a CustomResourceDefinition.
+
+        This also works if that version is not served.
+        """
         stored = storage_version(definition)
         all_served = [{**version, "served": True} for version in definition["spec"]["versions"]]
         resources = served_resources(
@@ -216,7 +222,7 @@ class CrdController:
     def _register_versions(
         self, definition: JsonObject, resources: Sequence[AnyResource], storage: AnyResource
     ) -> None:
-        """Register the conversions between the served versions and the storage version."""
+        """Register the conversions between a custom resource's served and storage versions."""
         single = len(definition["spec"]["versions"]) == 1
         stored = (definition.get("status") or {}).get("storedVersions") or ()
         if single and set(stored) <= {storage.version}:
@@ -237,7 +243,7 @@ class CrdController:
             self._caches.drop(resource)
 
     async def _clean(self, name: str) -> None:
-        """Delete all objects of a deleted definition, then remove its finalizer."""
+        """Delete all custom resources of a deleted CustomResourceDefinition, then remove its finalizer."""
         try:
             while True:
                 if await self._try_clean(name):
@@ -247,7 +253,11 @@ class CrdController:
             self._cleaning.discard(name)
 
     async def _try_clean(self, name: str) -> bool:
-        """Try once to delete the custom resources of a deleted CRD, and return whether it is done."""
+        """Try once to delete the custom resources of a deleted CustomResourceDefinition.
+
+        Returns:
+            True if the cleanup is complete, or False if it must be tried again.
+        """
         try:
             definition = await self._registry.storage.find(DEFINITIONS, Key("", name))
             if definition is None or "deletionTimestamp" not in definition["metadata"]:
@@ -270,7 +280,11 @@ class CrdController:
         return True
 
     async def _delete_objects(self, definition: JsonObject) -> int:
-        """Delete a definition's objects, and return how many remain because of finalizers."""
+        """Delete the custom resources of a CustomResourceDefinition.
+
+        Returns:
+            The number of objects that remain because of finalizers.
+        """
         name = definition["metadata"]["name"]
         if name not in self._served and not crd_status.is_established(definition):
             return 0

@@ -15,7 +15,10 @@ MUTABLE_METADATA = frozenset({"labels", "annotations"})
 
 
 def webhook_converter(client: WebhookClient) -> Callable[[JsonObject], Convert]:
-    """Return a factory that builds the converter for a definition with strategy Webhook."""
+    """Return a factory for functions that convert custom resources by calling a webhook.
+
+    The factory takes a CustomResourceDefinition whose conversion strategy is Webhook.
+    """
 
     def of(definition: JsonObject) -> Convert:
         config = definition["spec"]["conversion"]["webhook"]["clientConfig"]
@@ -45,7 +48,9 @@ async def _call_webhook(
         raise InternalError(f"{prefix}: {error}") from error
     response = review.get("response")
     if not isinstance(response, dict) or response.get("uid") != uid:
-        raise InternalError(f"{prefix}: expected response with the uid of the request")
+        raise InternalError(
+            f"{prefix}: the ConversionReview must contain a response with the uid of the request"
+        )
     result = response.get("result") or {}
     if result.get("status") != "Success":
         raise InternalError(f"{prefix}: {result.get('message') or 'no reason given'}")

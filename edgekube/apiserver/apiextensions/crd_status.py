@@ -19,11 +19,13 @@ FINALIZER = CRD_FINALIZER
 
 
 def naming_status(definition: JsonObject, others: Iterable[AnyResource], now: str) -> JsonObject:
-    """Return a definition's status after checking that its names are unique in its group.
+    """Return a CustomResourceDefinition's status after checking its names for conflicts.
+
+    The names must be unique in the API group.
 
     Args:
         definition: The CustomResourceDefinition.
-        others: The resources in the scheme that do not belong to this definition.
+        others: The served resources that do not belong to this definition.
         now: The current time as an RFC 3339 string, for conditions that change.
 
     Returns:
@@ -69,21 +71,21 @@ def naming_status(definition: JsonObject, others: Iterable[AnyResource], now: st
 
 
 def is_established(definition: JsonObject) -> bool:
-    """Return whether the definition's Established condition is true."""
+    """Return whether a CustomResourceDefinition's Established condition is true."""
     return is_condition_true(definition, ESTABLISHED)
 
 
 def terminating_status(
     status: JsonObject, reason: str, message: str, now: str, *, done: bool = False
 ) -> JsonObject:
-    """Return a copy of a definition's status with the Terminating condition set.
+    """Return a copy of a CustomResourceDefinition's status with the Terminating condition set.
 
     Args:
         status: The current status.
         reason: The condition's reason.
         message: The condition's message.
         now: The current time as an RFC 3339 string.
-        done: Whether all objects are deleted, which sets the condition to False.
+        done: Whether all of the definition's custom resources are deleted, which sets the condition to False.
     """
     conditions = list(status.get("conditions") or ())
     _set_condition(conditions, TERMINATING, ("False" if done else "True", reason, message), now)

@@ -29,7 +29,7 @@ def served_resources(
 
 
 def storage_version(definition: JsonObject) -> str:
-    """Return the name of the version in which the definition's objects are stored."""
+    """Return the API version in which a CustomResourceDefinition's objects are stored."""
     name: str = next(version["name"] for version in definition["spec"]["versions"] if version.get("storage"))
     return name
 
@@ -54,7 +54,7 @@ def _build_resource(definition: JsonObject, version: JsonObject, rules: Rules | 
 
 
 def accepted_names(definition: JsonObject) -> JsonObject:
-    """Return the accepted names, or the names in the spec if none have been accepted yet."""
+    """Return a CustomResourceDefinition's `status.acceptedNames`, or else its `spec.names`."""
     accepted: JsonObject = (definition.get("status") or {}).get("acceptedNames") or {}
     return accepted if accepted.get("plural") else definition["spec"]["names"]
 
@@ -123,7 +123,10 @@ def priority(version: str) -> tuple[int, int, int, str]:
 
 
 def fingerprint(definition: JsonObject) -> bytes:
-    """Encode the fields that determine a definition's resources, so that changes can be detected."""
+    """Encode the fields of a CustomResourceDefinition that determine its API resources.
+
+    The result is used to detect changes to those fields.
+    """
     return msgspec.json.encode(
         [
             definition["spec"],

@@ -41,7 +41,7 @@ class AuditContext:
         return str(self._event["auditID"])
 
     def stage(self, name: str, response: Response | None = None) -> None:
-        """Write the event for a stage, unless the policy omits that stage."""
+        """Write the audit event for a stage, such as ResponseComplete, unless the policy omits it."""
         if name in self._rule.omitted:
             return
         event = {**self._event, "stage": name, "stageTimestamp": format_micro_time(utcnow())}
@@ -64,7 +64,7 @@ class Auditor:
         self.sink = sink
 
     def begin(self, request: Request, access: AccessRequest) -> AuditContext | None:
-        """Start auditing a request. Return None if the policy's level for it is `None`."""
+        """Start auditing a request. Return None if the audit policy excludes it (level `None`)."""
         rule = self._policy.of(request.user, access)
         return None if rule.level == "None" else AuditContext(self.sink, rule, request, access)
 

@@ -86,12 +86,12 @@ class LogBackend:
         self.lost = 0
 
     def put(self, line: bytes) -> None:
-        """Queue an event for writing, without blocking."""
+        """Queue an audit event for writing to the log file, without blocking."""
         self._anonymous_bytes = max(0, self._anonymous_bytes - len(line) // ANONYMOUS_SHARE)
         self._queue(line)
 
     def put_anonymous(self, line: bytes) -> None:
-        """Queue the event of an unauthenticated request for writing, without blocking."""
+        """Queue the audit event of an unauthenticated request for writing, without blocking."""
         if not self._anonymous_rate.take(time.monotonic()):
             self.lost += 1
         elif self._anonymous_bytes + len(line) <= self._file.size // ANONYMOUS_SHARE:
@@ -109,7 +109,7 @@ class LogBackend:
         self._has_events.set()
 
     async def run(self) -> None:
-        """Write queued events until cancelled, and flush the remaining events on cancellation."""
+        """Write queued audit events until cancelled, and then flush the remaining events."""
         try:
             while True:
                 await self._has_events.wait()
@@ -119,7 +119,10 @@ class LogBackend:
             self._write()
 
     def _write(self) -> None:
-        """Write the queued events. If the disk is full, events are dropped but requests still succeed."""
+        """Write the queued audit events.
+
+        If the disk is full, the events are dropped, but API requests still succeed.
+        """
         self._has_events.clear()
         self._flush(self._lines, self._file)
         self._flush(self._overflow, self._overflow_file)
@@ -134,4 +137,6 @@ class LogBackend:
             file.append(b"\n".join(lines) + b"\n")
         except OSError as error:
             self.lost += len(lines)
-            log.warning("audit log: dropped %d events: %s", len(lines), error)
+            log.warning(
+                "cannot write to the audit log, so %d audit events were dropped: %s", len(lines), error
+            )

@@ -97,7 +97,10 @@ def _constrained_modes(user: User, requested: User) -> Iterator[tuple[str, Itera
 
 
 def _parse_service_account(name: str) -> tuple[str, str]:
-    """Return the namespace and name in a ServiceAccount's user name, or two empty strings."""
+    """Return the namespace and name in a ServiceAccount's user name.
+
+    Both are "" if the user is not a ServiceAccount.
+    """
     namespace, colon, account = name.removeprefix(SERVICE_ACCOUNT_PREFIX).partition(":")
     return (namespace, account) if name.startswith(SERVICE_ACCOUNT_PREFIX) and colon else ("", "")
 

@@ -59,7 +59,7 @@ class _BoundObject(msgspec.Struct, frozen=True):
 
 
 class ServiceAccountTokens:
-    """Issues and authenticates ServiceAccount tokens, and caches verified tokens by digest."""
+    """Issues and authenticates ServiceAccount tokens, and caches verified tokens by their hash."""
 
     def __init__(
         self,

@@ -25,7 +25,10 @@ It prevents a user who can write Secrets in kube-system from joining arbitrary g
 
 
 class StaticTokenAuthenticator:
-    """Authenticates a fixed set of tokens. It compares digests to prevent timing attacks."""
+    """Authenticates a fixed set of bearer tokens.
+
+    It compares hashes of the tokens to prevent timing attacks.
+    """
 
     def __init__(self, users: Mapping[str, User]) -> None:
         self._users = {_digest(token): with_authenticated_group(user) for token, user in users.items()}

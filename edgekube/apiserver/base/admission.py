@@ -66,7 +66,7 @@ class Attributes(msgspec.Struct, kw_only=True):
 
     @property
     def name(self) -> str:
-        """The name of the object, or "" if it has no name yet."""
+        """The name of the object that is being admitted, or "" if it has no name yet."""
         return (self.obj.get("metadata") or {}).get("name") or self.target.name
 
     @property
@@ -91,7 +91,11 @@ class Attributes(msgspec.Struct, kw_only=True):
         )
 
     async def run_callbacks(self, *, written: bool) -> None:
-        """Run the success callbacks if the object was written, or else the failure callbacks."""
+        """Run the callbacks that admission plugins registered for the outcome of this write.
+
+        Args:
+            written: True to run the success callbacks, or False to run the failure callbacks.
+        """
         for callback in self.on_success if written else reversed(self.on_failure):
             if (awaitable := callback()) is not None:
                 await awaitable
@@ -138,7 +142,7 @@ class ObjectReader(Protocol):
         ...
 
     async def list_shared(self, resource: AnyResource, namespace: str) -> Sequence[Mapping[str, Any]]:
-        """Return the same objects as `list`, as shared copies that the caller must not modify."""
+        """Return the objects of one resource in a namespace, as shared read-only copies."""
         ...
 
 
@@ -192,8 +196,8 @@ class AdmissionChain:
         """Run the mutating plugins for a write.
 
         Args:
-            run_all_plugins: If False, only plugins with `handles_subresources = True` run. Pass False for a
-                write to a subresource.
+            run_all_plugins: If False, only plugins with `handles_subresources = True` run. It is False for
+                most subresources. Some, such as `resize` and `approval`, go through all plugins.
         """
         await self._run(attributes, "admit", run_all_plugins=run_all_plugins)
         if attributes.changed:
@@ -212,8 +216,8 @@ class AdmissionChain:
         """Run the validating plugins for a write.
 
         Args:
-            run_all_plugins: If False, only plugins with `handles_subresources = True` run. Pass False for a
-                write to a subresource.
+            run_all_plugins: If False, only plugins with `handles_subresources = True` run. It is False for
+                most subresources. Some, such as `resize` and `approval`, go through all plugins.
         """
         await self._run(attributes, "validate", run_all_plugins=run_all_plugins)
 

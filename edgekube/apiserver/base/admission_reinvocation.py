@@ -47,7 +47,7 @@ class ReinvocationContext:
             self.output = msgspec.json.encode(obj)
 
     def needed(self, obj: JsonObject) -> set[Hashable]:
-        """Return the keys of the webhooks or policies that must run again for this object."""
+        """Return the keys of the mutating webhooks or policies that must run again for this object."""
         if self.ran and msgspec.json.encode(obj) != self.output:
             return self.due | self.ran
         return self.due

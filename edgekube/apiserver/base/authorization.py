@@ -121,7 +121,7 @@ AUDIT_ANNOTATION_PREFIX = "authorization.k8s.io"
 
 
 class AuthorizerChain:
-    """A list of authorizers in which the first one with an opinion decides."""
+    """A list of authorizers in which the first one that allows or denies a request decides."""
 
     def __init__(self, authorizers: Sequence[Authorizer]) -> None:
         self._authorizers = tuple(authorizers)

@@ -14,7 +14,7 @@ MAX_PATH_CHARACTERS = 32 << 20
 """The limit on the total length of all field paths. Errors, warnings and managed fields spell them out."""
 SMALL_BYTES = 8 << 10
 """A JSON or protobuf body up to this size cannot exceed either limit."""
-TOO_MANY_VALUES_MESSAGE = f"the body has more than {MAX_VALUES} values"
+TOO_MANY_VALUES_MESSAGE = f"the request body has more than {MAX_VALUES} values. Send a smaller object"
 
 
 def check_json(body: bytes) -> None:
@@ -39,7 +39,10 @@ def check_tree(tree: Any) -> None:
         if values > MAX_VALUES:
             raise RequestEntityTooLarge(TOO_MANY_VALUES_MESSAGE)
         if characters > MAX_PATH_CHARACTERS:
-            raise RequestEntityTooLarge("the total length of the field paths in the body is too large")
+            raise RequestEntityTooLarge(
+                "the total length of the field paths in the request body is too large. Use shorter "
+                "keys or less nesting"
+            )
         if isinstance(node, dict):
             pending += [(value, path + len(key) + 1) for key, value in node.items() if type(value) is not str]
         else:

@@ -53,16 +53,17 @@ class DuplicateFieldBody(JsonObject):
     """The members of a JSON body in their original order, including duplicates."""
 
     def with_unknown(self, paths: Iterable[str]) -> Sequence[str]:
-        """Return the messages for duplicate fields and for the unknown fields in `paths`.
+        """Return error messages for a request body's duplicate fields and unknown fields.
 
-        The messages are in the order of the JSON body, as in sigs.k8s.io/json.
+        `paths` holds the paths of the unknown fields. The messages are in the order of the JSON body, as in
+        sigs.k8s.io/json.
         """
         return list(
             dict.fromkeys(islice(_field_errors(self.members, "", frozenset(paths)), MAX_FIELD_ERRORS))
         )
 
     def strict_messages(self) -> Sequence[str]:
-        """Return the messages for duplicate fields in the format of a strict decoding error."""
+        """Return the error messages that fieldValidation=Strict reports for duplicate fields."""
         if self.yaml and self.duplicates:
             return ["yaml: unmarshal errors:\n  " + "\n  ".join(self.duplicates)]
         return self.duplicates
@@ -185,7 +186,7 @@ def from_protobuf(body: bytes) -> Any:
 
 @cache
 def field_table() -> Any:
-    """Return the table of protobuf field numbers, which is loaded on first use."""
+    """Return the protobuf field numbers of the Kubernetes types, which are loaded on first use."""
     from edgekube.api.protobuf import FieldTable  # noqa: PLC0415
 
     return FieldTable.load()

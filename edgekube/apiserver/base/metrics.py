@@ -49,7 +49,7 @@ OTHER_REQUESTS: Labels = ("other", "", "", "", "")
 
 @dataclass(slots=True)
 class RequestSeries:
-    """The response codes and latencies for one combination of labels."""
+    """The response codes and latencies of the requests that have the same metric labels."""
 
     codes: Counter[int] = field(default_factory=Counter)
     durations: Histogram = field(default_factory=lambda: Histogram(BUCKETS))
@@ -74,7 +74,7 @@ class RequestMetrics:
         """The number of external requests, by whether authentication succeeded."""
 
     def begin(self, verb: str) -> str:
-        """Count a request as in flight. Pass the return value to `end`."""
+        """Count a request as in flight. When it finishes, pass the return value to the `end` method."""
         kind = "mutating" if verb in MUTATING_VERBS else "readOnly"
         self.inflight[kind] += 1
         return kind

@@ -39,7 +39,10 @@ class Offload(msgspec.Struct, gc=False):
     is_large: bool = False
 
     def note_stored(self, stored: bytes) -> None:
-        """Mark the request as large if the stored object that it changes is large."""
+        """Treat the request as large if the stored object that it changes is large.
+
+        The CPU-bound stages of a large request run in a worker thread.
+        """
         self.is_large = self.is_large or len(stored) > LARGE_STORED_BYTES
 
     async def run(self, stage: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -18,7 +18,7 @@ class SharedFrame(Protocol):
 
     @property
     def frame(self) -> bytes:
-        """The event as one line of JSON."""
+        """The watch event as one line of JSON."""
         ...
 
 
@@ -30,7 +30,10 @@ class Event(RawWatchEvent, frozen=True, gc=False):
 
     @property
     def frame(self) -> bytes:
-        """The bytes to send to an HTTP client, by default `{"type":…,"object":…}` and a line feed."""
+        """The watch event as bytes for an HTTP client.
+
+        By default, this is `{"type":…,"object":…}` and a line feed.
+        """
         if isinstance(self.line, bytes):
             return self.line
         if self.line is not None:
@@ -90,7 +93,7 @@ class Response:
 
     @property
     def body(self) -> bytes:
-        """The complete body, with all parts joined."""
+        """The complete response body as one byte string."""
         return self.separator.join(self.parts)
 
     @body.setter

@@ -42,7 +42,7 @@ class CacheEntry(msgspec.Struct, frozen=True, gc=False):
         return self.type_meta + self.members
 
     def at(self, revision: int) -> "CacheEntry":
-        """Return a copy of this entry with a different resourceVersion."""
+        """Return a copy of this watch cache entry whose resourceVersion is `revision`."""
         members = with_revision(self.raw, revision)[len(self.type_meta) :]
         return msgspec.structs.replace(self, revision=revision, members=members)
 

@@ -109,10 +109,10 @@ class CacheEvent:
         return event
 
     def _entry_to_send(self, kind: EventType) -> CacheEntry:
-        """Return the object to send in an event of the given type.
+        """Return the object to send in a watch event of the given type.
 
-        If an object stops matching a selector, the watcher gets its last matching state with the new
-        revision.
+        If an object stops matching a watcher's selector, the watcher gets the object's last matching state
+        with the revision of the change.
         """
         if kind is not EventType.DELETED or self.deleted or self.previous is None:
             return self.entry

@@ -35,7 +35,10 @@ class WatcherQueue:
         self._pending.append(serve)
 
     def start(self) -> None:
-        """Start running the queued callbacks, either immediately or when the current pause ends."""
+        """Start running the queued callbacks that deliver events to watchers.
+
+        If this queue is paused to let API requests run, the callbacks start when the pause ends.
+        """
         if not self._pending or self._running:
             return
         self._running = True

@@ -1,6 +1,6 @@
 """Lists the selectable fields of each kind and parses field selectors.
 
-The tables correspond to the field label conversion functions of kube-apiserver.
+The lists correspond to the field label conversion functions of kube-apiserver.
 """
 
 from collections.abc import Mapping

@@ -42,10 +42,10 @@ def roll_back(entries: list[CacheEntry], paths: Sequence[str], past: Mapping[str
 
 
 def select_page(candidates: ListPage, watch_filter: WatchFilter, *, limit: int) -> ListPage:
-    """Return one page with the entries of `candidates` that match the filter's selectors.
+    """Return one page of the cached objects in `candidates` that match a request's selectors.
 
     Args:
-        limit: The maximum number of entries, or 0 for no limit.
+        limit: The maximum number of objects, or 0 for no limit.
     """
     entries = candidates.entries
     if not watch_filter.has_selectors:
@@ -57,7 +57,10 @@ def select_page(candidates: ListPage, watch_filter: WatchFilter, *, limit: int) 
 async def select_page_cooperatively(
     candidates: ListPage, watch_filter: WatchFilter, *, limit: int
 ) -> ListPage:
-    """Return the same page as `select_page`, but yield to the event loop while matching a long list."""
+    """Return one page of the cached objects that match a request's selectors.
+
+    Unlike the function `select_page`, this one yields to the event loop while it filters a long list.
+    """
     if not watch_filter.has_selectors:
         return select_page(candidates, watch_filter, limit=limit)
     matches: list[CacheEntry] = []

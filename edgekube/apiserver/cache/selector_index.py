@@ -1,7 +1,7 @@
 """An index that speeds up list requests with label or field selectors.
 
-For each label or field that recent requests selected by, the index keeps a one-byte fingerprint of every
-object's value.
+The index covers the labels and fields that recent selectors used. For each of them, it keeps a one-byte hash
+of every object's value.
 """
 
 import re
@@ -40,9 +40,10 @@ class SelectorIndex:
             fingerprints[span] = _fingerprints(column, entries)
 
     def candidates(self, watch_filter: WatchFilter, span: slice) -> Sequence[CacheEntry]:
-        """Return the cache entries in the slice `span` that may match a filter, in list order.
+        """Return the indexed objects that may match the label and field selectors of a request.
 
-        The result contains every match, and may also contain entries that do not match.
+        Only the slice `span` of the indexed list is searched, and its order is kept. The result contains
+        every match, and may also contain objects that do not match.
         """
         if span.stop - span.start < MIN_ENTRIES:
             return self._entries[span]

@@ -6,7 +6,7 @@ ROOT = "/registry/"
 
 
 def prefix_of(resource: AnyResource) -> str:
-    """Return the key prefix of a resource."""
+    """Return the prefix that the store keys of all objects of a resource share."""
     return f"{ROOT}{resource.group or 'core'}/{resource.plural}/"
 
 

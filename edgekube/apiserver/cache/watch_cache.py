@@ -91,7 +91,10 @@ class WatchCache:
         return len(self._entries)
 
     def get(self, namespace: str, name: str) -> CacheEntry | None:
-        """Return one object, or None if it is missing. `namespace` is "" if it is cluster-scoped."""
+        """Return one cached object, or None if it is missing.
+
+        Pass "" as `namespace` for a cluster-scoped object.
+        """
         return self._entries.get(f"{namespace}/{name}" if namespace else name)
 
     def page(
@@ -120,7 +123,7 @@ class WatchCache:
         return select_page(self.candidates(watch_filter, after=after, at=at), watch_filter, limit=limit)
 
     def candidates(self, watch_filter: WatchFilter, *, after: str = "", at: int = 0) -> ListPage:
-        """Return the cached objects that may match a filter.
+        """Return the cached objects that may match the namespace, name and selectors of a request.
 
         The result is a copy, so later changes to the cache do not affect it.
 
@@ -152,7 +155,7 @@ class WatchCache:
         return [entry.members for entry in entries]
 
     def _range(self, watch_filter: WatchFilter) -> tuple[int, int]:
-        """Return the start and end index of the objects that a filter can match.
+        """Return the start and end index of the objects in a request's namespace or with its name.
 
         The indexes refer to the cache's sorted list of `namespace/name` paths.
         """
@@ -240,8 +243,8 @@ class WatchCache:
     ) -> Watcher:
         """Start a watch that begins with an ADDED event for every existing object that matches.
 
-        Unlike `watch(None)`, this method does not block the event loop while it filters a large number of
-        objects.
+        Unlike the `watch` method, this method does not block the event loop while it filters a large number
+        of objects.
         """
         watcher = self.watch(self.revision, namespace=namespace, labels=labels, fields=fields)
         try:
@@ -269,7 +272,7 @@ class WatchCache:
     # ---- synchronizing with the store ----
 
     async def run(self) -> None:
-        """List and watch the store until canceled.
+        """Fill the watch cache by listing and then watching the store, until canceled.
 
         After an outage, the watch resumes at the last revision. The store is listed again only if it has
         compacted the missed changes.
@@ -282,24 +285,35 @@ class WatchCache:
                     listed = True
                 await self._watch_store()
             except Compacted:
-                log.info("%s: watch expired (revision compacted); listing again", self.prefix)
+                log.info(
+                    "the datastore watch on %s expired because its revision was compacted. Listing "
+                    "the objects again",
+                    self.prefix,
+                )
                 self.ready.clear()
                 listed = False
             except StoreUnavailable as error:
-                log.warning("%s: watch failed: %s; retrying in %g s", self.prefix, error, RETRY_SECONDS)
+                log.warning(
+                    "the datastore watch on %s failed: %s; retrying in %g s",
+                    self.prefix,
+                    error,
+                    RETRY_SECONDS,
+                )
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _watch_store(self) -> None:
         async for changes in self._store.watch(self.prefix, after=self.revision):
             self._publish(filter(None, map(self._cache_event, changes)), changes[-1].record.revision)
-        raise StoreUnavailable("the watch on the store ended unexpectedly")
+        raise StoreUnavailable("the watch on the datastore ended unexpectedly")
 
     def _entry(self, record: Record) -> CacheEntry | None:
         try:
             return self._decode(record)
         except msgspec.MsgspecError:
             # One undecodable object must not make all other objects unavailable.
-            log.exception("%s cannot be decoded and is not served", record.key)
+            log.exception(
+                "the stored object %s cannot be decoded, so the API server does not serve it", record.key
+            )
             return None
 
     def _cache_event(self, change: StoreEvent) -> CacheEvent | None:

@@ -49,7 +49,10 @@ def _selectable(resource: AnyResource) -> dict[str, SelectableField]:
 
 
 def _defaults(schema: JsonObject) -> JsonObject:
-    """Return only the parts of a schema that lead to default values, or {} if there are none."""
+    """Reduce an OpenAPI schema to its default values and the fields that contain them.
+
+    The result is {} if the schema has no defaults.
+    """
     result: JsonObject = {"default": schema["default"]} if "default" in schema else {}
     properties = {
         name: nested
@@ -66,7 +69,7 @@ def _defaults(schema: JsonObject) -> JsonObject:
 
 @dataclass(frozen=True, slots=True)
 class _EntryDecoders:
-    """The selectable fields and schema defaults that are used to decode a resource's entries."""
+    """The selectable fields and schema defaults that are used to decode objects for a watch cache."""
 
     selectable: Mapping[str, SelectableField]
     defaults: JsonObject
@@ -96,7 +99,7 @@ class _EntryDecoders:
 
 
 class WatchCaches:
-    """Holds one watch cache for each resource in the scheme."""
+    """Holds one watch cache for each resource that the API server serves."""
 
     def __init__(self, store: Store, resources: Iterable[AnyResource]) -> None:
         self.store = store
@@ -151,7 +154,7 @@ class WatchCaches:
         return self._caches[resource.group, resource.plural]
 
     def record_write(self, resource: AnyResource, revision: int) -> None:
-        """Record the revision of a write, so that later reads wait for it."""
+        """Record the store revision of a write, so that later reads wait until the cache has it."""
         path = (resource.group, resource.plural)
         if revision > self._last_written.get(path, 0):
             self._last_written[path] = revision
@@ -197,7 +200,7 @@ class WatchCaches:
 
     @property
     def is_following(self) -> bool:
-        """Whether `run` is active, so that the caches receive changes from the store."""
+        """Whether the watch caches receive changes from the store, as they do during the `run` method."""
         return self._group is not None
 
     def collect_metrics(self, resources: Iterable[AnyResource]) -> Iterable[MetricFamily]:

@@ -22,7 +22,7 @@ INITIAL_EVENTS_END = {"k8s.io/initial-events-end": "true"}
 
 
 def event(kind: str, raw: bytes) -> Event:
-    """Return a watch event for one watcher, given the event type and the object's JSON."""
+    """Build a watch event that is not shared between watchers, from its type and the object's JSON."""
     return Event(kind, raw)
 
 

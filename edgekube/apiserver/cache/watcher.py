@@ -38,11 +38,14 @@ class WatchFilter:
 
     @property
     def has_selectors(self) -> bool:
-        """Whether the filter restricts more than the namespace."""
+        """Whether the watch selects objects by name, label or field, and not only by namespace."""
         return bool(self.name) or not (self.labels.empty and self.fields.empty)
 
     def matches(self, entry: CacheEntry | None) -> bool:
-        """Return True if the entry matches the filter. None never matches."""
+        """Return True if a cached object matches the watch's namespace, name and selectors.
+
+        If `entry` is None, the result is False.
+        """
         return (
             entry is not None
             and (not self.namespace or entry.namespace == self.namespace)
@@ -52,13 +55,16 @@ class WatchFilter:
         )
 
     def event(self, cache_event: CacheEvent) -> WatchEvent | None:
-        """Return the event that the client receives for a change, or None if it receives none."""
+        """Return the watch event that the client receives for a change to a cached object.
+
+        The result is None if the change does not affect this watch.
+        """
         return cache_event.watch_event(
             before=self.matches(cache_event.previous), now=self.matches(cache_event.entry)
         )
 
     def exact(self, key: str) -> str | None:
-        """Return the exact value that the filter requires for a field, or None if there is none."""
+        """Return the value that this watch's field selector requires for the field `key`, if any."""
         if key == "metadata.name" and self.name:
             return self.name
         if key == "metadata.namespace" and self.namespace:
@@ -122,7 +128,7 @@ class Watcher:
 
     @property
     def synced(self) -> bool:
-        """Whether all initial events were delivered."""
+        """Whether the watch has delivered the initial events for all objects that already existed."""
         return not self._initial
 
     @property
@@ -134,11 +140,11 @@ class Watcher:
         return self._pending[0].entry.revision - 1 if self._pending else self._current()
 
     def begin_with(self, initial: Sequence[CacheEntry]) -> None:
-        """Set the initial events. Call this before reading the first batch."""
+        """Set the existing objects that this watch sends first. Call this before reading any event."""
         self._initial = deque(initial)
 
     def offer(self, event: WatchEvent) -> None:
-        """Queue an event that matches the client's filter. Only the cache calls this."""
+        """Queue an event that matches the client's selectors. Only the watch cache calls this."""
         if self._expired:
             return
         self._pending_bytes = self._pending_bytes + len(event.entry.members) if self._pending else 0
@@ -152,9 +158,9 @@ class Watcher:
             self._fanout.add(self._deliver_pending)
 
     def deliver_to(self, sink: Sink) -> None:
-        """Pass future events directly to the callback `sink`.
+        """Pass future watch events directly to the callback `sink`.
 
-        This avoids waking the task that waits in `batch` for every event.
+        This avoids waking, for every event, the asyncio task that reads this watch.
         """
         self._sink = sink
 
@@ -174,15 +180,15 @@ class Watcher:
         self._wake.set()
 
     async def batch(self) -> Sequence[WatchEvent]:
-        """Return the queued events, or wait for some if there are none.
+        """Return the queued watch events, or wait for some if there are none.
 
         Canceling the call loses no events.
 
         Returns:
-            The next batch. It is empty if the watch has ended or `wake` was called.
+            The next batch. It is empty if the watch has ended or the `wake` method interrupted the wait.
 
         Raises:
-            Expired: The client was too slow, or the cache itself missed changes.
+            Expired: The client was too slow, or the watch cache itself missed changes.
         """
         while not (self._initial or self._pending or self._closed or self._expired or self._wake_requested):
             self._wake.clear()
@@ -210,9 +216,9 @@ class Watcher:
         return events
 
     def wake(self) -> None:
-        """Make a waiting call to the method `batch` return with no events.
+        """Make the `batch` method, which waits for this watch's next events, return with no events.
 
-        This is cheaper than setting a timeout on every call.
+        This is cheaper than setting a timeout on every call to `batch`.
         """
         self._wake_requested = True
         self._wake.set()

@@ -51,7 +51,7 @@ class WatcherIndex:
     def candidates(
         self, entry: CacheEntry, previous: CacheEntry | None
     ) -> Iterator[tuple[WatchFilter, Group]]:
-        """Yield each group of watchers that may match the old or the new state of an object."""
+        """Yield each group of watchers that may match an object before or after a change."""
         yield from self._groups(ALL)
         for field in INDEXED:
             now = entry.fields.get(field, "")

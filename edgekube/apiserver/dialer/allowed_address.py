@@ -35,5 +35,8 @@ async def resolve_allowed(host: str, port: int) -> str:
         raise ServiceUnavailable(f"cannot resolve {host!r}: {error}") from error
     addresses = [str(item[4][0]) for item in results]
     if not addresses or not all(map(is_allowed, addresses)):
-        raise ServiceUnavailable(f"address not allowed: {host}")
+        raise ServiceUnavailable(
+            f"address not allowed: {host}. The API server does not connect to loopback, link-local, "
+            "multicast or unspecified addresses"
+        )
     return addresses[0]

@@ -93,9 +93,17 @@ class ServiceDialer:
         return any(ip_address(endpoint.address) in ip_network(one) for one in cidrs)
 
     async def stream(self, node: str, request: StreamRequest) -> Stream:
-        """Open a stream to a node. Raise ServiceUnavailable or Timeout if that fails."""
+        """Open a stream through which the API server can reach a pod on the given node.
+
+        Raises:
+            ServiceUnavailable: The stream could not be opened.
+            Timeout: The node did not respond in time.
+        """
         if self._gateway is None:
-            raise ServiceUnavailable("this server cannot open streams to nodes")
+            raise ServiceUnavailable(
+                "cannot reach the Service's pod through its node: this API server is not configured "
+                "to open streams to nodes"
+            )
         return await self._gateway.open(node, request)
 
     async def find(self, namespace: str, name: str, port: int | str) -> Endpoint:
@@ -129,7 +137,10 @@ class ServiceDialer:
         return endpoints[0] if len(endpoints) == 1 else await self._choose(endpoints)
 
     async def _choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
-        """Return an endpoint that accepts direct connections, or a random one if none does."""
+        """Return a Service endpoint that the API server can reach without port forwarding.
+
+        At most `MAX_PROBED_ENDPOINTS` random endpoints are tested. If none is reachable, return one of them.
+        """
         tried = random.sample(endpoints, min(len(endpoints), MAX_PROBED_ENDPOINTS))
         reachable = await asyncio.gather(*map(self._is_reachable, tried))
         return next((one for one, answered in zip(tried, reachable, strict=True) if answered), tried[0])

@@ -84,7 +84,11 @@ class Discovery:
         *,
         stored: Callable[[AnyResource], AnyResource] = lambda resource: resource,
     ) -> None:
-        """Set up discovery. `stored` returns the storage version of a resource."""
+        """Prepare the API discovery documents for the given resources.
+
+        Args:
+            stored: A function that returns the storage version of a resource.
+        """
         self._stored = stored
         extension_versions = {(extension.group, extension.version) for extension in extensions}
         local = (

@@ -20,10 +20,10 @@ APPLY_PATCH = "application/apply-patch+yaml"
 
 
 async def apply(context: RequestContext, *, strategy: SubresourceStrategy = WHOLE_OBJECT) -> Response:
-    """Merge the configuration in the request into the object, or create the object.
+    """Handle server-side apply by merging the request body into the object, or creating it.
 
     Raises:
-        Conflict: Another manager owns a changed field, and the request does not set `force`.
+        Conflict: Another field manager owns a changed field, and the request does not set `force`.
     """
     resource = context.view.resource if context.view else context.target.resource
     update = apply_update(
@@ -49,7 +49,7 @@ async def apply(context: RequestContext, *, strategy: SubresourceStrategy = WHOL
 def apply_update(
     context: RequestContext, config: JsonObject
 ) -> Callable[[JsonObject], Awaitable[JsonObject]]:
-    """Return a function that applies `config` to a live object and returns the result.
+    """Return a function that merges `config` into a stored object with server-side apply.
 
     Raises:
         Invalid: The request has no fieldManager.
@@ -63,7 +63,7 @@ def apply_update(
 
 
 async def configuration(context: RequestContext, api_version: str, kind: str) -> JsonObject:
-    """Decode the configuration in the body of an apply request.
+    """Decode the object in the body of a server-side apply request.
 
     Raises:
         BadRequest: The body is malformed, or does not have the given apiVersion and kind.
@@ -87,7 +87,7 @@ async def configuration(context: RequestContext, api_version: str, kind: str) ->
 
 
 class _ApplyPatch:
-    """Merges the configuration of one server-side apply request into the current object."""
+    """Merges the body of one server-side apply request into the current object."""
 
     def __init__(self, context: RequestContext, config: JsonObject, *, manager: str, force: bool) -> None:
         self._context = context

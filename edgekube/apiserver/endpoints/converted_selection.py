@@ -23,11 +23,14 @@ from edgekube.lib.json_types import JsonObject
 
 
 def selection_handler(view: ServedVersion, verb: str, *, selector: str) -> VerbHandler | None:
-    """Return a handler that filters objects after conversion, or None if that is not needed.
+    """Return a handler that applies a field selector after converting custom resources.
 
     Args:
-        view: The version that the request uses.
+        view: The API version that the request uses.
         selector: The field selector of the request.
+
+    Returns:
+        The handler, or None if the selector can be applied to the objects in their storage version.
 
     Raises:
         BadRequest: The selector uses an unsupported field.
@@ -43,16 +46,20 @@ def selection_handler(view: ServedVersion, verb: str, *, selector: str) -> VerbH
 
 @dataclass(frozen=True, slots=True)
 class ConvertedSelection:
-    """Handles list, watch and deletecollection for the objects that match after conversion.
+    """Filters custom resources by field selector after converting them to the requested version.
 
-    Like all verb handlers, the methods return objects in the storage version.
+    It handles list, watch and deletecollection. Like all verb handlers, the methods return objects in the
+    storage version.
     """
 
     view: ServedVersion
     matcher: FieldMatcher
 
     async def list_(self, context: RequestContext) -> Response:
-        """List the matching objects. A page may have fewer items than its limit, as the API allows."""
+        """List the custom resources that match the field selector after version conversion.
+
+        A page may have fewer items than its limit, as the Kubernetes API allows.
+        """
         items, metadata = await self._page(context)
         return list_of(context.target.resource, items, metadata=metadata)
 

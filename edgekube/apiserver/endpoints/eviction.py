@@ -97,7 +97,7 @@ def is_ready(pod: JsonObject) -> bool:
 
 
 def may_evict_unhealthy(budget: JsonObject, pod: JsonObject) -> bool:
-    """Return True if a pod is not ready and its budget allows evicting such pods (KEP-3017)."""
+    """Return True if a pod is not ready and its PodDisruptionBudget allows evicting it (KEP-3017)."""
     if is_ready(pod):
         return False
     if budget["spec"].get("unhealthyPodEvictionPolicy") == "AlwaysAllow":

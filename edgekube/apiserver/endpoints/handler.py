@@ -151,7 +151,7 @@ class ApiHandler:
         return response
 
     def begin_audit(self, request: Request, address: RequestInfo | None) -> AuditContext | None:
-        """Start auditing a request that is not served by the method `answer` of this class.
+        """Start auditing a request that bypasses the `answer` method, which audits all others.
 
         Returns:
             The audit context, or None if the request is not audited.
@@ -198,7 +198,10 @@ class ApiHandler:
             view = self.services.versions.of(context.target.resource)
             response = await (serve(context) if view is None else _serve_converted(context, view, serve))
         except StoreUnavailable as error:
-            raise ServiceUnavailable(f"the store is unavailable: {error}", retry_after=1) from error
+            raise ServiceUnavailable(
+                f"cannot serve the request because the cluster's datastore is unavailable: {error}",
+                retry_after=1,
+            ) from error
         if context.media.transform:
             response = await self._transformer.present(context, response)
         elif context.verb in LISTS and not (context.target.resource.custom or request.is_in_process):
@@ -340,7 +343,7 @@ async def _in_protobuf(context: RequestContext, response: Response) -> Response:
 
 
 async def _serve_converted(context: RequestContext, view: ServedVersion, serve: VerbHandler) -> Response:
-    """Serve a request for another API version by converting to and from the storage version."""
+    """Serve a request whose API version is not the storage version, by converting its objects."""
     requested_target = context.target
     context.view = view
     is_whole_object = requested_target.subresource in WHOLE_OBJECT_SUBRESOURCES

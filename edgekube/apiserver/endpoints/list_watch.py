@@ -77,7 +77,7 @@ class ContinueToken(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ObjectSelection:
-    """The target and the label and field selectors of a request."""
+    """The collection that a request addresses, and the request's label and field selectors."""
 
     target: RequestTarget
     labels: LabelMatcher
@@ -125,7 +125,7 @@ class ListWatch:
         return [entry.key for entry in (await self._page(cache, options)).entries]
 
     async def entries(self, selection: ObjectSelection) -> Sequence[CacheEntry]:
-        """Return the cache entries of all selected objects."""
+        """Return the watch cache entries of the objects that match a request's selectors."""
         cache = await self._caches.fresh(selection.target.resource)
         return cache.page(
             selection.target.namespace, labels=selection.labels, fields=selection.fields
@@ -286,7 +286,7 @@ def _number(query: Mapping[str, str], name: str) -> int:
     try:
         return max(int(text), 0) if text else 0
     except ValueError as error:
-        raise BadRequest(f"{name}: {text!r} is not a number") from error
+        raise BadRequest(f"query parameter {name} must be an integer, got {text!r}") from error
 
 
 def _list_invalid(field: str, message: str) -> Invalid:

@@ -141,7 +141,7 @@ class ResponseTransformer:
 async def _shape_in_batches(
     response: Response, shape: Callable[[JsonObject], JsonObject], *, decode: Callable[[bytes], JsonObject]
 ) -> Response:
-    """Transform a long list, decoding only a few items at a time."""
+    """Convert a long list response, for example to a Table, decoding a few items at a time."""
     empty = without_items(response)
     parts = []
     async for items in item_batches(response):

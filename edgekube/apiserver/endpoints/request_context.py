@@ -1,4 +1,4 @@
-"""Defines the context of an authorized request and the services that verb handlers use."""
+"""Defines the context of an authorized request and the dependencies of API verb handlers."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -181,8 +181,9 @@ def success(context: RequestContext, *, code: int = 200, uid: str = "") -> Respo
     """Return a `Status` response that reports success.
 
     Args:
-        code: The HTTP status code. Only a response with 200 includes details of the target.
-        uid: The UID of the object, for the details.
+        code: The HTTP status code. Only with 200 does the Status have `details`, which identify the requested
+            object.
+        uid: The UID of the requested object, which is included in `details`.
     """
     target = context.target
     details = {

@@ -40,14 +40,14 @@ class InFlightRequest:
     """The status code of the response, or 0 if the response has not started."""
 
     def response_started(self, code: int) -> Sequence[tuple[str, str]]:
-        """Record the status code of the response, and return the headers to add to it."""
+        """Record the status code of a proxied response, and return the headers to add to it."""
         self.code = code
         if self.is_long_running:
             self.release_seat()
         return self.headers
 
     def release_seat(self) -> None:
-        """Release the flow control seat. Later calls do nothing."""
+        """Release this request's concurrency slot in API Priority and Fairness, at most once."""
         release = self.release
         self.release = None
         if release is not None:
@@ -68,7 +68,7 @@ class RequestFilters:
     async def of(
         self, request: Request, access: AccessRequest, *, upgrade: bool
     ) -> AsyncIterator[InFlightRequest]:
-        """Return a context manager that applies the filters around a proxied request.
+        """Return a context manager that audits, throttles and authorizes a proxied request.
 
         Args:
             access: The action to authorize.

@@ -1,4 +1,7 @@
-"""Serves the metrics.k8s.io API by building NodeMetrics and PodMetrics from node summaries on each read."""
+"""Serves the metrics.k8s.io API.
+
+On each read, NodeMetrics and PodMetrics are built from the statistics that the nodes have reported.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Iterator, Mapping, Sequence

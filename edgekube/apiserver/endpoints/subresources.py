@@ -146,7 +146,11 @@ async def request_token(context: RequestContext) -> Response:
 
 
 def _lifetime(seconds: int) -> int:
-    """Return the lifetime of a token in seconds. Raise Invalid if it is too short or too long."""
+    """Return the lifetime of a requested ServiceAccount token in seconds.
+
+    Raises:
+        Invalid: The lifetime is too short or too long.
+    """
     rules = {
         "may not specify a duration less than 10 minutes": seconds < MIN_TOKEN_SECONDS,
         "may not specify a duration larger than 2^32 seconds": seconds > MAX_TOKEN_SECONDS,
@@ -183,7 +187,12 @@ async def _bound_object_claims(
     uid = obj["metadata"]["uid"]
     if reference.get("uid") and reference["uid"] != uid:
         raise errors.conflict(
-            resource, name, f"the UID in the bound object reference ({reference['uid']}) does not match"
+            resource,
+            name,
+            (
+                f"the UID in the bound object reference ({reference['uid']}) does not match the UID "
+                "of the stored object"
+            ),
         )
     if claim != "pod":
         return {claim: {"name": name, "uid": uid}}

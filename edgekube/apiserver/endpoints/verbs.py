@@ -149,7 +149,7 @@ def _unsupported_patch_type(accepted: Sequence[str]) -> UnsupportedMediaType:
 
 def _require_object(tree: object) -> JsonObject:
     if not isinstance(tree, dict):
-        raise BadRequest("error decoding patch: the result is not an object")
+        raise BadRequest("error decoding patch: the result of applying the patch is not a JSON object")
     return tree
 
 

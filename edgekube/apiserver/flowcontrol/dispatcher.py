@@ -63,7 +63,11 @@ Flow = tuple[str, tuple[str, ...], str, str, str, str, str, str]
 
 @dataclass(frozen=True, slots=True)
 class RequestSeat:
-    """The flow schema, priority level and flow of a request. `level` is None if it is exempt."""
+    """The classification of a request in API Priority and Fairness.
+
+    It consists of the FlowSchema, the priority level and the flow. `level` is None if the request is exempt
+    from concurrency limits.
+    """
 
     schema: FlowSchema
     priority: PriorityLevel
@@ -74,11 +78,11 @@ class RequestSeat:
 
 
 class FlowDispatcher:
-    """Classifies requests and dispatches them to the queues of their priority level.
+    """Assigns requests to priority levels and queues them (API Priority and Fairness).
 
-    A seat is released at the end of the event loop iteration instead of immediately. Otherwise a request that
-    never awaits would never appear to hold a seat, and the client with the most connections would get the
-    most service.
+    A request's concurrency slot (seat) is released at the end of the event loop iteration instead of
+    immediately. Otherwise a request that never awaits would never appear to hold a slot, and the client with
+    the most connections would get the most service.
     """
 
     def __init__(
@@ -124,10 +128,11 @@ class FlowDispatcher:
         return found
 
     async def acquire(self, seat: RequestSeat) -> None:
-        """Acquire a seat, and wait in a queue if none is free.
+        """Acquire a concurrency slot (seat) for a request, and wait in a queue if none is free.
 
         Raises:
-            TooManyRequests: The queue is full, the level has no queues, or the wait timed out.
+            TooManyRequests: The queue is full, the request's priority level has no queues, or the wait timed
+                out.
         """
         level = seat.level
         if level is None or level.try_start():
@@ -159,7 +164,10 @@ class FlowDispatcher:
         self._pending_releases[id(level)] = (level, count + 1)
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Yield metrics for the seats and the executing, queued and rejected requests of each level."""
+        """Yield API Priority and Fairness metrics for each priority level.
+
+        They count the concurrency slots (seats) and the executing, queued and rejected requests.
+        """
         limited_levels = [
             (name, level) for name, (_, level) in sorted(self._priorities.items()) if level is not None
         ]
@@ -220,7 +228,7 @@ class FlowDispatcher:
 
 
 def _with_mandatory(found: list[JsonObject], desired: list[JsonObject]) -> list[JsonObject]:
-    """Add the mandatory `exempt` and `catch-all` objects to a list if they are missing.
+    """Return a copy of `found` that also has the mandatory `exempt` and `catch-all` objects.
 
     Args:
         found: The stored FlowSchemas or PriorityLevelConfigurations.

@@ -33,7 +33,7 @@ class FlowSchema:
     rules: Sequence[JsonObject]
 
     def matches(self, user: User, access: AccessRequest) -> bool:
-        """Return whether any rule of this schema matches the user and the request."""
+        """Return whether any rule of this FlowSchema matches the user and the request."""
         return any(
             any(_matches_subject(subject, user) for subject in rule.get("subjects") or ())
             and _matches_request(rule, access)
@@ -69,7 +69,10 @@ def schema_of(tree: JsonObject) -> FlowSchema:
 
 
 def priority_levels_of(trees: Sequence[JsonObject], seats: int) -> list[PriorityLevel]:
-    """Parse PriorityLevelConfigurations, and divide `seats` among them according to their shares."""
+    """Parse PriorityLevelConfigurations, and divide the server's concurrency limit among them.
+
+    `seats` is the total number of concurrent requests. Each level gets a part according to its shares.
+    """
     limited = {tree["metadata"]["name"]: tree["spec"].get("limited") or {} for tree in trees}
     shares = {name: spec.get("nominalConcurrencyShares", 30) for name, spec in limited.items()}
     total_shares = (

@@ -40,7 +40,10 @@ class _Queue(Generic[T]):
 
 
 def deal_queues(flow: str, queuing: QueuingConfig) -> tuple[int, ...]:
-    """Return the indexes of the queues that a flow may use, based on a hash of its name."""
+    """Return the indexes of the queues that a flow may use, based on a hash of the flow's name.
+
+    In API Priority and Fairness, a flow is a group of requests, such as those of one user.
+    """
     value = int.from_bytes(blake2b(flow.encode(), digest_size=16).digest())
     available = list(range(queuing.queues))
     hand = []
@@ -72,7 +75,10 @@ class QueueSet(Generic[T]):
         return True
 
     def enqueue(self, flow: str, item: T) -> bool:
-        """Add a request to the flow's shortest queue. Return False if that queue is full."""
+        """Add a request to the shortest queue that its flow may use. Return False if that is full.
+
+        In API Priority and Fairness, a flow is a group of requests, such as those of one user.
+        """
         if not self._queues:
             return False
         queue = min((self._queues[index] for index in self._hand(flow)), key=lambda each: len(each.waiting))

@@ -10,7 +10,7 @@ from itertools import chain
 
 
 class AllocationMap:
-    """The set of allocated numbers, with the time at which each was allocated."""
+    """The allocated IP addresses or ports as integers, with the time of each allocation."""
 
     def __init__(self) -> None:
         self._since: dict[int, float] = {}
@@ -20,25 +20,29 @@ class AllocationMap:
         return number in self._since
 
     def allocate(self, number: int) -> bool:
-        """Allocate a specific number. Return False if it is already allocated."""
+        """Allocate a specific IP address or port, given as an integer. Return False if it is taken."""
         if number in self._since:
             return False
         self._since[number] = time.monotonic()
         return True
 
     def release(self, number: int) -> None:
-        """Release a number. Do nothing if it is not allocated."""
+        """Release an allocated IP address or port, given as an integer. Do nothing if it is free."""
         self._since.pop(number, None)
 
     def __iter__(self) -> Iterator[int]:
         return iter(tuple(self._since))
 
     def retain(self, used: Iterable[int], before: float) -> set[int]:
-        """Synchronize the allocations with the numbers in use, and return the leaked numbers.
+        """Synchronize the allocations with the IP addresses or ports that are in use.
 
         Args:
-            used: The numbers that are in use. They are marked as allocated.
-            before: A time on the monotonic clock. Unused numbers that were allocated before it are released.
+            used: The addresses or ports that are in use, as integers. They are marked as allocated.
+            before: A time on the monotonic clock. Unused values that were allocated before that time are
+                released.
+
+        Returns:
+            The leaked values that this call released.
         """
         used = set(used)
         leaked = {n for n, since in self._since.items() if n not in used and since < before}
@@ -69,7 +73,7 @@ class RangeAllocator:
         return self.first <= number <= self.last
 
     def allocate_next(self) -> int | None:
-        """Allocate a random free number, or return None if the range is full."""
+        """Allocate a random free IP address or port, as an integer. Return None if none is free."""
         for low, high in ((self._band, self.last), (self.first, self._band - 1)):
             if low > high:
                 continue

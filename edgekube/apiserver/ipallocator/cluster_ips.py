@@ -110,12 +110,15 @@ class ClusterIpAllocator:
             allocator.allocations.release(number_of(address))
 
     def retain(self, used: Iterable[str], before: float) -> Sequence[str]:
-        """Synchronize the allocations with the addresses in use, and return the leaked addresses.
+        """Synchronize the allocations with the cluster IPs that are in use.
 
         Args:
             used: The addresses that are in use.
-            before: A time on the monotonic clock. Unused addresses that were allocated before it are
+            before: A time on the monotonic clock. Unused addresses that were allocated before that time are
                 released.
+
+        Returns:
+            The leaked addresses that this call released.
         """
         numbers: dict[str, list[int]] = {}
         for address in used:

@@ -174,7 +174,13 @@ class ServiceCidrController:
             self._finalizing.discard(name)
 
     async def _try_finalize(self, name: str) -> bool:
-        """Remove the finalizer if the ServiceCIDR is unused, and return whether finalizing is done."""
+        """Remove the finalizer of a deleted ServiceCIDR if no allocated address depends on it.
+
+        An address that another ServiceCIDR also covers does not block the deletion.
+
+        Returns:
+            True if nothing is left to do, or False if the caller must try again later.
+        """
         try:
             target = RequestTarget(SERVICE_CIDRS, "", name)
             cidr = await self._registry.storage.find(SERVICE_CIDRS, target.key)

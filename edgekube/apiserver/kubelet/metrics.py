@@ -1,6 +1,7 @@
 """Converts a node's statistics summary into cAdvisor and kubelet resource metrics (KEP-2371).
 
-Each sample carries the time at which the node measured it, because a summary may be several reports old.
+Each sample carries the time at which the node measured it, because the node may have sent several status
+reports since that measurement.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -101,11 +102,12 @@ def container_statuses(pods: Sequence[JsonMapping]) -> dict[tuple[str, str, str]
 def cadvisor(
     summary: JsonMapping, images: Mapping[tuple[str, str, str], JsonMapping]
 ) -> Sequence[MetricFamily]:
-    """Return the metrics for /metrics/cadvisor.
+    """Return the metrics for the kubelet endpoint /metrics/cadvisor.
 
     Args:
-        summary: The node's statistics summary.
-        images: The result of `container_statuses`, which provides the image and ID labels.
+        summary: The node's statistics, in the format of the kubelet summary API.
+        images: The container statuses by namespace, pod name and container name. They provide the image and
+            ID labels.
     """
     containers: list[tuple[Labels, JsonMapping]] = []
     pods: list[tuple[Labels, JsonMapping]] = []

@@ -76,17 +76,23 @@ async def relay(raw: web.BaseRequest, stream: Stream, in_flight: InFlightRequest
 
 
 def _headers(head: _ResponseHead) -> dict[str, str]:
-    """Return the response headers to forward, or raise ServiceUnavailable for an unsafe response.
+    """Return the headers of a node's response that are forwarded to the client.
 
     Only a redirect to a subdirectory is allowed, because clients follow redirects with their credentials
     (CVE-2020-8559).
+
+    Raises:
+        ServiceUnavailable: The response has a status or a redirect target that is not allowed.
     """
     headers = {name: head.headers[name] for name in NODE_HEADERS if name in head.headers} | NO_SCRIPT_HEADERS
     if head.code == HTTPStatus.OK or head.code in range(400, 600):
         return headers
     folder = unquote(head.headers.get("Location", "")).removesuffix("/")
     if head.code != HTTPStatus.MOVED_PERMANENTLY or "/" in folder or folder in {"", ".", ".."}:
-        raise ServiceUnavailable("the node sent an invalid response")
+        raise ServiceUnavailable(
+            "the node sent an invalid response to the proxied kubelet request: its HTTP status or "
+            "redirect target is not allowed"
+        )
     return headers | {"Location": f"{quote(folder)}/"}
 
 
@@ -94,15 +100,22 @@ async def _read_head(stream: Stream) -> _ResponseHead:
     try:
         frame = await stream.receive()
     except StreamClosed as error:
-        raise ServiceUnavailable(f"the node did not respond: {error.reason}") from error
+        raise ServiceUnavailable(
+            f"the node did not respond to the proxied kubelet request: {error.reason}"
+        ) from error
     if frame is None:
-        raise ServiceUnavailable("the node did not respond")
+        raise ServiceUnavailable(
+            "the node did not respond to the proxied kubelet request before it closed the stream"
+        )
     if frame[0] == ERROR:
         raise status_error(frame[1])
     try:
         return decode_json(frame[1], _ResponseHead)
     except MalformedData as error:
-        raise ServiceUnavailable("the node sent an invalid response") from error
+        raise ServiceUnavailable(
+            "the node sent an invalid response to the proxied kubelet request: its status and "
+            "headers cannot be decoded"
+        ) from error
 
 
 async def _copy(stream: Stream, response: web.StreamResponse) -> None:

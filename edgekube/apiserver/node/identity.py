@@ -15,7 +15,7 @@ def node_user(name: str) -> User:
 
 
 def node_of(user: User) -> str:
-    """Return the node name of a user, or "" if the user is not a node."""
+    """Return the name of the node that authenticates as `user`, or "" if it is not a node."""
     if user.name.startswith(PREFIX) and NODES in user.groups:
         return user.name.removeprefix(PREFIX)
     return ""

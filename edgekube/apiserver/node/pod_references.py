@@ -86,7 +86,7 @@ class PodReferenceCache:
         return cached[1]
 
     def _claim_references(self, namespace: str, claim: str) -> frozenset[Reference]:
-        """Return the volume that is bound to a claim, and the Secrets that are needed to mount it."""
+        """Return a claim's PersistentVolume and the Secrets that are needed to mount that volume."""
         entry = self._caches.of(PERSISTENT_VOLUME_CLAIMS).get(namespace, claim)
         name = (msgspec.json.decode(entry.raw).get("spec") or {}).get("volumeName", "") if entry else ""
         volume = self._caches.of(PERSISTENT_VOLUMES).get("", name) if name else None

@@ -57,7 +57,10 @@ def check_report(attributes: Attributes, node: str) -> None:
     resource = attributes.target.resource
     is_own = resource.group_resource not in _SHARED or (resource is PODS and is_mirror(attributes.obj))
     if is_own and (size := _size(attributes.obj)) > MAX_REPORT_BYTES and size > _size(old):
-        raise attributes.forbid(f'node "{node}" may write at most {MAX_REPORT_BYTES} bytes, not {size}')
+        raise attributes.forbid(
+            f'node "{node}" may write at most {MAX_REPORT_BYTES} bytes per object, but this object '
+            f"has {size} bytes"
+        )
     limit = MAX_POD_REPORT_BYTES if resource is PODS else MAX_REPORT_BYTES
     for section, name in _PARTS:
         part = _part(attributes.obj, section, name)
@@ -96,7 +99,9 @@ class BroadcastBudgets:
             return
         budget = self._budgets.setdefault(node, TokenBucket(BROADCAST_KIB_PER_SECOND, BROADCAST_BURST_KIB))
         if not budget.take(asyncio.get_running_loop().time()):
-            raise attributes.forbid(f'node "{node}" changes its labels, annotations or addresses too often')
+            raise attributes.forbid(
+                f'node "{node}" changes its labels, annotations or addresses too often. Try again later'
+            )
         budget.charge(_size(sent) / 1024)
 
 

@@ -152,7 +152,9 @@ class NodeRestriction:
         for event in filter(None, (attributes.obj, attributes.old)):
             involved = event.get("involvedObject") or {}
             if involved.get("namespace") not in {None, attributes.target.namespace}:
-                raise attributes.forbid(f'node "{node}" can only write events in their object\'s namespace')
+                raise attributes.forbid(
+                    f'node "{node}" can only write events in the namespace of their involvedObject'
+                )
             if involved.get("kind") == "Node" and involved.get("name") == node:
                 continue
             key = Key(involved.get("namespace", ""), involved.get("name", ""))
@@ -232,7 +234,7 @@ def _is_deletion_step(attributes: Attributes) -> bool:
 
 
 def _check_finalizers(attributes: Attributes, node: str) -> None:
-    """Reject changes to finalizers.
+    """Reject a node's changes to the finalizers of an object.
 
     With a finalizer, a node could block the deletion of its Node, or of a mirror pod and its namespace.
     """
@@ -321,7 +323,10 @@ def _check_claim(attributes: Attributes, node: str) -> None:
     if attributes.verb != "update" or attributes.subresource != "status":
         raise attributes.forbid(f'node "{node}" may only update PVC status')
     if _without_resize(attributes.obj) != _without_resize(attributes.old or {}):
-        raise attributes.forbid(f'node "{node}" is not allowed to update fields other than those of a resize')
+        raise attributes.forbid(
+            f'node "{node}" is not allowed to update PersistentVolumeClaim fields other than the '
+            "status fields for volume resizing"
+        )
 
 
 def _without_resize(claim: JsonObject) -> JsonObject:

@@ -63,7 +63,7 @@ def columns(*names: str | Column, wide: Iterable[str] = ()) -> tuple[Column, ...
 
 
 def integer(name: str) -> Column:
-    """Return a column of type integer."""
+    """Return the definition of a `kubectl get` table column that holds integers."""
     return Column(name, type="integer")
 
 

@@ -293,7 +293,10 @@ async def relay(
         if upstream.status == SWITCHING_PROTOCOLS and not protocol:
             # The backend would otherwise receive later requests on this connection, including their
             # credentials.
-            raise ServiceUnavailable("the backend switched protocols, which the request did not ask for")
+            raise ServiceUnavailable(
+                "cannot proxy the request: the proxy target switched protocols (HTTP 101), but the "
+                "client did not request an upgrade"
+            )
         response_headers = _response_headers(upstream, url, links=links)
         response_headers.extend(response_started(upstream.status))
         if upstream.status == SWITCHING_PROTOCOLS:
@@ -316,7 +319,9 @@ async def relay(
             await response.write_eof()
         except ClientError as error:
             # The response has already started, so abort the connection to signal the error.
-            log.info("%s %s: proxied response aborted: %s", raw.method, raw.path, error)
+            log.info(
+                "%s %s: the response from the proxy target was interrupted: %s", raw.method, raw.path, error
+            )
             if raw.transport is not None:
                 raw.transport.abort()
         return response

@@ -66,7 +66,7 @@ class RbacAuthorizer:
         return True if self._find_grant(user, access) else None
 
     def reason(self, user: User, access: AccessRequest) -> str:
-        """Describe the binding that allows the request, or return "" if there is none."""
+        """Describe the RBAC role binding that allows the request, or return "" if there is none."""
         grant = self._find_grant(user, access)
         return f"RBAC: allowed by {_describe_binding(grant.binding, grant.subject)}" if grant else ""
 

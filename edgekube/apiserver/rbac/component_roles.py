@@ -1,6 +1,7 @@
-"""Defines the default roles of cluster components, in the notation of `rule_text`.
+"""Defines the default RBAC roles of cluster components.
 
-They follow bootstrappolicy/policy.go in Kubernetes.
+The rules use the short notation that the module `rule_text` describes. They follow bootstrappolicy/policy.go
+in Kubernetes.
 """
 
 CLUSTER_ROLES = {

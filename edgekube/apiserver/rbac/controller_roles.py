@@ -1,6 +1,7 @@
-"""Defines the default roles of the controllers' ServiceAccounts, in the notation of `rule_text`.
+"""Defines the default RBAC roles of the controllers' ServiceAccounts.
 
-They follow bootstrappolicy/controller_policy.go in Kubernetes.
+The rules use the short notation that the module `rule_text` describes. They follow
+bootstrappolicy/controller_policy.go in Kubernetes.
 """
 
 CONTROLLER_ROLES = {

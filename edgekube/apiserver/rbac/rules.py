@@ -49,10 +49,10 @@ def uncovered_rules(owned: Sequence[PolicyRule], requested: Iterable[PolicyRule]
 
 
 def count_permissions(rules: Iterable[PolicyRule]) -> int:
-    """Return the number of individual permissions that `uncovered_rules` would check.
+    """Return the number of individual permissions in RBAC rules.
 
-    The permissions of a rule count several times if the rule contains a very long string, such as a resource
-    name.
+    This estimates the cost of the privilege escalation check. The permissions of a rule count several times
+    if the rule contains a very long string, such as a resource name.
     """
     count = 0
     for rule in rules:

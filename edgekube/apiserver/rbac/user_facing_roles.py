@@ -1,6 +1,7 @@
-"""Defines the user-facing roles `view`, `edit` and `admin`, in the notation of `rule_text`.
+"""Defines the user-facing RBAC roles `view`, `edit` and `admin`.
 
-They follow bootstrappolicy/policy.go in Kubernetes.
+The rules use the short notation that the module `rule_text` describes. They follow bootstrappolicy/policy.go
+in Kubernetes.
 """
 
 VIEW = """

@@ -31,7 +31,9 @@ POD_COUNTERS: Mapping[tuple[str, str], Callable[[JsonObject], int]] = {
 
 
 def may_be_deferred(user: str, target: tuple[str, str], *, new: JsonObject) -> bool:
-    """Return True if an update is derived from many pods and need not reach the disk immediately.
+    """Return True if a controller's update need not be written to disk immediately.
+
+    This applies to data that is computed from many pods, such as the status of a large Deployment.
 
     Args:
         user: The name of the user that makes the update.

@@ -86,7 +86,10 @@ def options_from(tree: Mapping[str, Any], query: Mapping[str, str]) -> DeleteOpt
 
 
 def _clamp_grace(grace: int) -> int:
-    """Clamp a grace period. A negative one becomes one second, because only 0 means immediately."""
+    """Limit a deletion grace period to `MAX_GRACE_SECONDS`.
+
+    A negative period becomes one second, because only a period of 0 may delete an object immediately.
+    """
     return min(grace, MAX_GRACE_SECONDS) if grace >= 0 else 1
 
 
@@ -134,7 +137,11 @@ def is_finished(resource: AnyResource, obj: JsonObject) -> bool:
 
 
 def _mark(obj: JsonObject, grace: int, now: datetime, *, explicit: bool) -> None:
-    """Set the deletionTimestamp and grace period. An explicit grace period can shorten an earlier one."""
+    """Set an object's deletionTimestamp and deletionGracePeriodSeconds.
+
+    If the object is already marked for deletion, its grace period can only be shortened, and only if the
+    request specified a period (`explicit`).
+    """
     fields = obj["metadata"]
     if "deletionTimestamp" in fields:
         before = fields.get("deletionGracePeriodSeconds", 0)

@@ -80,11 +80,11 @@ class FieldManager:
         set_managed_fields(new, managers)
 
     def owned_in_other_version(self, resource: AnyResource, owned: JsonObject | None, version: str) -> bool:
-        """Return True if updating the managed fields of an object involves more than one API version.
+        """Return True if updating an object's managedFields involves more than one API version.
 
         Args:
             owned: The stored object, or None if it does not exist.
-            version: The apiVersion that the request uses.
+            version: The apiVersion that the write request uses.
         """
         if self._versions.served_versions(resource) is None:
             return False
@@ -92,7 +92,10 @@ class FieldManager:
         return version != resource.api_version or any(entry.get("apiVersion") != version for entry in entries)
 
     def forms(self, storage: AnyResource) -> versioned_entries.Forms:
-        """Return the field ownership schema and the converter for each API version of a resource."""
+        """Return the server-side apply schema and the conversion function for each API version.
+
+        `storage` is the storage version of the resource whose API versions are returned.
+        """
         views = self._versions.served_versions(storage) or {}
         forms = {version: self._form(view.resource, view.convert) for version, view in views.items()}
         for view in views.values():
@@ -117,11 +120,13 @@ class FieldManager:
         now: str,
         sent: bytes | None = None,
     ) -> None:
-        """Set the managed fields like `record_update`, converting between API versions as needed.
+        """Update the managedFields of `new` after a write that involves several API versions.
+
+        The objects are converted between those versions as needed.
 
         Args:
-            resource: The storage version of the resource, which `new` and `old` are in.
-            version: The apiVersion that the request uses.
+            resource: The storage version of the resource. Both `new` and `old` use this version.
+            version: The apiVersion that the write request uses.
         """
         if resource.durability is Durability.VOLATILE:
             new["metadata"].pop("managedFields", None)
@@ -157,7 +162,10 @@ class FieldManager:
 
 
 def reset_fields(resource: AnyResource, subresource: str) -> Container[str]:
-    """Return the top-level fields that a write to a subresource ignores (its reset fields)."""
+    """Return the top-level fields of an object that a write to `subresource` cannot change.
+
+    Kubernetes calls them reset fields.
+    """
     if subresource == "status":
         return STATUS_RESET_FIELDS
     return MAIN_RESOURCE_RESET_FIELDS if "status" in resource.subresources else ()

@@ -15,7 +15,7 @@ OBJECT_LEVELS = 200
 def check_object(value: bytes, *, stored_bytes: int = 0) -> None:
     """Raise an error if an object is too large or too deeply nested to store.
 
-    An object over the size limit is accepted if it is no larger than its stored version.
+    An object over the size limit is still accepted if the update does not make it larger.
     """
     if len(value) > max(OBJECT_BYTES, stored_bytes):
         raise RequestEntityTooLarge(

@@ -14,7 +14,7 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 class ReadOnlyObjects:
     """Reads and writes the stored objects of a resource that API clients can only read.
 
-    It is used by the one server component that generates those objects. The methods may raise StoreError.
+    Only the server component that generates those objects uses this class. The methods may raise StoreError.
     """
 
     def __init__(self, storage: ObjectStorage, resource: AnyResource) -> None:
@@ -22,7 +22,7 @@ class ReadOnlyObjects:
         self._resource = resource
 
     async def keys(self) -> Sequence[Key]:
-        """Return the keys of all objects."""
+        """Return the namespace and name of every stored object of this resource."""
         all_metadata = (tree["metadata"] for tree in await self._storage.all(self._resource))
         return [Key(meta.get("namespace", ""), meta["name"]) for meta in all_metadata]
 

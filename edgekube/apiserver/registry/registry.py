@@ -1,9 +1,11 @@
-"""Creates, updates and deletes objects of every resource, like the generic registry store in Kubernetes.
+"""Creates, updates and deletes objects, like the generic registry store in Kubernetes.
 
 A write normalizes the decoded object and sets its server-controlled metadata. It then applies defaults and
-the hooks of the kind's strategy, runs admission and validation, and stores the object with optimistic
-locking. All behavior that differs between kinds is defined in tables, for strategies, admission, defaults,
-validation and subresources.
+the create or update hooks of the object's kind, runs admission and validation, and stores the object with
+optimistic locking.
+
+This module has no code for specific kinds. It looks up each kind's hooks, admission plugins, defaults,
+validation rules and subresources in other modules.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -155,7 +157,7 @@ class Registry:
 
         Args:
             tree: The new object.
-            strategy: The strategy of the subresource that is written.
+            strategy: The rules for preparing and validating a write to the target subresource.
             before_create: Called before a missing object is created, for kinds that allow create on update.
 
         Raises:
@@ -178,13 +180,13 @@ class Registry:
     async def guaranteed_update(
         self, request: WriteRequest, update: Update, *, strategy: SubresourceStrategy = WHOLE_OBJECT
     ) -> WriteResult:
-        """Read, modify and write an object, and retry after a conflict (GuaranteedUpdate in Kubernetes).
+        """Read, modify and write an object, and retry after a conflict.
 
-        Nothing is written if the object is unchanged.
+        This corresponds to GuaranteedUpdate in Kubernetes. Nothing is written if the object is unchanged.
 
         Args:
             update: The new object, or a function that computes it from the stored object.
-            strategy: The strategy of the subresource that is written.
+            strategy: The rules for preparing and validating a write to the target subresource.
 
         Raises:
             Conflict: The update specifies a resourceVersion other than the stored one.
@@ -396,7 +398,11 @@ class Registry:
             return None
 
     async def _admit_removal(self, request: WriteRequest, obj: JsonObject) -> None:
-        """Run admission for a delete, after an update has caused the object's removal."""
+        """Notify the admission plugins that an update has removed an object.
+
+        The plugins can then release what the object held, such as a Service's cluster IPs. Admission webhooks
+        and policies are skipped.
+        """
         attributes = self._attributes("delete", request, obj)
         attributes.deleted = True
         await self.admission.admit(attributes)

@@ -27,7 +27,7 @@ class StoredObject(msgspec.Struct, frozen=True, gc=False):
     revision: int
 
     def tree(self, *, versioned: bool = False) -> JsonObject:
-        """Decode the object. The resourceVersion is removed unless `versioned` is true."""
+        """Decode the stored JSON. The resourceVersion is removed unless `versioned` is true."""
         tree: JsonObject = msgspec.json.decode(self.body)
         if not versioned:
             tree["metadata"].pop("resourceVersion", None)
@@ -197,7 +197,7 @@ class ObjectStorage:
                 await self.remove(EVENTS, evicted, expected=expected)
 
     def _record_conflict(self, resource: AnyResource, current: Record | None) -> None:
-        """After a conflict, make the next read wait for the revision of the competing write."""
+        """After a write conflict, make the next read wait until the competing write is visible."""
         if current is not None:
             self.caches.record_write(resource, current.revision)
 

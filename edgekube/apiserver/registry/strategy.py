@@ -85,7 +85,10 @@ def keep_qos(new: JsonObject, old: JsonObject) -> None:
 
 
 def match_pod_ips(new: JsonObject, _old: JsonObject) -> None:
-    """Make podIP equal the first of podIPs. If they differ, podIP wins, as old clients set only it."""
+    """Make a Pod's podIP equal to the first entry of its podIPs.
+
+    If they differ, podIP takes precedence, because old clients set only podIP.
+    """
     status = new.get("status", {})
     first = status["podIPs"][0].get("ip") if status.get("podIPs") else None
     if status.get("podIP", first) != first:
@@ -95,7 +98,7 @@ def match_pod_ips(new: JsonObject, _old: JsonObject) -> None:
 
 
 def keep_pod_resources(new: JsonObject, old: JsonObject) -> None:
-    """Keep the pod-level resources if an older client drops the field in an update."""
+    """Keep a Pod's stored `spec.resources` if an update from an older client omits that field."""
     if "resources" in old["spec"]:
         new["spec"].setdefault("resources", old["spec"]["resources"])
 
@@ -369,7 +372,7 @@ STRATEGIES: Mapping[str, Strategy] = {
 
 
 def strategy_of(resource: AnyResource) -> Strategy:
-    """Return the strategy of a resource."""
+    """Return the rules that set, keep or drop fields when an object of a resource is written."""
     if resource.custom is not None:
         return CUSTOM if "status" in resource.subresources else CUSTOM_WITHOUT_STATUS
     return STRATEGIES.get(resource.group_resource, DEFAULT)

@@ -1,7 +1,7 @@
-"""Converts objects between the versions in which they are served and the version in which they are stored.
+"""Converts objects between their served API versions and their storage version.
 
-A resource with a `ServedVersion` is read and written through its storage version. Conversions of built-in
-kinds come from a table. Those of custom resources come from their CustomResourceDefinition.
+Every served version of a resource is read and written through the storage version. The conversions of
+built-in kinds are predefined. A custom resource is converted as its CustomResourceDefinition specifies.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence

@@ -17,9 +17,10 @@ from edgekube.store.volatile import VolatileKeys
 
 
 def volatile_keys() -> VolatileKeys:
-    """Return the key prefixes of in-memory resources, and how a new leader server inherits them.
+    """Describe the datastore keys of the resources that are kept only in memory.
 
-    A newly elected leader renews held Leases, just as a single server does when it starts.
+    The result has their key prefixes, and specifies which keys a newly elected leader server takes over. That
+    server also renews the Leases that have a holder, as a single server does when it starts.
     """
     prefixes = tuple(
         prefix_of(resource) for resource in Scheme() if resource.durability is Durability.VOLATILE

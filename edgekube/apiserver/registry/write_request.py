@@ -1,4 +1,4 @@
-"""Defines the parameters and the result of a write to the registry."""
+"""Defines the parameters and the result of an API request that writes an object."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -14,7 +14,7 @@ from edgekube.lib.json_types import JsonObject
 
 
 class WriteRequest(msgspec.Struct, kw_only=True):
-    """The target, user and options of one write."""
+    """The target object, user and options of one API write request."""
 
     target: RequestTarget
     user: User
@@ -43,10 +43,10 @@ class WriteRequest(msgspec.Struct, kw_only=True):
     def validate(
         self, rules: Callable[..., Sequence[Cause]], *trees: JsonObject
     ) -> Awaitable[Sequence[Cause]]:
-        """Run validation rules and return the field errors.
+        """Validate the object that is being written with `rules`, and return the field errors.
 
         Args:
-            trees: The new object, followed by the old object for an update.
+            trees: The new object. For an update, the stored object is passed as well.
         """
         if self.view:
             return self.view.validate(partial(self.offload.validate, rules), *trees)

@@ -51,7 +51,7 @@ class BodyReader:
             raise Timeout("Timeout: the request body did not arrive in time") from error
         except web.RequestPayloadError as error:
             raise BadRequest(
-                "the request body does not match the encoding that its headers declare"
+                "the request body does not match its Content-Encoding or Transfer-Encoding header"
             ) from error
 
     async def _read_chunks(self, raw: web.BaseRequest, user: User) -> bytes:
@@ -74,7 +74,10 @@ class BodyReader:
     @contextmanager
     def _upload_slot(self, username: str) -> Iterator[None]:
         if self._uploads[username] >= UPLOADS_PER_USER:
-            message = f"{username} is sending {UPLOADS_PER_USER} large requests already"
+            message = (
+                f"user {username} is already sending {UPLOADS_PER_USER} large requests, which is the "
+                "limit. Retry when one of them has finished"
+            )
             raise TooManyRequests(message, retry_after=1)
         self._uploads[username] += 1
         try:

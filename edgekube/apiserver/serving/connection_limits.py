@@ -61,10 +61,11 @@ class ConnectionLimits:
             self._timer = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
 
     def _sweep(self) -> None:
-        """Close excess unauthenticated connections that have sent more than `BULKY_BYTES`.
+        """Limit the number of unauthenticated connections that have sent a lot of data.
 
-        Up to `BULKY_CONNECTIONS` such connections may stay open. The byte counts come from the kernel, so
-        they do not depend on which buffer or parser holds the data.
+        At most `BULKY_CONNECTIONS` connections that have sent more than `BULKY_BYTES` stay open, and the rest
+        are closed. The byte counts come from the kernel, so they do not depend on which buffer or parser
+        holds the data.
         """
         bulky = (sock for sock in self.unauthenticated.sockets() if _bytes_received(sock) > BULKY_BYTES)
         self._bulky = {sock: self._bulky.get(sock, 0) + 1 for sock in bulky}

@@ -35,7 +35,7 @@ ACCEPT_RETRY_SECONDS = 0.2
 class Listener:
     """Accepts connections and passes each of them to a new asyncio protocol object.
 
-    Each connection is counted in `limits` before its TLS handshake starts.
+    Each connection counts against the connection limits in `limits` before its TLS handshake starts.
     """
 
     def __init__(self, protocols: Callable[[], asyncio.Protocol], limits: ConnectionLimits) -> None:
@@ -76,12 +76,15 @@ class Listener:
                 await asyncio.sleep(ACCEPT_RETRY_SECONDS)
 
     async def _wait_in_line(self) -> None:
-        """Let callers continue in order, at most one in each event loop iteration."""
+        """Wait in a queue that lets at most one caller continue per event loop iteration.
+
+        This paces both the accepting of connections and the start of TLS handshakes.
+        """
         async with self._starting:
             await asyncio.sleep(0)
 
     async def _admit(self, sock: socket.socket, context: ssl.SSLContext | None, *, owner: str) -> None:
-        """Perform the TLS handshake, if any, and pass the connection to an asyncio protocol."""
+        """Connect `sock` when its TLS handshake may start, or close it if that takes too long."""
         if context is None:
             await self._connect(sock, None)
             return
@@ -99,9 +102,9 @@ class Listener:
             sock.close()
 
     async def _connect(self, sock: socket.socket, context: ssl.SSLContext | None) -> None:
-        """Close an accepted socket if its TLS handshake task was canceled.
+        """Create an asyncio transport and protocol for an accepted socket.
 
-        The task may have been canceled before it created the asyncio transport that would close the socket.
+        If `context` is not None, this performs the TLS handshake. A failure is logged at debug level.
         """
         timeout = None if context is None else HANDSHAKE_TIMEOUT_SECONDS
         try:
@@ -118,7 +121,10 @@ class Listener:
 
 
 def _close_if_canceled(sock: socket.socket, handshake: asyncio.Task[None]) -> None:
-    """Close the socket of a task that may have been canceled before it could create a transport."""
+    """Close a connection's socket if its TLS handshake task was canceled.
+
+    The task may have been canceled before an asyncio transport took ownership of the socket.
+    """
     if handshake.cancelled():
         sock.close()
 

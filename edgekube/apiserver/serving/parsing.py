@@ -41,10 +41,10 @@ def join_headers(fields: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:
 
 
 def parse_target(target: str) -> tuple[str, dict[str, str]]:
-    """Return the decoded path and query parameters of a request target.
+    """Return the decoded path and query parameters of an HTTP request target.
 
-    The first value of a repeated parameter is used. The exception is `REPEATABLE_PARAMETER`, whose values
-    are joined with commas.
+    If a parameter is repeated, its first value is used. Only the values of the parameter named by
+    `REPEATABLE_PARAMETER` are joined with commas instead.
     """
     path, _, query_string = target.partition("?")
     query: dict[str, str] = {}

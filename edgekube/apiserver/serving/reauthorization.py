@@ -44,7 +44,7 @@ class Reauthorizer:
     def tracking(self, transport: asyncio.Transport | None, head: RequestHead) -> Iterator[None]:
         """Register a long-running request, so that its authorization is rechecked periodically.
 
-        The request stays registered until the `with` block exits.
+        This is a context manager. The request stays registered until the `with` block exits.
         """
         key = object()
         if transport is not None:
@@ -65,7 +65,7 @@ class Reauthorizer:
         return response
 
     async def run(self) -> None:
-        """Close the connections of requests that are no longer allowed. Run until canceled."""
+        """Close each long-running API request whose user has lost access, until canceled."""
         budget = TimeBudget()
         while True:
             keys = tuple(self._running)
@@ -105,12 +105,12 @@ class Reauthorizer:
 
 
 def action_of(head: RequestHead) -> AccessRequest:
-    """Return the authorization attributes of a request, independently of its user.
+    """Return the authorization attributes of an API request, apart from its user.
 
-    Exec, attach and port-forward require the verb `create`, even with the method GET.
+    Exec, attach and port-forward require the verb `create`, even with the HTTP method GET.
 
     Raises:
-        MethodNotAllowed: The method has no meaning for the path.
+        MethodNotAllowed: The HTTP method is not valid for the URL path.
     """
     request = head.to_request(ANONYMOUS)
     access = access_of(request, parse_path(head.path))

@@ -32,7 +32,10 @@ DRAIN_TIMEOUT_SECONDS = 60.0
 
 
 async def send_body(raw: web.BaseRequest, response: Response, *, keep_alive: bool) -> web.StreamResponse:
-    """Send a response that is not a watch, and close the connection afterward unless `keep_alive` is set."""
+    """Send an HTTP response that is not a watch.
+
+    The connection is closed afterward unless `keep_alive` is set.
+    """
     headers = _headers_of(response)
     length = response.length
     accepts_gzip = "gzip" in raw.headers.get("Accept-Encoding", "")

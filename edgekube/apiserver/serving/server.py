@@ -1,6 +1,6 @@
 """Connects aiohttp's low-level server to the API handler.
 
-A request is authenticated first. Until then, its body is not read and only the start of its URL is parsed. An
+Each request is authenticated before its body is read, and only the start of its URL is parsed before that. An
 unauthenticated client can send only one small request per connection, so it cannot consume much memory.
 """
 
@@ -63,7 +63,9 @@ StreamHandler = Callable[[web.BaseRequest, Request], Awaitable[web.StreamRespons
 class HttpServer:
     """Serves the Kubernetes API over HTTP/1.1.
 
-    The caller must pass the attributes `protocols` and `limits` to a `Listener`, and must run `reauthorizer`.
+    This class does not accept connections itself. The caller must create a `Listener` from the `protocols`
+    and `limits` attributes. The caller must also run the `reauthorizer` attribute, which ends the requests of
+    users who have lost access.
 
     `extra` maps `METHOD /path` to handlers outside the Kubernetes API. These handlers do their own
     authorization.
@@ -106,7 +108,7 @@ class HttpServer:
         )
 
     async def close(self) -> None:
-        """Finish the writes that are in progress, then close all connections."""
+        """Wait for the API write requests in progress to finish, then close all connections."""
         self.protocols.pre_shutdown()
         if self._writes:
             await asyncio.wait(self._writes)
@@ -137,7 +139,10 @@ class HttpServer:
             return await _send_body(raw, failure(error), user=user)
 
     async def _identify(self, raw: web.BaseRequest) -> tuple[RequestHead, User]:
-        """Parse and authenticate a request. Raises Unauthorized, Forbidden or RequestEntityTooLarge."""
+        """Parse an HTTP request and authenticate its client.
+
+        This raises Unauthorized, Forbidden or RequestEntityTooLarge if the request is rejected.
+        """
         target = raw.raw_path
         path, query = parse_target(target[:MAX_ANONYMOUS_TARGET_BYTES])
         certificate = raw.get_extra_info("peercert")

@@ -37,7 +37,7 @@ class UpgradedReader:
         return False, b""
 
     def feed_eof(self) -> None:
-        """Mark the end of the stream."""
+        """Mark the end of the upgraded connection's incoming data."""
         self.stream.feed_eof()
 
 

@@ -64,10 +64,10 @@ async def wait_until_closed(socket: web.WebSocketResponse) -> None:
 
 
 class Sink(Protocol):
-    """A destination for the chunks of a log."""
+    """A destination to which the chunks of a container's log are written."""
 
     async def write(self, data: bytes) -> None:
-        """Send a chunk. Raise ConnectionResetError if the client has disconnected."""
+        """Send a chunk of a container's log. Raise ConnectionResetError if the client is gone."""
         ...
 
     async def close(self) -> None:
@@ -82,7 +82,7 @@ class Messages:
         self._socket = socket
 
     async def write(self, data: bytes) -> None:
-        """Send a chunk of the log as one message."""
+        """Send a chunk of a container's log as one WebSocket message."""
         if self._socket.ws_protocol == BASE64:
             await self._socket.send_str(base64.b64encode(data).decode())
         else:
@@ -94,7 +94,10 @@ class Messages:
 
 
 def log_protocols(request: web.BaseRequest) -> Sequence[str]:
-    """Return the subprotocols for log streams. Raise BadRequest if the client offers only others."""
+    """Return the WebSocket subprotocols that the server supports for container logs.
+
+    Raise BadRequest if the client offers subprotocols and none of them is supported.
+    """
     names = offered_protocols(request)
     if names and not set(names) & set(LOG_PROTOCOLS):
         raise BadRequest(f"unable to upgrade: no subprotocol in common, got {sorted(names)}")

@@ -81,7 +81,10 @@ async def _log(
 
 
 async def _copy(stream: Stream, data: bytes | None, sink: Sink) -> None:
-    """Copy a log to the client, starting with the chunk in `data` that was already received."""
+    """Copy a container's log from a node to the client.
+
+    `data` is the first chunk, which was already received from the node.
+    """
     try:
         while data is not None:
             if data:
@@ -95,7 +98,7 @@ async def _copy(stream: Stream, data: bytes | None, sink: Sink) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Chunks:
-    """Writes a log as a chunked HTTP response."""
+    """Writes a container's log to the client as a chunked HTTP response."""
 
     response: web.StreamResponse
 
@@ -178,7 +181,7 @@ async def _forward(
 
 
 def replace_port(stream_request: StreamRequest, port: int) -> StreamRequest:
-    """Return a copy of a stream request with the given port."""
+    """Return a copy of a port-forward request that targets the given pod port."""
     return msgspec.structs.replace(stream_request, port=port)
 
 

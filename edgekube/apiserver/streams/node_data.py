@@ -15,7 +15,9 @@ class _Status(msgspec.Struct):
 
 
 async def receive_data(stream: Stream) -> bytes | None:
-    """Return the next chunk of data, which may be empty, or None at the end of the stream.
+    """Return the next chunk of data from a node's stream, or None when the stream ends.
+
+    A chunk may be empty.
 
     Raises:
         StatusError: The node reported an error.

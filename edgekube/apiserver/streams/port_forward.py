@@ -152,7 +152,10 @@ class _Tunnel:
 
 
 async def _put(incoming: "asyncio.Queue[bytes]", data: bytes, *, is_open: Callable[[], bool]) -> None:
-    """Queue data in bounded chunks, so that the queue's length also limits its size in bytes."""
+    """Add port-forward data to the `incoming` queue in chunks of limited size.
+
+    The queue's maximum length then also limits the number of bytes that it holds.
+    """
     for offset in range(0, len(data), CHUNK_BYTES):
         if is_open():
             await incoming.put(data[offset : offset + CHUNK_BYTES])
@@ -210,7 +213,10 @@ async def _channel(
     queues: "dict[int, asyncio.Queue[bytes]]",
     connect: Callable[[], Awaitable[Stream]],
 ) -> None:
-    """Forward one pod port over a WebSocket. Close the WebSocket when no other port remains."""
+    """Forward one pod port over a WebSocket.
+
+    When forwarding ends, close the WebSocket unless it still carries other ports.
+    """
     try:
         await _copy_channel(socket, index, queues[index], await connect())
     except EdgekubeError as error:

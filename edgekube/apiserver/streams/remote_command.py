@@ -138,7 +138,7 @@ class RemoteCommand:
             del self._resize_buffer[MAX_RESIZE_BYTES:]
 
     async def _copy_output(self) -> bytes:
-        """Forward the command's output, and return its exit Status as JSON."""
+        """Forward the container command's output to the client, and return its exit Status as JSON."""
         status = SUCCESS
         try:
             while (frame := await self._stream.receive()) is not None:
@@ -158,7 +158,7 @@ class RemoteCommand:
 
 
 def _channels(stream_request: StreamRequest, protocol: str) -> list[int]:
-    """Return the channels that the client must open for this request."""
+    """Return the channels, such as stdin, that the client must open for an exec or attach."""
     required = {
         ERROR: True,
         STDIN: stream_request.stdin,

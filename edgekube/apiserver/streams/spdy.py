@@ -59,7 +59,7 @@ class SpdyError(EdgekubeError):
 
 @dataclass(frozen=True, slots=True)
 class StreamOpened:
-    """The client opened a stream."""
+    """An event that reports that the client opened a SPDY stream."""
 
     stream: int
     headers: Mapping[str, str]
@@ -68,7 +68,10 @@ class StreamOpened:
 
 @dataclass(frozen=True, slots=True)
 class DataReceived:
-    """The client sent data on a stream. `fin` is True for the stream's last frame."""
+    """An event that reports data from the client on a SPDY stream.
+
+    `fin` is True for the stream's last frame.
+    """
 
     stream: int
     data: bytes
@@ -77,21 +80,21 @@ class DataReceived:
 
 @dataclass(frozen=True, slots=True)
 class StreamReset:
-    """The client reset a stream."""
+    """An event that reports that the client reset a SPDY stream."""
 
     stream: int
 
 
 @dataclass(frozen=True, slots=True)
 class PingReply:
-    """The reply to a client's ping, which the caller must send immediately."""
+    """The reply to a client's SPDY PING frame. The caller must send this reply immediately."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class GoAway:
-    """The client announced that it will open no more streams."""
+    """An event that reports that the client will open no more SPDY streams."""
 
 
 Event = StreamOpened | DataReceived | StreamReset | PingReply | GoAway
@@ -106,7 +109,10 @@ class SpdyConnection:
         self._deflate = zlib.compressobj(zdict=DICTIONARY)
 
     def feed(self, data: bytes) -> list[Event]:
-        """Parse received bytes and return the completed events. Raise SpdyError for an invalid frame."""
+        """Parse bytes from the SPDY client, and return the events of all complete frames.
+
+        Raise SpdyError for an invalid frame.
+        """
         self._buffer += data
         events: list[Event] = []
         while len(self._buffer) >= 8:
@@ -114,7 +120,7 @@ class SpdyConnection:
             length = second & 0xFFFFFF
             flags = second >> 24
             if length > MAX_FRAME_BYTES:
-                raise SpdyError(f"frame of {length} bytes is too large")
+                raise SpdyError(f"SPDY frame of {length} bytes is too large")
             if len(self._buffer) < 8 + length:
                 break
             body = bytes(self._buffer[8 : 8 + length])
@@ -154,7 +160,7 @@ class SpdyConnection:
                 strings.append(plain[position + 4 : position + 4 + size].decode())
                 position += 4 + size
         except (zlib.error, struct.error, UnicodeDecodeError) as error:
-            raise SpdyError(f"bad header block: {error}") from error
+            raise SpdyError(f"cannot decode a SPDY header block: {error}") from error
         return {name.lower(): value for name, value in zip(strings[::2], strings[1::2], strict=True)}
 
     def reply(self, stream: int) -> bytes:

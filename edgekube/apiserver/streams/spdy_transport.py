@@ -30,15 +30,15 @@ class SpdyTransport(Protocol):
     """A bidirectional byte stream that carries SPDY frames."""
 
     def __aiter__(self) -> AsyncIterator[bytes]:
-        """Yield received bytes until the client disconnects."""
+        """Yield the bytes received on the SPDY connection until the client disconnects."""
         ...
 
     async def send(self, data: bytes) -> None:
-        """Send complete frames. Raise ConnectionResetError if the client has disconnected."""
+        """Send complete SPDY frames. Raise ConnectionResetError if the client has disconnected."""
         ...
 
     async def close(self) -> None:
-        """Close the sending side of the transport."""
+        """Close the sending side of the SPDY connection."""
         ...
 
 
@@ -77,13 +77,13 @@ class UpgradedTransport:
         self._writer = writer
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        """Yield received bytes until the client disconnects."""
+        """Yield the bytes received on the upgraded connection until the client disconnects."""
         with contextlib.suppress(OSError):
             while data := await self._reader.read(CHUNK_BYTES):
                 yield data
 
     async def send(self, data: bytes) -> None:
-        """Write the data to the connection."""
+        """Write SPDY frames to the upgraded HTTP connection."""
         await self._writer.write(data)
 
     async def close(self) -> None:
@@ -96,7 +96,9 @@ def is_spdy_upgrade(request: web.BaseRequest) -> bool:
 
 
 def negotiate_protocol(request: web.BaseRequest, supported: Sequence[str]) -> str:
-    """Return the client's first protocol that the server supports, or "" if it offers none.
+    """Return the first stream protocol that the client offers and the server supports.
+
+    Return "" if the client offers no protocol.
 
     Raises:
         Forbidden: The server supports none of the offered protocols.

@@ -77,7 +77,10 @@ async def _drain(socket: web.WebSocketResponse, stream: Stream) -> None:
 
 
 def _read(socket: web.WebSocketResponse, data: str | bytes) -> bytes:
-    """Decode a message into a channel byte followed by the payload. Return b"" if it is malformed."""
+    """Decode a WebSocket message into a channel byte followed by the payload.
+
+    Return b"" if the message is malformed.
+    """
     raw = data.encode() if isinstance(data, str) else data
     if socket.ws_protocol not in BASE64_PROTOCOLS:
         return raw

@@ -1,6 +1,7 @@
 """Maintain the list of MQTT brokers that the agent can connect to.
 
-The list contains the brokers that the node received when it joined, and those of servers added later.
+The list starts with the broker URLs that the node received when it joined the cluster. The brokers of servers
+that join after the node are added to it.
 """
 
 from collections.abc import Sequence
@@ -37,7 +38,10 @@ class BrokerList:
         slices.subscribe(self._slice_changed)
 
     def set_joined(self, joined: Sequence[str]) -> None:
-        """Replace the MQTT broker URLs that the node saved when it joined the cluster."""
+        """Replace the MQTT broker URLs that the node received when it joined the cluster.
+
+        The URLs of servers that were added after the node joined stay in the broker list.
+        """
         self._joined = joined
         if len(self._learned) > 1:
             self._transport.keep_alive_seconds = KEEP_ALIVE_SECONDS

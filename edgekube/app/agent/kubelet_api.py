@@ -70,7 +70,10 @@ CERTIFICATE_CHECK_SECONDS = 10.0
 
 
 class KubeletApi:
-    """Handles kubelet API requests for one node. `api` is authenticated as that node."""
+    """Handles kubelet API requests for one node.
+
+    `api` is a connection to the API server that is authenticated as that node.
+    """
 
     def __init__(self, api: HttpsTransport, node: str, *, summary: Path, configz: bytes) -> None:
         self._api = api
@@ -85,7 +88,7 @@ class KubeletApi:
         self._new_tokens = SourceRateLimit(each=TokenBucket(1 / 15, 20), total=TokenBucket(1 / 10, 100))
 
     async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Authenticate, authorize and handle one request."""
+        """Authenticate, authorize and handle one request to the kubelet API."""
         path = request.path.strip("/")
         try:
             user = await self._user(request)
@@ -104,7 +107,13 @@ class KubeletApi:
             return web.Response(status=error.code, text=error.message)
         except (Unreachable, FileNotFoundError) as error:
             log.warning("%s", error)
-            return web.Response(status=503, text="the API server or the node's statistics are not available")
+            return web.Response(
+                status=503,
+                text=(
+                    "cannot serve this kubelet endpoint: the API server is unreachable, or the node's "
+                    "statistics are not available"
+                ),
+            )
         return web.Response(body=body, headers={"Content-Type": content_type})
 
     async def _page(self, path: str) -> tuple[str, bytes]:
@@ -172,8 +181,8 @@ class KubeletApi:
     async def _review(self, group: str, kind: str, spec: object, *, source: str | None = None) -> Any:
         """Send a TokenReview or SubjectAccessReview and return its status.
 
-        Only successful reviews are cached, so that unauthenticated clients cannot push valid entries out of
-        the cache.
+        A review is cached only if it authenticates the token or allows the request, so that unauthenticated
+        clients cannot push valid entries out of the cache.
         """
         body = msgspec.json.encode({"apiVersion": f"{group}.k8s.io/v1", "kind": kind, "spec": spec})
         key = hashlib.sha256(body).digest()
@@ -202,7 +211,10 @@ async def _stream(
 
 
 async def _tls(client: Client, node: str, *, folder: Path) -> ssl.SSLContext:
-    """Wait for the client CA from the API server, and return the TLS context for serving."""
+    """Return the TLS context of the kubelet API.
+
+    This waits until the API server provides the CA that verifies client certificates.
+    """
     while True:
         try:
             found = await client.get(CONFIG_MAPS, Key("kube-system", "extension-apiserver-authentication"))

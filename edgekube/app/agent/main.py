@@ -300,7 +300,7 @@ def _compose_kubelet(
 def _runtime(
     url: str, options: AgentOptions, paths: AgentPaths, *, lan: Lan
 ) -> tuple[ContainerRuntime, Path]:
-    """Return the container runtime, and a directory on the same disk as its images."""
+    """Return the container runtime, and a directory on the disk that stores container images."""
     if url.startswith("docker:"):
         from edgekube.runtime import docker  # noqa: PLC0415 - few boards need it
 
@@ -317,7 +317,10 @@ def _server_search(options: AgentOptions, transport: MqttTransport, brokers: Bro
 
 
 async def _watch_hardware(options: AgentOptions, kubelet: Kubelet, board_devices: BoardDevices) -> None:
-    """Run the hardware monitor. Its first check happens before the kubelet's loops start."""
+    """Run the monitor that reports the board's health and devices to the kubelet.
+
+    Its first check happens before the kubelet starts to manage pods.
+    """
     monitor = HardwareMonitor(
         SystemFiles(Path("/")),
         options.data_dir.resolve(),

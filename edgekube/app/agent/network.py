@@ -82,9 +82,10 @@ class NodeNetwork:
         """
 
     def announce(self, config: KubeletConfig) -> KubeletConfig:
-        """Return `config` with the Node label and annotation that enable network probes.
+        """Return `config` with the Node label and annotation that enable reachability probes.
 
-        Other nodes need them to probe this node. If probes are disabled, `config` is returned unchanged.
+        Other nodes send these probes to test whether they can reach this node without a tunnel. If the probes
+        are disabled, `config` is returned unchanged.
         """
         if not self._probes:
             return config
@@ -92,7 +93,7 @@ class NodeNetwork:
         return replace(config, labels={**config.labels, PROBES_LABEL: "true"}, annotations=key)
 
     def lan(self, paths: AgentPaths) -> Lan:
-        """Return the settings with which image pulls share layers with nodes on the same LAN."""
+        """Return the settings for sharing container image layers with nodes on the same LAN."""
         return Lan(self._own_address, self._neighbor_addresses, paths.broker_certificate, paths.key)
 
     def _own_address(self) -> str:
@@ -100,7 +101,7 @@ class NodeNetwork:
         return self._sites.own if self._sites else ""
 
     def _neighbor_addresses(self) -> frozenset[str]:
-        """Return the addresses of the nodes that this node can reach directly, according to probes."""
+        """Return the addresses of the nodes that responded to this node's reachability probes."""
         peers = self._sites.sites.neighbors().values() if self._sites else ()
         return frozenset(peer.address for peer in peers if peer.probe_key)
 

@@ -15,8 +15,8 @@ class RemovalNotice(logging.Filter):
     def __init__(self, membership: Path) -> None:
         super().__init__()
         self._text = (
-            "the MQTT broker refuses this board because its Node was deleted, or given to "
-            f"another board. To join again: rm {membership}, and restart the agent"
+            "the MQTT broker refuses this board because its Node object was deleted or now "
+            f"belongs to another board. To join again: rm {membership}, and restart the agent"
         )
 
     def filter(self, record: logging.LogRecord) -> bool:

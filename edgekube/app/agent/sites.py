@@ -1,8 +1,8 @@
 """Assemble the components that route pod traffic to nodes that are not directly reachable.
 
-A site is a group of nodes that can reach each other directly. Each node sends probes to find the other nodes
-of its site. Packets for pods at other sites go to a TUN device, called the trap. A packet on that device
-triggers the setup of a WireGuard tunnel.
+A site is a group of nodes that can reach each other without a tunnel. Each node sends reachability probes to
+find the other nodes of its site. Packets for pods at other sites are routed to a TUN device, which the code
+calls the trap. A packet on that device triggers the setup of a WireGuard tunnel.
 """
 
 import asyncio
@@ -42,9 +42,9 @@ class AgentParts:
 
 
 class SiteRoutes:
-    """Routes pod traffic directly to reachable nodes, and through a tunnel to all other nodes.
+    """Routes pod traffic to other nodes, directly if possible and otherwise through WireGuard.
 
-    This class implements PeerRoutes.
+    This class implements the PeerRoutes interface.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class SiteRoutes:
         self._trap = PacketTrap(self.sites.trapped)
 
     async def run(self) -> None:
-        """Run the WireGuard tunnel and the probes for directly reachable nodes until canceled."""
+        """Run the WireGuard tunnel, and test which nodes are reachable without it, until canceled."""
         link = self._parts.link
         sites = self.sites
         link.dispatcher.register(
@@ -94,7 +94,7 @@ class SiteRoutes:
             self._trap.close()
 
     async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
-        """Probe the nodes in `peers`, and create direct routes to those that respond.
+        """Test which nodes in `peers` are reachable without a tunnel, and add routes to them.
 
         Raises:
             NetworkError: The routes cannot be updated.
@@ -121,7 +121,12 @@ class SiteRoutes:
             cidr for cidr in self._cidrs if not _contains_any(cidr, (own, *self._parts.transport.hosts()))
         ]
         self.sites.trap_problem = (
-            "" if cidrs else "the cluster CIDR contains this node's or the server's address"
+            ""
+            if cidrs
+            else (
+                "the tunnel to nodes on other networks cannot be used because the cluster CIDR "
+                "contains this node's or the server's address"
+            )
         )
         try:
             await self._trap.ensure(kernel, self._network.config, cidrs=cidrs)

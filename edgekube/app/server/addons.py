@@ -36,8 +36,8 @@ from edgekube.network.sysctl import has_ipv6
 ROLE_LABELS = {"node-role.kubernetes.io/control-plane": "true", "node-role.kubernetes.io/master": "true"}
 INGRESS_RUN = Path("/run/edgekube-ingress")
 NOT_A_NODE_MESSAGE = (
-    "the server's machine is not a node, so it cannot reach pods. Run an agent on it, or run "
-    "`edgekube ingress` on a node"
+    "this Ingress is not served because the server's machine is not a node and cannot reach "
+    "pods. Run an agent on that machine, or run `edgekube ingress` on a node"
 )
 POLL_SECONDS = 5.0
 
@@ -67,7 +67,10 @@ class Addons:
         self._nodes.subscribe(self._node_changed)
 
     async def run(self, address: Callable[[], str]) -> None:
-        """Run the add-ons until canceled. `address` returns this server's current IP address."""
+        """Run the server's add-ons, such as the ingress controller, until canceled.
+
+        `address` is a function that returns this server's current IP address.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._events.run(), name="addon-events")
             group.create_task(self._roles.run(), name="node-role")

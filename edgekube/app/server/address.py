@@ -29,7 +29,7 @@ class ServerAddressFollower:
         self._moved = asyncio.Event()
 
     async def run(self, host: HostAddresses) -> None:
-        """Watch the machine's IP address and apply its changes until canceled."""
+        """Watch the machine's IP address until canceled, and update the server when it changes."""
         ipv6 = ":" in self._address
         follow = NodeAddressLoop(
             host, AddressPreference(), self._on_address_change, initial=(self._address, ""), ipv6=ipv6

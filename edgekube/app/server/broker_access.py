@@ -38,12 +38,12 @@ END_SESSION_TIMEOUT_SECONDS = 10.0
 
 
 class BoardAccess:
-    """A controller that keeps the broker's access list in sync with the Node objects.
+    """A controller that keeps the MQTT broker's access list in sync with the Node objects.
 
     Args:
         broker: The Mosquitto process.
         informers: The informers for Nodes and join token Secrets.
-        authority: The CA of the brokers.
+        authority: The CA that issues the client certificates for the MQTT brokers.
         end_connections: A function that closes the API connections of a user whose certificate is no longer
             valid.
     """
@@ -83,7 +83,8 @@ class BoardAccess:
     async def reconcile(self, key: str) -> float | None:
         """Update the MQTT broker's access list to match the current Nodes.
 
-        If `key` is TOKENS_KEY, record the revoked join tokens instead.
+        The work queue key TOKENS_KEY means that a join token Secret has changed. For that key, record the
+        revoked join tokens instead.
         """
         if key == TOKENS_KEY:
             await asyncio.to_thread(self._spent.update, tuple(self._tokens))
@@ -151,7 +152,10 @@ class BoardAccess:
                     await up.wait()
             except TimeoutError:
                 # The session's subscriptions may have used up the memory needed for a new connection.
-                log.warning("could not close the MQTT session of a removed board. Restarting the MQTT broker")
+                log.warning(
+                    "could not close the MQTT session of a node that was removed from the cluster. "
+                    "Restarting the MQTT broker"
+                )
                 self._broker.restart()
             finally:
                 running.cancel()
@@ -159,7 +163,10 @@ class BoardAccess:
 
 
 def _boards(nodes: Iterable[core_v1.Node]) -> Mapping[str, str]:
-    """Return the node name for each board's unique ID, omitting Nodes that are being deleted."""
+    """Return a map from each board's unique ID to the name of its Node.
+
+    Nodes that are being deleted are omitted.
+    """
     found = {
         board_identity(node.metadata.annotations): node.metadata.name
         for node in nodes

@@ -78,7 +78,7 @@ def api_config(options: ServerOptions, secret: Credentials, paths: ServerPaths) 
 
 
 def controller_options(options: ServerOptions, secret: Credentials, scheme: Scheme) -> ControllerOptions:
-    """Return the options of the controllers."""
+    """Return the options of the Kubernetes controllers that the server runs."""
     return ControllerOptions(
         cluster_cidr=options.cluster_cidr,
         root_ca=secret.authorities.server.certificate.decode(),

@@ -75,7 +75,7 @@ class ReplicaHooks:
 class ControlPlane:
     """The components that every server runs, whether or not it is the elected leader.
 
-    The caller must run `informers` and `run_broker`.
+    The caller must run the `informers` attribute, and the `run_broker` method for the MQTT broker.
     """
 
     def __init__(
@@ -161,11 +161,14 @@ class ControlPlane:
         self.leader = None
 
     def is_connected(self, node: str) -> bool:
-        """Return True if the node's agent is connected to this server over MQTT."""
+        """Return True if this server is the leader and the node is connected to any MQTT broker."""
         return self.leader is not None and self.leader.hub.presence.is_connected(node)
 
     def local_summary(self, node: str) -> bytes | None:
-        """Return the metrics summary that a node last sent to this server, or None if there is none."""
+        """Return a node's newest metrics summary.
+
+        Return None if this server is not the elected leader, or if the node is offline or has sent none.
+        """
         return self.leader.hub.summaries.current(node) if self.leader else None
 
     async def create_default_objects(self) -> None:
@@ -202,7 +205,10 @@ class ControlPlane:
         log.info("serving %s:%d", options.advertise, options.port)
 
     async def run_broker(self) -> None:
-        """Run Mosquitto until canceled, unless an external broker is used. Call `start` first."""
+        """Run Mosquitto until canceled, unless an external MQTT broker is used.
+
+        Call this object's `start` method first.
+        """
         if not self.options.broker:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.broker.run(), name="broker")
@@ -210,7 +216,10 @@ class ControlPlane:
 
 
 async def _standby_health() -> str:
-    """Return "", which means healthy. Servers other than the elected leader use this check."""
+    """Report the scheduler and the controllers as healthy by returning an empty message.
+
+    Servers other than the elected leader use this health check, because they do not run those components.
+    """
     return ""
 
 

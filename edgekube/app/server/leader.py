@@ -112,7 +112,7 @@ class Leader:
         self.parts: list[Runnable] = [*controllers, self._scheduler, hub, relay, self.dashboards, informers]
 
     async def run(self) -> None:
-        """Run the components that only the elected leader server runs, until canceled."""
+        """Run the controllers, the scheduler and the other leader-only components until canceled."""
         self._health.begin()
         async with asyncio.TaskGroup() as group:
             for part in self.parts:

@@ -49,4 +49,4 @@ class LeaderTasks:
         if self._since is None:
             return ""
         missing = sorted({one.resource.plural for one in self._informers if not one.synced.is_set()})
-        return f"waiting for {', '.join(missing)}" if missing else ""
+        return f"informer caches have not synced yet, waiting for {', '.join(missing)}" if missing else ""

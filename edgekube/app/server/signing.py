@@ -30,9 +30,9 @@ def signer(authority: pki.KeyPair) -> SignCertificate:
 def board_signer(authorities: Authorities) -> SignBoard:
     """Return a function that issues a node's certificates for the API server and MQTT broker.
 
-    Both certificates contain the board's identity, which is a hexadecimal ID. The broker certificate uses
-    this ID as its common name and its serial number. One revocation entry therefore covers that certificate
-    and all of its renewals.
+    Both certificates contain the board's unique hexadecimal ID. The certificate for the MQTT broker uses this
+    ID as its common name and its serial number. One entry in the revocation list therefore covers that
+    certificate and all of its renewals.
     """
 
     def sign(name: str, identity: str, request: bytes) -> bytes:

@@ -25,7 +25,10 @@ class RelayProcess:
         self._changed = Signal()
 
     def add(self, secret: bytes, public_key: bytes) -> None:
-        """Allow a node to use the WireGuard relay, given its relay secret and its public key."""
+        """Allow a node to use the WireGuard relay.
+
+        The node authenticates to the relay with `secret`. `public_key` is its WireGuard public key.
+        """
         self._keys[secret] = public_key
         self._changed.notify()
 
@@ -59,9 +62,9 @@ class RelayProcess:
                 await asyncio.sleep(RESTART_DELAY_SECONDS)
 
     async def _feed(self, commands: asyncio.StreamWriter) -> int:
-        """Send added and removed node keys to the WireGuard relay process.
+        """Send the keys of added and removed nodes to the WireGuard relay process.
 
-        Return the exit code 0 once no node has been registered with the relay for a minute.
+        When the relay has had no registered nodes for one minute, return the exit code 0.
         """
         sent: dict[bytes, bytes] = {}
         with suppress(TimeoutError):

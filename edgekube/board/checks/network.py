@@ -1,4 +1,4 @@
-"""Check ports, packet filters, DNS and the connection to the MQTT broker."""
+"""Check the machine's ports, firewall rules, DNS and connection to the MQTT broker."""
 
 import socket
 from collections.abc import Iterator

@@ -40,7 +40,7 @@ SERVER_PROGRAMS = (Program(("mosquitto",), "mosquitto"),)
 
 
 def installed(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check that the programs for this machine's role are installed."""
+    """Check that the programs that this machine needs as a server or a node are installed."""
     files = inputs.files
     required = [*(PROGRAMS if inputs.agent else ()), *(SERVER_PROGRAMS if inputs.server else ())]
     for fatal in (True, False):

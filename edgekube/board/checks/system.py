@@ -30,7 +30,11 @@ LEFTOVERS = (
         f"{SAVE_VOLUMES} sudo /usr/local/bin/k3s-agent-uninstall.sh",
     ),
     ("/snap/microk8s", "MicroK8s is installed", "sudo snap remove microk8s"),
-    ("/etc/kubernetes/kubelet.conf", "a kubelet is configured", "sudo kubeadm reset"),
+    (
+        "/etc/kubernetes/kubelet.conf",
+        "a kubelet from another Kubernetes installation is configured",
+        "sudo kubeadm reset",
+    ),
     (
         "/sys/class/net/cni0",
         "the interface cni0 is left over from another cluster",
@@ -54,7 +58,10 @@ def rights(inputs: CheckInputs) -> Iterator[PreflightFailure]:
     """Check that the process runs as root."""
     if inputs.user != 0:
         yield PreflightFailure(
-            "containers need root", "run the command again with sudo", fatal=True, reason="NotRoot"
+            "running containers requires root privileges",
+            "run the command again with sudo",
+            fatal=True,
+            reason="NotRoot",
         )
 
 

@@ -75,7 +75,10 @@ def run_words(words: list[str]) -> int | None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Raise UsageError, because `run_words` found no subcommand in the arguments."""
+    """Raise UsageError, because the arguments of `edgekube board` start with no subcommand.
+
+    Valid subcommands never reach this function, because `run_words` runs them first.
+    """
     raise UsageError(f"put the subcommand first: edgekube board {options.board_verb} …")
 
 

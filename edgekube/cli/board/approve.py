@@ -29,13 +29,17 @@ def add(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         metavar="CODE|NAME",
         help=(
-            "the name of a board that is waiting for approval, or its code. `edgekube board list` shows both"
+            "the name or the verification code of a board that is waiting for approval. "
+            "`edgekube board list` shows both"
         ),
     )
     parser.add_argument(
         "--code",
         default="",
-        help="approve the board only if its code, as shown by `edgekube board list`, matches this value",
+        help=(
+            "approve the board only if its verification code, as shown by `edgekube board list`, "
+            "matches this value"
+        ),
     )
     parser.add_argument("--name", type=node_name, default="", help="the node name to give to the board")
     parser.add_argument(
@@ -91,7 +95,9 @@ def run(options: argparse.Namespace) -> int:
 
 def _pin(text: str) -> str:
     if text and (len(normalized(text)) != PIN_LENGTH or set(normalized(text)) - set(ALPHABET)):
-        raise argparse.ArgumentTypeError("a PIN has the form ABCD-EFGH-JKLM and never contains 0, 1, I or O")
+        raise argparse.ArgumentTypeError(
+            "the PIN is invalid: a PIN has the form ABCD-EFGH-JKLM and never contains 0, 1, I or O"
+        )
     return text
 
 
@@ -157,7 +163,10 @@ def _approval_annotations(
         )
     holder = _key_of_node(session, name)
     if holder and not options.replace:
-        raise UsageError(f"the name {name} belongs to another board. Choose another --name, or add --replace")
+        raise UsageError(
+            f"the name {name} belongs to another board. Choose another --name, or add --replace to "
+            "take over that board's node"
+        )
     return annotations | {
         board_annotations.CHOSEN_NAME_ANNOTATION: name,
         board_annotations.REPLACES_ANNOTATION: holder,

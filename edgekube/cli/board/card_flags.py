@@ -65,7 +65,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--token-file",
         type=Path,
         metavar="FILE",
-        help="a file that contains the output of `edgekube token create` or `edgekube token ca-hash`",
+        help=(
+            "a file with the join token, as printed by `edgekube token create` or `edgekube token ca-hash`"
+        ),
     )
     group.add_argument(
         "--insecure-join",

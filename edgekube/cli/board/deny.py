@@ -14,7 +14,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         nargs="*",
         metavar="CODE|NAME",
         help=(
-            "the name of a board that is waiting for approval, or its code. `edgekube board list` shows both"
+            "the name or the verification code of a board that is waiting for approval. "
+            "`edgekube board list` shows both"
         ),
     )
     parser.add_argument("--all", action="store_true", help="deny all boards that are waiting for approval")

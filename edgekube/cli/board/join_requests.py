@@ -91,7 +91,8 @@ def select_application(applications: Sequence[Application], word: str) -> Applic
     if len(found) > 1:
         codes = ", ".join(each.code for each in found)
         raise UsageError(
-            f'{len(found)} waiting boards are named "{word}". Select one by the code that it shows: {codes}'
+            f'{len(found)} waiting boards are named "{word}". Select one by the code that the '
+            f"board shows: {codes}"
         )
     return found[0]
 

@@ -52,7 +52,10 @@ def run(options: argparse.Namespace) -> int:
         print(("\n" if joined else "") + "Waiting for approval:")
         _print(waiting, ("name", "code", "serial", "model", "address", "message"))
         pin = " [--pin PIN]" if any(each["needsPin"] for each in waiting) else ""
-        print(f"\nCheck that the board shows the same code, then run: edgekube board approve CODE{pin}")
+        print(
+            "\nCheck that the board shows the same code as this table, then run: edgekube board "
+            f"approve CODE{pin}"
+        )
     if not joined and not waiting:
         print("No boards found.", file=sys.stderr)
     return 0

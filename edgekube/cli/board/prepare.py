@@ -52,7 +52,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="LIST",
         help=f"the parts of the preparation to skip, as a comma-separated list of: {','.join(parts)}",
     )
-    parser.add_argument("--dry-run", action="store_true", help="print a diff and change nothing")
+    parser.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="print a diff of the files that would change, and change nothing",
+    )
     parser.add_argument(
         "--undo",
         action="store_true",
@@ -154,7 +158,7 @@ def _prepare_cards(options: argparse.Namespace) -> None:
                 return
             remaining.remove(name)
             done.append(name)
-            _print_progress(f"{name or 'the card'} is prepared. You can eject {boot}")
+            _print_progress(f"{name or 'the SD card'} is prepared. You can eject {boot}")
     finally:
         if done and remaining:
             _print_progress(f"to continue later, run the command again with: --name {' '.join(remaining)}")

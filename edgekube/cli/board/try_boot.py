@@ -84,7 +84,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         ),
     )
     actions.add_argument("--resume", action="store_true", help=argparse.SUPPRESS)
-    parser.add_argument("--dry-run", action="store_true", help="print a diff and change nothing")
+    parser.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="print a diff of the files that would change, and change nothing",
+    )
     parser.add_argument("--root", type=Path, default=Path("/"), help=argparse.SUPPRESS)
     parser.set_defaults(output="")
 
@@ -159,8 +163,8 @@ def _plan_stage(options: argparse.Namespace, boot: Path) -> list[Step]:
         options.new_root and (options.new_root / "etc/systemd").is_dir()
     ):
         raise UsageError(
-            f"the health check must be installed in root={new}. Mount that file system and pass "
-            "its mount point with --new-root"
+            f"the trial boot's health check must be installed in root={new}. Mount that file "
+            "system and pass its mount point with --new-root"
         )
     steps: list[Step] = []
     for root in filter(None, (options.root, options.new_root)):

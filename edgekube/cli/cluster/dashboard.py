@@ -26,9 +26,14 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=int,
         help=f"the port to listen on at 127.0.0.1 (default: {PORT}, or any free port if that one is in use)",
     )
-    parser.add_argument("--no-browser", action="store_true", help="print the link without opening a browser")
     parser.add_argument(
-        "--title", default="", metavar="TEXT", help="the title of the page (default: the server's name)"
+        "--no-browser", action="store_true", help="print the dashboard's URL without opening a browser"
+    )
+    parser.add_argument(
+        "--title",
+        default="",
+        metavar="TEXT",
+        help="the title of the dashboard page (default: the server's name)",
     )
     parser.add_argument(
         "--phone",
@@ -119,4 +124,6 @@ def _listen(port: int | None) -> socket.socket:
     except (OSError, OverflowError) as error:
         if port is None:
             return _listen(0)
-        raise UsageError(f"--port {port}: {getattr(error, 'strerror', error)}") from error
+        raise UsageError(
+            f"cannot serve the dashboard on --port {port}: {getattr(error, 'strerror', error)}"
+        ) from error

@@ -59,7 +59,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def summary(results: Mapping[str, Sequence[PreflightFailure]]) -> Iterator[str]:
-    """Yield report lines that list each problem with the affected nodes, fatal ones first."""
+    """Yield output lines that list each problem with the nodes that it affects.
+
+    Fatal problems come first.
+    """
     nodes: dict[PreflightFailure, list[str]] = {}
     for name, failures in results.items():
         for failure in failures:
@@ -108,7 +111,9 @@ def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
     conditions = (node.get("status") or {}).get("conditions") or ()
     ready = next((each["status"] for each in conditions if each["type"] == "Ready"), "Unknown")
     failures = [
-        PreflightFailure("the node is not connected", OFFLINE_ADVICE, fatal=True, reason="NodeUnreachable")
+        PreflightFailure(
+            "the node is not connected to the server", OFFLINE_ADVICE, fatal=True, reason="NodeUnreachable"
+        )
     ]
     if ready != "Unknown":
         try:

@@ -81,7 +81,8 @@ def _read(source: Path) -> str:
         raise UsageError(f"only root can read {source}. Run: {repeat_with_sudo()}") from error
     except OSError as error:
         raise UsageError(
-            f"{source}: {error.strerror}. Run this command on a server, or start a cluster: sudo edgekube up"
+            f"cannot read the kubeconfig {source}: {error.strerror}. Run this command on a "
+            "server, or start a cluster: sudo edgekube up"
         ) from error
 
 

@@ -1,7 +1,7 @@
-"""Implement `edgekube mqtt`, which configures how the state of boards is published.
+"""Implement `edgekube mqtt`, which configures how node status is published over MQTT.
 
-The server can publish to an external MQTT broker, and dashboards can log in to the server's own broker. The
-settings of each external broker and each dashboard user are stored in a Secret.
+The server can publish to an external MQTT broker. Dashboard clients such as Home Assistant can also log in to
+the server's own broker. The settings of each external broker and each dashboard user are stored in a Secret.
 """
 
 import argparse
@@ -51,8 +51,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=[],
         metavar="COMMAND",
         help=(
-            "allow a command over MQTT: cordon, reboot, restart, or a single topic such as "
-            "node/NAME/reboot or deployment/NAMESPACE.NAME/restart (default: none)"
+            "allow MQTT clients to send this command: cordon, reboot, restart, or a single "
+            "topic such as node/NAME/reboot or deployment/NAMESPACE.NAME/restart (default: none)"
         ),
     )
     option(
@@ -188,8 +188,9 @@ def _wait(session: Session, secret: Any, *, seconds: float) -> str:
     while (state := _state(session, secret))[0] != "Connected":
         if time.monotonic() > deadline:
             raise UsageError(
-                f"not connected: {state[1]}\nThe settings are saved, and the server keeps "
-                "trying. To check, run: edgekube mqtt list"
+                f"the server is not connected to the MQTT broker: {state[1]}\n"
+                "The settings are saved, and the "
+                "server keeps trying. To check, run: edgekube mqtt list"
             )
         time.sleep(0.25)
     return state[1]

@@ -63,7 +63,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--role",
         choices=("agent", "server"),
         default="agent",
-        help="the role of the machines that join with the token. A server receives all keys of the cluster",
+        help=(
+            "the role of the machines that join with the token. A machine that joins as a server "
+            "receives all keys of the cluster"
+        ),
     )
     parser.add_argument(
         "--description",
@@ -89,7 +92,7 @@ def run(options: argparse.Namespace) -> int:
             print(f"edge1::{authority_hash(session)}")
         elif options.action == "delete":
             if not options.id:
-                raise UsageError("specify the token: edgekube token delete ID")
+                raise UsageError("specify the token to delete: edgekube token delete ID")
             session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{options.id}")
             print(f'token "{options.id}" deleted')
         else:
@@ -122,7 +125,8 @@ def authority_hash(session: Session) -> str:
     authority = session.client.config.authority
     if not authority:
         raise UsageError(
-            "the kubeconfig has no certificate-authority. Boards need its hash to identify the cluster"
+            "the kubeconfig has no certificate-authority. Boards need the hash of that CA "
+            "certificate to identify the cluster"
         )
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(authority.decode())).hexdigest()
 

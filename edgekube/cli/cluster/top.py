@@ -42,7 +42,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print one row for each board."""
+    """Print a table with the resource usage of each board."""
     if options.name and options.selector:
         raise UsageError("name cannot be provided when a selector is specified")
     with open_session(options) as session:
@@ -80,5 +80,5 @@ def _row(board: dict[str, Any]) -> list[str]:
 
 
 def _format_budget_usage(used: int | None, budget: int | None) -> str:
-    """Format a byte count as `1.2MB`, or as `1.2MB/50MB` if the node has a data usage limit."""
+    """Format a byte count as `1.2MB`, or as `1.2MB/50MB` if there is a data or flash write budget."""
     return (UNKNOWN if used is None else f"{used / 1e6:.1f}MB") + (f"/{budget / 1e6:g}MB" if budget else "")

@@ -55,7 +55,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _configuration(manifest: Manifest, namespace: str) -> Manifest:
-    """Return the body of the apply request for a manifest."""
+    """Return the body of the server-side apply request for a manifest."""
     metadata = {
         name: value
         for name, value in manifest["metadata"].items()

@@ -91,7 +91,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=timeout,
         default="0",
         metavar="DURATION",
-        help="how long to wait (default: no limit)",
+        help="how long to wait until the objects are gone (default: no limit)",
     )
 
 
@@ -133,7 +133,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _check_selection(options: argparse.Namespace) -> None:
-    """Reject contradictory arguments, which could delete more than the user intended."""
+    """Reject contradictory `delete` arguments, which could delete more than the user intended."""
     if options.all and options.selector:
         raise UsageError("--all and --selector cannot be specified together")
     if options.filename and options.what:
@@ -191,7 +191,7 @@ def _targets(session: Session, options: argparse.Namespace, *, errors: list[Exce
 
 
 def _delete(session: Session, target: Target, *, body: dict[str, Any]) -> str:
-    """Delete one object and print the result. Return its UID, or "" if it is unknown."""
+    """Delete one object and print the result. Return the object's UID, or "" if it is unknown."""
     response = session.client.send("DELETE", target.path, body) or {}
     operation = "force deleted" if body.get("gracePeriodSeconds") == 0 else "deleted"
     where = f" from {target.namespace} namespace" if target.namespace else ""

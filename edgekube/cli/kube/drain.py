@@ -23,7 +23,7 @@ class Verdict(NamedTuple):
     """The decision whether `drain` evicts one pod.
 
     `refusal` is the reason why the pod prevents the drain, or "". If any pod has a refusal, nothing is
-    evicted.
+    evicted from that node.
     """
 
     evict: bool = False
@@ -51,7 +51,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=timeout,
         default="0",
         metavar="DURATION",
-        help="how long to wait for each node (default: no limit)",
+        help="how long to wait for each node to be drained (default: no limit)",
     )
 
 

@@ -81,7 +81,7 @@ def _forward_stdin(stream: CommandStream) -> None:
 
 
 def _forward_terminal_size(stream: CommandStream) -> None:
-    """Send the terminal's size now and whenever it changes."""
+    """Send the local terminal's size to the container now and whenever it changes."""
 
     def send(*_: object) -> None:
         size = os.get_terminal_size(sys.stdin.fileno())
@@ -94,7 +94,7 @@ def _forward_terminal_size(stream: CommandStream) -> None:
 
 
 def exit_code(data: bytes) -> int:
-    """Return the exit code from a Status message on the error channel.
+    """Return a container command's exit code from the Status on the exec error channel.
 
     Raises:
         StatusError: The Status reports a failure other than a nonzero exit code.

@@ -32,7 +32,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--no-headers", action="store_true", help="omit the header line of a table")
     parser.add_argument("--ignore-not-found", action="store_true", help="succeed if an object does not exist")
     parser.add_argument(
-        "--raw", default="", metavar="URI", help="print the response for a path, such as /readyz"
+        "--raw",
+        default="",
+        metavar="URI",
+        help="print the API server's raw response for a URL path, such as /readyz",
     )
 
 

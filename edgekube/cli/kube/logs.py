@@ -12,7 +12,7 @@ from edgekube.cli.session import open_session
 def add(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments to `parser`."""
     add_container_arguments(parser)
-    parser.add_argument("-f", "--follow", action="store_true", help="keep printing new lines")
+    parser.add_argument("-f", "--follow", action="store_true", help="keep printing new log lines")
     parser.add_argument(
         "-p", "--previous", action="store_true", help="print the log from before the container's last restart"
     )
@@ -30,7 +30,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="print only lines newer than this duration, such as 5m",
     )
-    parser.add_argument("--timestamps", action="store_true", help="begin each line with its time")
+    parser.add_argument("--timestamps", action="store_true", help="begin each log line with its timestamp")
 
 
 def run(options: argparse.Namespace) -> int:

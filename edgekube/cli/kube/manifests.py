@@ -74,7 +74,7 @@ def _objects(document: Any, source: str) -> Iterator[Manifest]:
         raise UsageError(f"{source}: a manifest must be an object, got {document!r}")
     for field in ("apiVersion", "kind"):
         if not document.get(field):
-            raise UsageError(f"{source}: {field} is missing")
+            raise UsageError(f"{source}: {field} is missing from the manifest")
         if not isinstance(document[field], str):
             raise UsageError(f"{source}: {field} must be a string, got {document[field]!r}")
     if document["kind"].endswith("List") and isinstance(document.get("items"), list):
@@ -89,7 +89,7 @@ def _check_metadata(metadata: Any, source: str) -> None:
     if not isinstance(metadata, dict):
         raise UsageError(f"{source}: metadata must be an object, got {metadata!r}")
     if not metadata.get("name"):
-        raise UsageError(f"{source}: metadata.name is missing")
+        raise UsageError(f"{source}: metadata.name is missing from the manifest")
     for field in ("name", "namespace"):
         if not isinstance(metadata.get(field) or "", str):
             raise UsageError(
@@ -126,4 +126,4 @@ def _decoded(data: bytes, source: str) -> str:
     try:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        raise UsageError(f"{source}: not a UTF-8 text: {error.reason} at byte {error.start}") from error
+        raise UsageError(f"{source}: not a UTF-8 text file: {error.reason} at byte {error.start}") from error

@@ -11,7 +11,9 @@ from edgekube.cli.session import open_session
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of the built-in command to `parser`."""
-    parser.add_argument("--client", action="store_true", help="do not contact the server")
+    parser.add_argument(
+        "--client", action="store_true", help="print only the client version, without contacting the server"
+    )
 
 
 def run(options: argparse.Namespace) -> int:

@@ -29,7 +29,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--token-file",
         type=Path,
-        help="a file that contains the output of `edgekube token create` or `edgekube token ca-hash`",
+        help=(
+            "a file with the join token, as printed by `edgekube token create` or `edgekube token ca-hash`"
+        ),
     )
     parser.add_argument(
         "--insecure-join",

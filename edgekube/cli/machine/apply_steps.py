@@ -1,4 +1,4 @@
-"""Print and apply provisioning steps, with support for `--dry-run` and `-o json`."""
+"""Print and apply the steps that configure a machine, supporting `--dry-run` and `-o json`."""
 
 import argparse
 import json
@@ -48,7 +48,7 @@ def apply_steps(steps: Sequence[Step], options: argparse.Namespace, *, log: Undo
 
 
 def print_json(steps: Sequence[Step], problems: Sequence[PreflightFailure] = ()) -> None:
-    """Print the steps and the detected problems as JSON."""
+    """Print the provisioning steps and the failed preflight checks as JSON."""
     result = {
         "changed": bool(steps),
         "steps": [step.summary for step in steps],

@@ -61,7 +61,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Create a bundle, or verify an existing one."""
+    """Create a bundle of files for an offline installation, or verify an existing bundle."""
     if options.verify:
         bundle.verify(options.verify, options.keyring)
         signature = "is valid" if options.keyring else "was not checked (see --keyring)"
@@ -74,7 +74,7 @@ def run(options: argparse.Namespace) -> int:
         )
     for file in (*packages, *options.image):
         if not file.is_file():
-            raise UsageError(f"{file}: no such file")
+            raise UsageError(f"cannot create the bundle: {file}: no such file")
     if options.keyring:
         for package in packages:
             bundle.verify_released_package(package, options.keyring)

@@ -63,7 +63,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def check_machine(*, remember: bool = True) -> Sequence[PreflightFailure]:
-    """Run every check on this machine and return the failures.
+    """Run every preflight check on this machine and return the failed checks.
 
     Raises:
         UsageError: The process does not run as root.

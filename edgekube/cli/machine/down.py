@@ -14,7 +14,10 @@ from edgekube.provision import settings
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Add the same cluster flags as `up`, so that users only have to change the command name."""
+    """Add the flags that select a cluster, which `edgekube down` shares with `edgekube up`.
+
+    Users can therefore stop a cluster by changing only the command name.
+    """
     add_cluster(parser)
 
 

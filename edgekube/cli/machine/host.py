@@ -1,4 +1,7 @@
-"""Provide the root check, logging setup and network flags for commands that run locally."""
+"""Provide shared code for the commands that run edgekube on this machine.
+
+It checks for root privileges, sets up logging and defines the network flags.
+"""
 
 import argparse
 import logging
@@ -49,9 +52,9 @@ def add_network(parser: argparse.ArgumentParser, *, use_saved: bool = False) -> 
 
 
 def own_address(*, ipv6: bool = False) -> str:
-    """Return this machine's IP address, selected in the same way as the agent selects it.
+    """Return this machine's IP address, which is the one that the agent would select.
 
-    The result is a loopback address if the machine has no other.
+    The result is a loopback address if the machine has no other address.
     """
     import asyncio  # noqa: PLC0415
 

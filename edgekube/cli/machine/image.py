@@ -75,7 +75,10 @@ def add(parser: argparse.ArgumentParser) -> None:
             "--data-dir",
             type=Path,
             metavar="DIR",
-            help="the directory that contains agent/ (default: the data directory of this machine's node)",
+            help=(
+                "the node's data directory, which contains agent/ (default: the data directory of "
+                "this machine's node)"
+            ),
         )
         where.add_argument(
             "--lab", action="store_true", help="act on all nodes of the test cluster that `edgekube lab` runs"
@@ -113,7 +116,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     listing = action("ls", "list the node's images", aliases=("list",))
     listing.set_defaults(handler=_list)
-    listing.add_argument("-q", "--quiet", action="store_true", help="print only the names")
+    listing.add_argument("-q", "--quiet", action="store_true", help="print only the image names")
     remove = action(
         "rm",
         "remove images",
@@ -131,7 +134,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run the subcommand and return the exit code."""
+    """Run the selected subcommand of `edgekube image`, and return the exit code."""
     need_root("image", options.action)
     return int(options.handler(options, _nodes(options)))
 
@@ -162,7 +165,7 @@ def _nodes(options: argparse.Namespace) -> list[Node]:
 def _import(options: argparse.Namespace, nodes: Sequence[Node]) -> int:
     for file in options.files:
         if file != "-" and not Path(file).exists():
-            raise UsageError(f"{file}: no such file")
+            raise UsageError(f"cannot import {file}: no such file")
     for node in nodes:
         private_folder(node.agent_dir)
         node.images_dir.mkdir(exist_ok=True)
@@ -302,7 +305,7 @@ def _remove(options: argparse.Namespace, nodes: Sequence[Node]) -> int:
 
 
 def _request(node: Node, request: Request) -> Response | None:
-    """Send a request to the agent and return its response.
+    """Send an image request to a node's agent, and return the agent's response.
 
     On failure, print the error and return None, so that the caller can continue with other nodes and images.
     """

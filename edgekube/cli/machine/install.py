@@ -30,7 +30,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "role",
         nargs="?",
         choices=(SERVER, AGENT, BOTH),
-        help="what to install (default: the role that is already installed)",
+        help="the role to install (default: the role that is already installed)",
     )
     parser.add_argument(
         "--config",
@@ -151,7 +151,10 @@ def _take_token(new_settings: Settings) -> tuple[Settings, JoinToken | None]:
 def _check_token_usage(
     new_settings: Settings, token: JoinToken | None, *, is_new: bool, options: argparse.Namespace
 ) -> None:
-    """Raise UsageError if a required join token is missing, or if an option would be ignored."""
+    """Check the join token and the related options of `edgekube install`.
+
+    Raise UsageError if a required join token is missing, or if such an option would have no effect.
+    """
     is_member = installed_trust.is_member(new_settings, options.root or installation.ROOT)
     if new_settings.role == AGENT:
         if not (token or is_member or new_settings.values.get("insecure-join")):

@@ -43,7 +43,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     up.add_argument(
         "--cells",
         action="store_true",
-        help="with --masters: let each server handle its own share of the nodes",
+        help=(
+            "with --masters: divide the nodes among the servers, so that each server handles only "
+            "its own nodes"
+        ),
     )
     up.add_argument(
         "--lan",
@@ -98,7 +101,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     _add_machine_action(
         actions,
         "power",
-        "turn a machine's power off or on",
+        "turn a test machine's virtual power off or on",
         "state",
         choices=("off", "on"),
         help="the new power state",
@@ -109,7 +112,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "disconnect or reconnect a test machine's virtual network cable",
         "state",
         choices=("down", "up"),
-        help="down disconnects the cable, and up reconnects it",
+        help="'down' disconnects the virtual network cable, and 'up' reconnects it",
     )
     _add_machine_action(
         actions,
@@ -128,7 +131,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=float,
     )
     execute = _action(
-        actions, "exec", "run a command on a machine: sudo edgekube lab exec node1 -- ip address"
+        actions,
+        "exec",
+        "run a command on a test machine, for example: sudo edgekube lab exec node1 -- ip address",
     )
     execute.add_argument(
         "machine", metavar="MACHINE", help="the machine's name, as shown by `edgekube lab status`"
@@ -172,7 +177,7 @@ def _add_machine_action(
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run the selected subcommand."""
+    """Run the selected subcommand of `edgekube lab`, which manages local test clusters."""
     need_root("lab", options.action)
     directory = _directory(options)
     return ACTIONS[options.action](options, directory)
@@ -216,9 +221,9 @@ def _check_name(directory: Path, name: str) -> None:
 
 
 def _register(directory: Path, name: str) -> None:
-    """Add a symbolic link in `LABS` to a test cluster that uses a custom directory.
+    """Register a test cluster in a custom directory, so that commands can find it by name.
 
-    Commands can then find the cluster by its name.
+    This adds a symbolic link to `LABS`, the default parent directory of test clusters.
     """
     link = LABS / name
     if directory != link:
@@ -230,7 +235,7 @@ def _register(directory: Path, name: str) -> None:
 
 
 def _unregister(directory: Path) -> None:
-    """Remove the symbolic links in `LABS` that point to a test cluster's directory."""
+    """Remove a test cluster's symbolic links from `LABS`, the default directory for test clusters."""
     for link in LABS.glob("*"):
         if link.is_symlink() and link.readlink() == directory:
             link.unlink()
@@ -249,7 +254,7 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
     _check_name(directory, options.name or NAME)
     for image in options.image:
         if not image.is_file():
-            raise UsageError(f"{image}: no such file")
+            raise UsageError(f"--image {image}: no such file")
     Lab.check_port(directory, options.port)
     publish_address = options.publish_address or ("127.0.0.1" if options.online else "")
     host_network.check_host(online=options.online, publish_address=publish_address)
@@ -320,7 +325,9 @@ def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
     except LabError:
         # The state file is missing or damaged, so the lab's processes are found by their command lines.
         lab = Lab.from_leftovers(directory, name)
-    print(f"stopping the lab {lab.options.name} in {directory}: {', '.join(lab.topology)}", flush=True)
+    print(
+        f"stopping the test cluster {lab.options.name} in {directory}: {', '.join(lab.topology)}", flush=True
+    )
     if not keep:
         for context in user_kubeconfig.recorded(lab.server_paths):
             user_kubeconfig.remove(lab.server_paths, context)
@@ -330,7 +337,7 @@ def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
         shutil.rmtree(directory / "images")
         if not any(directory.iterdir()):
             directory.rmdir()
-    print(f"the lab {lab.options.name} is down")
+    print(f"the test cluster {lab.options.name} is down")
 
 
 def _status(_options: argparse.Namespace, directory: Path) -> int:

@@ -25,7 +25,7 @@ FLAGS: tuple[tuple[str, Parse, str, str], ...] = (
         "--system-reserved",
         node_options.resources,
         "cpu=100m,memory=100Mi",
-        "resources reserved for the rest of the system",
+        "resources reserved for the operating system and other programs outside Kubernetes",
     ),
     (
         "--eviction-hard",
@@ -49,7 +49,7 @@ FLAGS: tuple[tuple[str, Parse, str, str], ...] = (
         "--eviction-minimum-reclaim",
         node_options.minimum_reclaims,
         "nodefs.available=1Gi,...",
-        ("the amount of each resource that evictions free in addition to reaching the eviction threshold"),
+        ("how much of each resource evictions must free beyond the eviction threshold"),
     ),
     (
         "--eviction-pressure-transition-period",
@@ -131,7 +131,10 @@ FLAGS: tuple[tuple[str, Parse, str, str], ...] = (
         "--shutdown-grace-period",
         parse_duration,
         "30s",
-        "terminate pods permanently when the machine shuts down, within this time",
+        (
+            "how long pods get to terminate when the machine shuts down. They do not start again "
+            "after the next boot"
+        ),
     ),
     (
         "--shutdown-grace-period-critical-pods",
@@ -189,7 +192,7 @@ KUBELET_FLAGS: tuple[tuple[str, str, Parse, str, str], ...] = (
         "root_dir",
         lambda text: Path(text).absolute(),
         "FOLDER",
-        "the folder for plugins and network volumes (default: /var/lib/kubelet)",
+        "the folder for kubelet plugins and network volumes (default: /var/lib/kubelet)",
     ),
     (
         "--resolv-conf",
@@ -203,7 +206,7 @@ KUBELET_FLAGS: tuple[tuple[str, str, Parse, str, str], ...] = (
         "system_pods",
         node_options.system_pods,
         "kube-dns,metrics-server",
-        'the built-in components of the agent to list as pods in the API, or "" for none',
+        ('the components that are built into the agent but are listed as pods in the API, or "" for none'),
     ),
     (
         "--kubelet-port",

@@ -26,7 +26,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="ADDRESS",
-        help="an address to listen on (default: all addresses)",
+        help="an IP address for the server to listen on (default: all addresses)",
     )
     parser.add_argument(
         "--port",
@@ -64,8 +64,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=port_number,
         default=BROKER_PORT,
         help=(
-            "the TCP port of this server's MQTT broker. The same UDP port relays pod traffic "
-            "between nodes at different sites"
+            "the TCP port of this server's MQTT broker. The UDP port with the same number "
+            "relays pod traffic between nodes on separate networks"
         ),
     )
     parser.add_argument(

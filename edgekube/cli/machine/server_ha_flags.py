@@ -35,7 +35,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--token-file",
         type=Path,
         metavar="FILE",
-        help="a file that contains the output of `edgekube token create --role server`",
+        help="a file with the join token, as printed by `edgekube token create --role server`",
     )
     group.add_argument(
         "--node-name",
@@ -49,8 +49,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         default="",
         metavar="ADDRESS",
         help=(
-            "an unused IP address on the servers' LAN. The server that is currently the leader "
-            "assigns this address to itself"
+            "an unused IP address on the servers' LAN at which clients reach the control plane. "
+            "The currently elected leader among the servers assigns this address to itself"
         ),
     )
     group.add_argument(

@@ -31,10 +31,11 @@ _HELP = {
     "data-dir": "the directory that contains server/ and agent/ (default: /var/lib/edgekube)",
     "server": (
         "the server to join, as https://HOST:6443 (default: the agent searches the LAN for the "
-        "cluster that issued its token)"
+        "cluster that issued its join token)"
     ),
     "token-file": (
-        "a file that contains the output of `edgekube token create`. The token is copied during installation"
+        "a file with the join token, as printed by `edgekube token create`. The token is copied "
+        "during installation"
     ),
 }
 
@@ -99,9 +100,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def add_k3s_flags(parser: argparse.ArgumentParser) -> None:
-    """Add k3s flags that edgekube does not support as hidden options.
+    """Add hidden options for the k3s flags that edgekube does not support.
 
-    `check_keys` can then reject each of them with a specific hint.
+    The validation of the settings can then reject each of these flags with a specific hint.
     """
     for key in K3S_SETTING_HINTS:
         parser.add_argument(f"--{key}", dest=_PREFIX + key, nargs="?", const="", help=argparse.SUPPRESS)

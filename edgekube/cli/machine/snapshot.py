@@ -30,7 +30,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         "file",
         nargs="?",
         type=Path,
-        help="the snapshot file. It is encrypted, so restoring it on another machine also requires the key",
+        help=(
+            "the snapshot file. It is encrypted, so restoring it on another machine also requires "
+            "the output of `edgekube snapshot key`"
+        ),
     )
     parser.add_argument(
         "--data-dir",
@@ -45,12 +48,18 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--key-file",
         type=Path,
         metavar="FILE",
-        help="with restore on another machine: a file that contains the output of `edgekube snapshot key`",
+        help=(
+            "with restore on another machine: a file with the snapshot's encryption key, as printed "
+            "by `edgekube snapshot key`"
+        ),
     )
     parser.add_argument(
         "--force",
         action="store_true",
-        help="with restore: replace the existing state even if it belongs to another cluster",
+        help=(
+            "with restore: replace the server's existing data even if that data belongs to a "
+            "different cluster than the snapshot"
+        ),
     )
     parser.add_argument(
         "--remove-board",
@@ -58,8 +67,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=[],
         metavar="NAME",
         help=(
-            "with restore on another machine: a board that was removed after the snapshot was saved "
-            "and must stay removed (can be repeated)"
+            "with restore on another machine: the name of a board that was removed from the "
+            "cluster after the snapshot was saved, and that must not connect again (can be "
+            "repeated)"
         ),
     )
     parser.add_argument(
@@ -79,7 +89,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run the selected snapshot action."""
+    """Run the selected action of `edgekube snapshot`, such as saving or restoring a snapshot."""
     if options.action == "key":
         with open_server_session(options) as session:
             print(session.client.request("GET", SNAPSHOT_KEY_PATH).decode(), end="")
@@ -215,7 +225,7 @@ def server_directory(data_dir: Path | None, explicit: str) -> Path:
     (file, *_) = kubeconfig_files(explicit, os.environ)
     if file.name == local.name and file.parent.name == local.parent.name:
         return file.parent
-    problem = f"your kubeconfig {file} does not identify a data directory"
+    problem = f"cannot determine the cluster's data directory from your kubeconfig {file}"
     if not explicit and not os.environ.get("KUBECONFIG") and os.path.exists(local):  # noqa: PTH110 - Path.exists raises PermissionError
         others = _other_clusters()
         if not others:
@@ -227,12 +237,12 @@ def server_directory(data_dir: Path | None, explicit: str) -> Path:
 def _other_clusters() -> list[str]:
     """Return the names of the other clusters on this machine.
 
-    These are all test clusters of `edgekube lab`, and the running clusters outside the default data
-    directory.
+    The result includes every test cluster that `edgekube lab` created. It also includes every running cluster
+    that does not use the default data directory.
     """
     from edgekube.config.cluster_name import DEFAULT_NAME, stored_name  # noqa: PLC0415 - only needed here
     from edgekube.config.paths import ServerPaths  # noqa: PLC0415
 
     default_cluster = stored_name(ServerPaths(local_kubeconfig().parent)) or DEFAULT_NAME
     running = [file.stem for file in RUN.glob("*.json") if file.stem != default_cluster]
-    return sorted([*(f"the lab {lab.name}" for lab in LABS.glob("*") if lab.is_dir()), *running])
+    return sorted([*(f"the test cluster {lab.name}" for lab in LABS.glob("*") if lab.is_dir()), *running])

@@ -17,7 +17,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--to",
         choices=("etcd", "sqlite"),
         required=True,
-        help="the store to migrate to. With etcd, more servers can join",
+        help="the storage backend to migrate to. With etcd, more servers can join the cluster",
     )
     parser.add_argument(
         "--data-dir",
@@ -29,7 +29,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Migrate the server's state to the selected store, and print the next steps."""
+    """Migrate the cluster's state to etcd or SQLite, and print what the user must do next."""
     from edgekube.ha import migration  # noqa: PLC0415 - needs Linux
 
     paths = ServerPaths(server_directory(options.data_dir, ""))
@@ -41,8 +41,8 @@ def run(options: argparse.Namespace) -> int:
         return 0
     flags = migration.to_sqlite(paths)
     print(
-        f"The state is now in {paths.store}. Start the server without --cluster-init, --server "
-        "and --virtual-ip."
+        f"The cluster's state is now in {paths.store}. Start the server without --cluster-init, "
+        "--server and --virtual-ip."
     )
     if flags:
         print(f"Add these flags, which the server previously got from its cluster: {' '.join(flags)}")

@@ -32,7 +32,7 @@ def run(options: argparse.Namespace) -> int:
     steps = plan_uninstall(current, keep_data=options.keep_data)
     labs = [] if options.keep_data else sorted(path for path in lab.LABS.glob("*") if path.is_dir())
     for path in labs:
-        steps.append(Action(f"remove the lab {path.name}", partial(_remove_lab, path)))
+        steps.append(Action(f"remove the test cluster {path.name}", partial(_remove_lab, path)))
     if not options.keep_data:
         steps += plan_program_removal([current.data_dir, *labs])
     deletes = bool(steps) and not options.keep_data and not options.dry_run
@@ -60,7 +60,7 @@ def _confirm(data_dir: Path, labs: list[Path]) -> bool:
     """
     warning = f"This deletes the cluster's keys, state and volumes in {data_dir}"
     if labs:
-        warning += f", and these labs: {', '.join(path.name for path in labs)}"
+        warning += f", and these test clusters: {', '.join(path.name for path in labs)}"
     if not sys.stdin.isatty():
         raise UsageError(f"{warning}. Add --yes to confirm, or add --keep-data.")
     print(f"{warning}. Continue? [y/N] ", end="", file=sys.stderr, flush=True)

@@ -21,7 +21,8 @@ from edgekube.provision.settings import BOTH, SANDBOX, Settings
 def is_managed(cluster: UpOptions) -> bool:
     """Return True if systemd should run this cluster.
 
-    Clusters in other data directories are meant for experiments and do not survive a reboot.
+    Only the cluster in the default data directory qualifies. Clusters in other data directories are meant for
+    experiments and do not survive a reboot.
     """
     if not systemd.is_booted() or cluster.data_dir != UpOptions().data_dir:
         return False
@@ -29,10 +30,11 @@ def is_managed(cluster: UpOptions) -> bool:
 
 
 def start(cluster: UpOptions) -> UpOptions:
-    """Install and start the services, and wait until the node is Ready.
+    """Install and start the cluster's systemd services, and wait until its node is Ready.
 
     Returns:
-        The options with which the cluster actually runs.
+        The options with which the cluster runs. They differ from `cluster` if `edgekube install` created the
+        cluster with other settings.
     """
     previous = settings.load()
     installation.check_change(settings.in_effect(), previous)

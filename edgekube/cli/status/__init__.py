@@ -133,9 +133,9 @@ def _rejects_certificate(config: ClientConfig, error: Exception) -> bool:
 
 
 def _with_connection(problem: Problem, options: argparse.Namespace, *, sudo: bool) -> Problem:
-    """Add `--kubeconfig`, `--context` and `--server` to the command suggested for a problem.
+    """Add `--kubeconfig`, `--context` and `--server` to the command that fixes a problem.
 
-    The command then targets the same cluster that was checked.
+    The suggested command then targets the same cluster that `edgekube status` checked.
     """
     program, _, arguments = problem.command.partition(" ")
     if program not in {"kubectl", "edgekube"}:

@@ -32,7 +32,8 @@ class ClusterState:
     """The part of the cluster's state that the user is allowed to read.
 
     Attributes:
-        boards: One Board for each node, or None if the user may not list them.
+        boards: The Board objects, each of which summarizes one node's health. None if the user may not list
+            them.
         namespace: The namespace of the workloads, or an empty string for all namespaces.
         replicas: The ready and desired pod counts of each Deployment, StatefulSet and DaemonSet, keyed by
             "Kind namespace/name".
@@ -103,10 +104,10 @@ def _title_of(problem: WorkloadProblem) -> str:
 
 
 def add_state(report: StatusReport, state: ClusterState, *, now: float) -> None:
-    """Add the counts and the problems of a cluster to a report.
+    """Add a cluster's node and workload counts and its problems to the status report.
 
     Args:
-        report: The report to add to.
+        report: The report that `edgekube status` prints.
         state: The state that was read from the API server.
         now: The current time in Unix seconds.
     """
@@ -160,7 +161,7 @@ def _add_counts(report: StatusReport, state: ClusterState) -> None:
 
 
 def _node_problems(boards: Sequence[Board]) -> Iterator[tuple[list[str], BoardProblem]]:
-    """Yield each problem that requires manual action, with the names of the affected nodes."""
+    """Yield each node problem that requires manual action, with the affected nodes' names."""
     groups: dict[tuple[str, str], list[tuple[str, BoardProblem]]] = {}
     for board in boards:
         for problem in board.problems:

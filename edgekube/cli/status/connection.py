@@ -54,7 +54,7 @@ def _unreachable(error: Unreachable, server: str) -> Problem:
         return Problem(
             reason="NoRoute" if is_unroutable else "Timeout",
             problem="The server does not answer.",
-            cause="There is no route to its address." if is_unroutable else "The request timed out.",
+            cause="There is no route to the server's address." if is_unroutable else "The request timed out.",
             fix="Check the services on this machine:" if is_loopback(server) else network,
             command=CHECK_SERVER,
         )
@@ -107,12 +107,14 @@ def _renewal(server: str) -> tuple[str, str]:
 def _untrusted(error: ssl.SSLCertVerificationError, server: str) -> Problem:
     host = _host(server)
     if error.verify_code in {NOT_YET_VALID, EXPIRED}:
-        cause = "The certificate has expired or is not valid yet. A wrong clock is the usual reason."
+        cause = "The server's certificate has expired or is not valid yet. A wrong clock is the usual reason."
         fix = f"Check the date on this computer. Then check it on {_machine_name(server)}:"
         command = "timedatectl"
     elif error.verify_code in {HOSTNAME_MISMATCH, IP_ADDRESS_MISMATCH}:
-        cause = f"The certificate was not issued for {host}."
-        fix = f"Use an address that the certificate lists, or start the server with --tls-san {host}."
+        cause = f"The server's certificate was not issued for {host}."
+        fix = (
+            f"Use an address that the server's certificate lists, or start the server with --tls-san {host}."
+        )
         command = ""
     else:
         cause = (

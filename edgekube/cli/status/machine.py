@@ -63,7 +63,7 @@ def check_machine(report: StatusReport, data_dir: Path | None) -> Path | None:
 
 
 def _problem_of(failure: PreflightFailure) -> Problem:
-    cause = f"{failure.file} needs: {failure.line}" if failure.file and failure.line else ""
+    cause = f"{failure.file} needs this line: {failure.line}" if failure.file and failure.line else ""
     return Problem(
         reason=failure.reason, problem=failure.problem, fatal=failure.fatal, cause=cause, fix=failure.fix
     )
@@ -121,7 +121,10 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
         return
     written = settings.load().values
     if edited := [key for key in fixed_settings.KEYS if written.get(key) != installed.values.get(key)]:
-        problem = f"changed in {settings.CONFIG_FILE}, but not in effect: {', '.join(edited)}"
+        problem = (
+            f"these settings were changed in {settings.CONFIG_FILE}, but not in effect yet: "
+            f"{', '.join(edited)}"
+        )
         report.fail("SettingsPending", problem, fix=INSTALL_COMMAND, fatal=False)
     for name in outdated_units(installation.desired(installed, arguments), observed):
         if observed.states[name].active == "active":

@@ -35,7 +35,7 @@ class Problem:
     command: str = ""
 
     def lines(self) -> Iterator[str]:
-        """Yield the lines to print."""
+        """Yield the lines that describe this problem in the output of `edgekube status`."""
         yield f"{'FAIL' if self.fatal else 'WARN'} {self.reason}: {self.problem}"
         details = {
             "Cause:": self.cause,
@@ -83,13 +83,16 @@ class StatusReport:
 
     @property
     def exit_code(self) -> int:
-        """The exit code: HEALTHY, UNHEALTHY or UNKNOWN. Warnings do not affect it."""
+        """The exit code of `edgekube status`, which is HEALTHY, UNHEALTHY or UNKNOWN.
+
+        Warnings do not affect it.
+        """
         if self.is_cluster_unknown:
             return UNKNOWN
         return UNHEALTHY if any(each.fatal for each in self.problems) else HEALTHY
 
     def as_json(self) -> str:
-        """Return the output of `-o json`."""
+        """Return the status report in the form that `edgekube status -o json` prints."""
         counts = {name: count._asdict() for name, count in self.counts.items()}
         problems = [asdict(each) for each in self.problems]
         return json.dumps(
@@ -98,7 +101,7 @@ class StatusReport:
         )
 
     def as_text(self) -> str:
-        """Return the summary, followed by the failures and then the warnings."""
+        """Format the status report as text: the summary, then the failures, then the warnings."""
         summary = "\n".join(f"{label + ':':<12} {value}" for label, value in self.rows.items())
         problems = [
             "\n".join(each.lines()) for each in sorted(self.problems, key=lambda each: not each.fatal)

@@ -88,7 +88,9 @@ class Account:
         except OSError as error:
             # Omit the error text. It contains the request URL, and would appear in events that namespace
             # users can read.
-            raise CloudError(f"{self.driver_name} does not answer ({type(error).__name__})") from error
+            raise CloudError(
+                f"the cloud API of {self.driver_name} does not answer ({type(error).__name__})"
+            ) from error
         except Exception as error:  # libcloud's errors have no common base class.
             raise CloudError(f"{self.driver_name}: {str(error)[:500]}") from error
 

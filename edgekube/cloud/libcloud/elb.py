@@ -73,7 +73,7 @@ class Elb:
         self._ec2 = partial(query, ec2)
 
     def ensure(self, desired: DesiredElb) -> str:
-        """Create or update the load balancer, and return its host name."""
+        """Create or update the AWS load balancer, and return its host name."""
         found = self._describe()
         if found is None and not desired.instances:
             raise AddressUnavailable(
@@ -106,9 +106,10 @@ class Elb:
         return texts(found, "DNSName")[0]
 
     def delete(self) -> None:
-        """Delete the load balancer and its security group.
+        """Delete the AWS load balancer and its security group.
 
-        AWS refuses to delete the group for a few minutes after the load balancer, so the caller must retry.
+        For a few minutes after the load balancer is deleted, AWS refuses to delete the security group. The
+        caller must therefore retry.
         """
         self._elb("DeleteLoadBalancer")
         for group in texts(self._describe_group(), "securityGroupInfo/item/groupId"):
@@ -148,9 +149,10 @@ class Elb:
         )
 
     def _ensure_group(self, desired: DesiredElb) -> str:
-        """Create or update the security group, and return its ID.
+        """Create or update the security group of an AWS load balancer (ELB), and return its ID.
 
-        The group must enforce loadBalancerSourceRanges, because nodes only see the ELB's address.
+        The group must enforce `loadBalancerSourceRanges`. Nodes cannot do so, because they see the ELB's
+        address instead of the client's.
         """
         found = self._describe_group()
         groups = texts(found, "securityGroupInfo/item/groupId") or texts(

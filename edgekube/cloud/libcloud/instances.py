@@ -1,6 +1,7 @@
 """Match nodes to the instances of a cloud account.
 
-Boards outside the cloud have no instance, and are never mistaken for deleted instances.
+A node outside the cloud, such as a Raspberry Pi, has no instance. It is never mistaken for a node whose
+instance was deleted.
 """
 
 import asyncio
@@ -121,7 +122,7 @@ class Inventory:
                     self._failure = ""
                 except CloudError as error:
                     if str(error) != self._failure:
-                        log.warning("cannot list instances: %s", error)
+                        log.warning("cannot list instances of the cloud account: %s", error)
                     self._failure = str(error)
                 self._listed_at = time.monotonic()
         if self._failure:

@@ -57,7 +57,7 @@ class LibcloudProvider:
         self._edge.configure(data)
 
     async def instance(self, node: CloudNode) -> InstanceMetadata | None:
-        """Return the metadata of a node's machine.
+        """Return the metadata of the machine that a node runs on.
 
         Return None only if the node was an instance of this cloud and that instance no longer exists.
         """

@@ -40,7 +40,7 @@ class CertificateSigningRequestReconciler:
     async def reconcile(self, key: Key) -> float | None:
         """Approve, sign or delete one CertificateSigningRequest.
 
-        Return the seconds until the request expires.
+        Return the seconds until the request expires and must be deleted.
         """
         request = self.requests.get(key)
         if request is None:

@@ -25,10 +25,10 @@ A certificate's common name has at most 64 characters (RFC 5280, ub-common-name)
 
 @dataclass(frozen=True, slots=True)
 class JoinDecision:
-    """The name of the Node that a joining machine gets if its request is approved.
+    """The name of the Node that a joining machine gets if its join request is approved.
 
-    `reason` explains how the request relates to an existing Node. It is "" for a new machine whose requested
-    name is not in use.
+    `reason` explains how the join request relates to an existing Node. It is "" for a new machine whose
+    requested name is not in use.
     """
 
     node: str
@@ -39,7 +39,7 @@ class JoinDecision:
 
     @property
     def needs_manual_approval(self) -> bool:
-        """Whether an administrator must approve the request even if it has a valid join token."""
+        """Whether an administrator must approve a node's join request despite a valid join token."""
         return self.reason in {NEW_CARD, NAME_TAKEN}
 
 
@@ -82,7 +82,10 @@ def decide(info: signers.CertificateRequestInfo, nodes: Iterable[core_v1.Node]) 
 
 
 def distinct_name(info: signers.CertificateRequestInfo) -> str:
-    """Return the requested node name with a suffix from the board's serial number or key."""
+    """Return a joining node's requested name with a suffix that distinguishes it from other machines.
+
+    The suffix is derived from the machine's serial number or public key.
+    """
     suffix = (re.sub(r"[^a-z0-9]", "", info.serial.lower()) or info.key)[-SUFFIX_LENGTH:]
     stem = info.name.removeprefix(signers.NODE)[: MAX_NAME_LENGTH - SUFFIX_LENGTH - 1]
     return f"{stem.rstrip('.-')}-{suffix}"

@@ -62,7 +62,10 @@ class BoardRequestReconciler:
         self._sign = context.options.sign_board
 
     async def reconcile(self, key: Key) -> float | None:
-        """Validate, approve and sign one join request, as far as possible without an administrator."""
+        """Validate, approve and sign a node's request to join the cluster.
+
+        Processing stops if the request needs an administrator's approval.
+        """
         request = self.requests.get(key)
         if request is None or request.spec.signer_name != SIGNER or self._sign is None:
             return None
@@ -84,9 +87,9 @@ class BoardRequestReconciler:
         return None
 
     def affected_requests(self, old: core_v1.Node | None, new: core_v1.Node | None) -> Iterator[Key]:
-        """Yield the keys of the pending join requests that a change of a Node affects.
+        """Yield the keys of the pending requests to join the cluster that a Node change affects.
 
-        Only the creation or deletion of a Node, or a change of its public key, affects requests.
+        Join requests are affected only when a Node is created or deleted, or when its public key changes.
         """
         node = new or old
         if node is None or (
@@ -143,7 +146,10 @@ class BoardRequestReconciler:
             return "NoToken", "" if decision.reason else "new board without a join token"
         secret = await find_token(self._client, token)
         if secret is None:
-            return "TokenDeleted", f"join token {token} was deleted"
+            return (
+                "TokenDeleted",
+                f"join token {token} was deleted. Create a new one with `edgekube token create`",
+            )
         terms = TokenTerms.parse(secret.data)
         use = request.metadata.uid[-12:]
         if use in terms.listed(USED_BY):
@@ -161,10 +167,10 @@ class BoardRequestReconciler:
         return rejection
 
     def _approved_decision(self, request: Request, info: RequestInfo) -> JoinDecision:
-        """Return the node name, and any replacement, that a join request was approved for.
+        """Return the node name for which a request to join the cluster was approved.
 
-        A joining machine replaces an existing node only if the request's annotations announced the
-        replacement at the time of approval.
+        The result also shows whether the joining machine replaces an existing node. It does so only if the
+        request's annotations stated the replacement at the time of approval.
         """
         decision = decide(info, self.nodes)
         if decision.reason == KNOWN_KEY:
@@ -240,7 +246,10 @@ class BoardRequestReconciler:
 
 
 def _rejection_if_terminating(node: core_v1.Node | None) -> tuple[str, str] | None:
-    """Return a reason and message if the Node is being deleted, or else None."""
+    """Return the reason and message for rejecting a join request if its Node is being deleted.
+
+    Return None otherwise.
+    """
     if node is None or not node.metadata.deletion_timestamp:
         return None
     return "NodeTerminating", f"node {node.metadata.name} is being deleted and is waiting for its finalizers"

@@ -1,6 +1,6 @@
 """Deletes old PodCertificateRequests.
 
-If a node is still waiting for the certificate, its request is created again.
+If a node is still waiting for the certificate, the node creates the request again.
 """
 
 from edgekube.api.kinds.certificates_v1 import POD_CERTIFICATE_REQUESTS
@@ -22,7 +22,10 @@ class PodCertificateRequestCleaner:
         self._times = context.recorded_times()
 
     async def reconcile(self, key: Key) -> float | None:
-        """Delete a PodCertificateRequest if it is too old, or else return the seconds until it is."""
+        """Delete a PodCertificateRequest if it is older than the retention period.
+
+        Otherwise, return the seconds until that period ends.
+        """
         if (request := self.requests.get(key)) is not None:
             remaining = (
                 self._times.parse(request.metadata.creation_timestamp) + RETENTION_SECONDS - self._clock()

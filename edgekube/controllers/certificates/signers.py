@@ -30,17 +30,17 @@ class CertificateRequestInfo(Protocol):
 
     @property
     def name(self) -> str:
-        """The subject's common name."""
+        """The common name (CN) in the certificate request's subject."""
         ...
 
     @property
     def organizations(self) -> tuple[str, ...]:
-        """The subject's organizations, which Kubernetes treats as groups."""
+        """The organizations in the certificate request's subject, which Kubernetes treats as groups."""
         ...
 
     @property
     def uid(self) -> str:
-        """The subject's user ID. A valid request does not have one."""
+        """The user ID in the certificate request's subject. A valid request has no user ID."""
         ...
 
     @property
@@ -58,22 +58,22 @@ class CertificateRequestInfo(Protocol):
 
     @property
     def dns(self) -> tuple[str, ...]:
-        """The DNS names among the subject alternative names."""
+        """The DNS names among the certificate request's subject alternative names."""
         ...
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The IP addresses among the subject alternative names."""
+        """The IP addresses among the certificate request's subject alternative names."""
         ...
 
     @property
     def emails(self) -> tuple[str, ...]:
-        """The email addresses among the subject alternative names."""
+        """The email addresses among the certificate request's subject alternative names."""
         ...
 
     @property
     def uris(self) -> tuple[str, ...]:
-        """The URIs among the subject alternative names."""
+        """The URIs among the certificate request's subject alternative names."""
         ...
 
 
@@ -96,7 +96,10 @@ def _check_kubelet_serving(info: CertificateRequestInfo, usages: frozenset[str])
 
 
 def check_board(info: CertificateRequestInfo, usages: frozenset[str]) -> str:
-    """Validate a request to the `edgekube.io/board` signer. Return the error, or "" if it is valid."""
+    """Validate a joining node's certificate request to the `edgekube.io/board` signer.
+
+    Return an error message, or "" if the request is valid.
+    """
     if not NODE_NAME.fullmatch(info.name.removeprefix(NODE)):
         return "subject common name must be system:node: followed by lowercase letters, digits, '-' or '.'"
     if not SERIAL.fullmatch(info.serial):
@@ -168,7 +171,7 @@ def auto_approval_permissions(
 
 
 def request_state(status: CertificateSigningRequestStatus) -> str:
-    """Return the state of a request: Denied, Failed, Issued, Approved or Pending."""
+    """Return the state of a certificate request: Denied, Failed, Issued, Approved or Pending."""
     types = {condition.type for condition in status.conditions}
     for name in ("Denied", "Failed"):
         if name in types:
@@ -217,7 +220,10 @@ def expiry_seconds(request: CertificateSigningRequest) -> float:
 
 
 def state_since(request: CertificateSigningRequest) -> str:
-    """Return the RFC 3339 time at which a request entered its current state."""
+    """Return when a certificate request entered its current state, such as Approved.
+
+    The time is in RFC 3339 format.
+    """
     condition_type = (
         "Approved" if request_state(request.status) == "Issued" else request_state(request.status)
     )

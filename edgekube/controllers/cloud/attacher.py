@@ -37,7 +37,7 @@ class CloudAttacher:
         self._writer = ObjectWriter(context.client, self.attachments)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Attach or detach one volume."""
+        """Attach or detach the cloud volume of one VolumeAttachment."""
         attachment = self.attachments.get(key)
         if attachment is None:
             return None

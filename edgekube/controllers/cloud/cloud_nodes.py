@@ -26,13 +26,16 @@ SYNC_PERIOD_SECONDS = 60.0
 
 
 def labels_to_update(node: core_v1.Node, instance: InstanceMetadata) -> dict[str, str]:
-    """Return the node labels that must change to match its instance. Unknown values are skipped."""
+    """Return the labels that must change for a node to match its cloud instance.
+
+    A label is skipped if the instance has no value for it.
+    """
     desired = {label: getattr(instance, name) for name, label in LABELS.items() if getattr(instance, name)}
     return {label: value for label, value in desired.items() if node.metadata.labels.get(label) != value}
 
 
 def taints_with_shutdown(node: core_v1.Node, instance: InstanceMetadata) -> tuple[core_v1.Taint, ...]:
-    """Return the node's taints, with the shutdown taint if the instance is shut down."""
+    """Return a node's taints, with the shutdown taint only if it is not ready and its instance is off."""
     others = tuple(taint for taint in node.spec.taints if taint.key != SHUTDOWN_TAINT.key)
     if instance.shut_down and not is_node_ready(node):
         return node.spec.taints if len(others) < len(node.spec.taints) else (*others, SHUTDOWN_TAINT)
@@ -50,7 +53,10 @@ class CloudNodeReconciler:
         self._events = context.events.recorder("cloud-node-lifecycle-controller")
 
     async def reconcile(self, key: Key) -> float | None:
-        """Label and taint a node, or delete it if its instance no longer exists."""
+        """Update a node's labels and shutdown taint from its cloud instance.
+
+        The Node is deleted if it is not ready and its cloud instance no longer exists.
+        """
         self.config.apply()
         node = self.nodes.get(key)
         if node is None:
@@ -83,7 +89,7 @@ class CloudNodeReconciler:
     async def _sync_provider_id_and_addresses(
         self, node: core_v1.Node, instance: InstanceMetadata
     ) -> core_v1.Node:
-        """Write the instance's provider ID and external IP addresses to its Node."""
+        """Write a cloud instance's provider ID and external IP addresses to its Node."""
         if not node.spec.provider_id:
             node = await self._writer.patch(
                 key_of(node),

@@ -18,7 +18,10 @@ class CloudConfig:
         self._applied_version = ""
 
     def apply(self) -> None:
-        """Reconfigure the provider if the ConfigMap has changed, and report errors as events."""
+        """Reconfigure the cloud provider if the cloud-config ConfigMap has changed.
+
+        Errors are reported as Kubernetes Events.
+        """
         config_map = self.maps.get(KEY)
         version = config_map.metadata.resource_version if config_map is not None else ""
         if version == self._applied_version:

@@ -66,7 +66,7 @@ class LoadBalancerReconciler:
         """
 
     def keys(self, service: core_v1.Service) -> Iterable[Key]:
-        """Yield the key of a Service if it has a load balancer or needs one."""
+        """Yield a Service's key if the Service has a load balancer or needs a load balancer."""
         if (
             service.spec.type == "LoadBalancer"
             or FINALIZER in service.metadata.finalizers
@@ -198,6 +198,6 @@ class IdleReconciler:
     """A placeholder reconciler for features that the cloud provider does not support."""
 
     async def reconcile(self, key: Key) -> float | None:
-        """Do nothing, because the cloud provider does not support this feature."""
+        """Do nothing. This placeholder is used when the cloud provider lacks a controller's feature."""
         del key
         return None

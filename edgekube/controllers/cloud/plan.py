@@ -180,7 +180,7 @@ def _is_on_same_lan(node: CloudNode, addresses: Sequence[str]) -> bool:
 
 
 def load_balancer_status(assigned: LoadBalancerStatus) -> core_v1.LoadBalancerStatus:
-    """Convert the addresses that the provider assigned to a Service's `status.loadBalancer`."""
+    """Build a Service's `status.loadBalancer` from the addresses that the cloud provider chose."""
     if assigned.hostname:
         return core_v1.LoadBalancerStatus(ingress=(core_v1.LoadBalancerIngress(hostname=assigned.hostname),))
     mode = "Proxy" if assigned.proxied else "VIP"

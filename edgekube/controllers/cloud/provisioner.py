@@ -38,7 +38,9 @@ def volume_request(claim: Claim, storage_class: storage_v1.StorageClass, *, zone
         CloudError: The claim has an unsupported access mode or a data source.
     """
     if set(claim.spec.access_modes) - MODES:
-        raise CloudError("spec.accessModes: a cloud disk can be attached to only one node at a time")
+        raise CloudError(
+            "spec.accessModes: a cloud disk can be attached to only one node at a time. Use ReadWriteOnce"
+        )
     if claim.spec.data_source or claim.spec.data_source_ref:
         raise CloudError("spec.dataSource: snapshots and clones are not supported")
     parameters = {name: value for name, value in storage_class.parameters.items() if name != FS_TYPE}
@@ -96,7 +98,7 @@ class CloudProvisioner:
         self._events = context.events.recorder(CLOUD_DRIVER)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Create the disk for one claim, or delete the disk of one volume."""
+        """Create the cloud disk for one PVC, or delete the cloud disk of one PersistentVolume."""
         obj = self.claims.get(key) if key.namespace else self.volumes.get(key)
         if obj is None:
             return None

@@ -73,7 +73,10 @@ class CronJobReconciler:
         return None if planned.requeue_after is None else min(planned.requeue_after, MAX_WAIT_SECONDS)
 
     def _unready_pinned_node(self, owner: batch_v1.CronJob) -> str:
-        """Return the name of the node that a CronJob is pinned to if it is not ready, or else ""."""
+        """Return the name of the node that a CronJob is pinned to, if that node is not ready.
+
+        Return "" otherwise.
+        """
         job = owner.spec.job_template.spec
         node = self.nodes.get(Key("", pinned_node(job.template.spec))) if job else None
         return node.metadata.name if node and not is_node_ready(node) else ""

@@ -197,7 +197,7 @@ def _events_of_active_jobs(owner: batch_v1.CronJob, jobs: Sequence[batch_v1.Job]
 def _jobs_over_history_limit(
     owner: batch_v1.CronJob, jobs: Sequence[batch_v1.Job]
 ) -> tuple[batch_v1.Job, ...]:
-    """Return the finished Jobs that exceed the history limits, oldest first."""
+    """Return a CronJob's finished Jobs that exceed its history limits, oldest first."""
     spec = owner.spec
     limits = {"Complete": spec.successful_jobs_history_limit, "Failed": spec.failed_jobs_history_limit}
     surplus: list[batch_v1.Job] = []

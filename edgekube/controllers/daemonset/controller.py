@@ -132,7 +132,10 @@ class DaemonSetReconciler:
     def _failed_pods_to_replace(
         self, owner: apps_v1.DaemonSet, failed: Sequence[core_v1.Pod]
     ) -> tuple[Sequence[core_v1.Pod], float | None]:
-        """Return the failed pods whose backoff has ended, and the seconds until the next backoff ends."""
+        """Return the failed DaemonSet pods whose replacement backoff has ended.
+
+        The second result is the seconds until the next pod's backoff ends, or None if no pod is waiting.
+        """
         due = []
         delays = []
         now = self._tick()

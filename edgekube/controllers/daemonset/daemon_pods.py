@@ -99,7 +99,10 @@ def target_node(pod: core_v1.Pod) -> str:
 
 
 def _pin_to_node(affinity: core_v1.Affinity | None, node: str) -> core_v1.Affinity:
-    """Return the affinity with its required node terms replaced by a match on the node's name."""
+    """Return a copy of a pod's affinity that requires the node with the given name.
+
+    Any existing required `nodeSelectorTerms` are replaced.
+    """
     requirement = core_v1.NodeSelectorRequirement(key=NODE_NAME, operator="In", values=(node,))
     selector = core_v1.NodeSelector(
         node_selector_terms=(core_v1.NodeSelectorTerm(match_fields=(requirement,)),)

@@ -20,7 +20,10 @@ ON_DELETE = "OnDelete"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedDaemonSet:
-    """The input for planning: a DaemonSet, all nodes, its pods and the hash of its current revision."""
+    """The state from which a DaemonSet's pod creations and deletions are decided.
+
+    It holds the DaemonSet, its pods, the hash of its current ControllerRevision, and all nodes.
+    """
 
     owner: apps_v1.DaemonSet
     nodes: Sequence[core_v1.Node]
@@ -33,7 +36,10 @@ class ObservedDaemonSet:
 
 @dataclass(slots=True)
 class Plan:
-    """The nodes that need a pod, the pods to delete, and the failed pods to replace after a backoff."""
+    """The pod changes for one DaemonSet.
+
+    It lists the nodes that need a pod, the pods to delete, and the failed pods to replace after a backoff.
+    """
 
     create: list[str] = field(default_factory=list)
     delete: list[core_v1.Pod] = field(default_factory=list)

@@ -57,7 +57,10 @@ class DeploymentReconciler:
         )
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Yield the key of a pod's Deployment if it uses Recreate, which waits for old pods to terminate."""
+        """Yield the key of a pod's Deployment if the Deployment uses the Recreate strategy.
+
+        That strategy waits for old pods to terminate, so it must react to pod changes.
+        """
         reference = get_controller_of(pod)
         rs = self.sets.get(Key(pod.metadata.namespace, reference.name)) if reference else None
         for key in self.keys_of_set(rs) if rs else ():
@@ -117,7 +120,10 @@ class DeploymentReconciler:
             await self._writer.update(desired, subresource="status")
 
     async def _create(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet) -> bool:
-        """Create the new ReplicaSet. Return False on a name collision, which the next reconcile resolves."""
+        """Create the ReplicaSet for a Deployment's current pod template.
+
+        Return False if the name is already taken. The next reconcile resolves that collision.
+        """
         try:
             async with reporting_refusal(partial(self._report_create_failure, owner, rs)):
                 await self._set_writer.create(rs)
@@ -162,7 +168,10 @@ class DeploymentReconciler:
     def _running_pod_counts(
         self, owner: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet]
     ) -> Mapping[str, int]:
-        """Count the unterminated pods of each ReplicaSet by its UID. Only Recreate needs these counts."""
+        """Count the unterminated pods of each ReplicaSet, keyed by the ReplicaSet's UID.
+
+        Only the Recreate strategy needs these counts.
+        """
         if not is_recreate(owner):
             return {}
         counts: Counter[str] = Counter()

@@ -36,10 +36,10 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class _Step:
-    """One step of a rollout.
+    """The ReplicaSet changes in one step of a Deployment's rollout.
 
     `sizes` holds the new replica counts by ReplicaSet name. `create` is the replica count of a ReplicaSet to
-    create, or None to create none.
+    create, or None if no ReplicaSet is created.
     """
 
     sizes: Mapping[str, int]
@@ -241,7 +241,10 @@ def _status(
 def _replica_sets_to_delete(
     deployment: apps_v1.Deployment, olds: Sequence[apps_v1.ReplicaSet]
 ) -> tuple[apps_v1.ReplicaSet, ...]:
-    """Return the oldest revisions that exceed `revisionHistoryLimit` and have no pods."""
+    """Return a Deployment's oldest ReplicaSets that exceed `revisionHistoryLimit`.
+
+    ReplicaSets that still have pods are left out.
+    """
     limit = deployment.spec.revision_history_limit
     alive = [rs for rs in olds if not rs.metadata.deletion_timestamp]
     surplus = max(len(alive) - (DEFAULT_HISTORY_LIMIT if limit is None else limit), 0)

@@ -32,11 +32,11 @@ class Conditions:
         self._parse = parse
 
     def get(self, kind: str) -> Condition | None:
-        """Return the condition of the given type, or None if there is none."""
+        """Return the Deployment's condition of the given type, or None if there is none."""
         return self._conditions.get(kind)
 
     def drop(self, kind: str) -> None:
-        """Remove the condition of the given type if it exists."""
+        """Remove the Deployment's condition of the given type if it exists."""
         self._conditions.pop(kind, None)
 
     def set(self, kind: str, status: str, reason: str, message: str, *, touch: bool = False) -> None:
@@ -70,7 +70,7 @@ class Conditions:
         return self._now - self._parse(condition.last_update_time)
 
     def all(self) -> tuple[Condition, ...]:
-        """Return all conditions, with the most recently changed one last."""
+        """Return all of the Deployment's conditions, with the most recently changed condition last."""
         return tuple(self._conditions.values())
 
 

@@ -68,7 +68,7 @@ class DeviceTaintReconciler:
         return None
 
     def evicting_rules(self, claim: resource_v1.ResourceClaim) -> list[Key]:
-        """Return the keys of the DeviceTaintRules that evict a claim's pods."""
+        """Return the keys of the DeviceTaintRules that evict the pods that use a ResourceClaim."""
         return [
             key_of(rule)
             for rule in self.rules
@@ -76,7 +76,7 @@ class DeviceTaintReconciler:
         ]
 
     async def _evict(self, key: Key) -> float | None:
-        """Evict the pods of a ResourceClaim that no longer tolerates a device's taint.
+        """Evict a ResourceClaim's pods if its toleration of a device taint is missing or expired.
 
         Returns:
             The seconds until the toleration expires, or None if no eviction is pending.

@@ -18,7 +18,10 @@ def extended_names(spec: core_v1.PodSpec) -> set[str]:
 
 
 def classes_by_resource(classes: Iterable[resource_v1.DeviceClass]) -> dict[str, str]:
-    """Map extended resource names to DeviceClass names. If two classes share a resource, the newer wins."""
+    """Map extended resource names to DeviceClass names.
+
+    If two DeviceClasses declare the same extended resource, the newer DeviceClass is used.
+    """
     return {
         resource: each.metadata.name
         for each in sorted(classes, key=lambda each: each.metadata.creation_timestamp)
@@ -48,8 +51,8 @@ def extended_template(
 ) -> resource_v1.ResourceClaimTemplateSpec:
     """Return the ResourceClaim template that is equivalent to a pod's extended resource limits.
 
-    The template has one device request for each kind of built-in device that the pod uses, such as a camera.
-    Every other extended resource limit gets its own request.
+    For devices that edgekube detects itself, such as cameras, the template has one request for each kind of
+    device. Every other extended resource limit gets its own request.
     """
     requests = []
     for resource, kind in KIND_OF_RESOURCE.items():

@@ -70,8 +70,8 @@ def _may_need_claims(pod: core_v1.Pod) -> bool:
 class PodClaimReconciler:
     """Creates the ResourceClaims that each pod needs, and records them in the pod's status.
 
-    Only the scheduler allocates claims. A pod that was bound to a node without the scheduler can therefore
-    use only claims that are already allocated.
+    This controller does not allocate claims. A pod that was bound to a node without the scheduler can
+    therefore use only claims that are already allocated.
     """
 
     def __init__(self, context: ControllerContext) -> None:
@@ -85,7 +85,10 @@ class PodClaimReconciler:
         self._events = context.events.recorder("resource_claim")
 
     async def reconcile(self, key: Key) -> float | None:
-        """Create one pod's missing claims and list them in its status, which allows scheduling to start."""
+        """Create one pod's missing ResourceClaims and list them in the pod's status.
+
+        The pod can be scheduled only after that.
+        """
         pod = self.pods.get(key)
         if pod is None or not is_active(pod) or pod.status.phase == "Running":
             return None
@@ -131,7 +134,10 @@ class PodClaimReconciler:
         }
 
     async def _reserve(self, pod: core_v1.Pod, claim: resource_v1.ResourceClaim | None) -> None:
-        """Reserve an allocated claim for a bound pod if its node can access the devices."""
+        """Reserve an allocated ResourceClaim for a pod that is already bound to a node.
+
+        The claim is reserved only if that node can access the claim's devices.
+        """
         meta = pod.metadata
         node = self.nodes.get(Key("", pod.spec.node_name))
         if (

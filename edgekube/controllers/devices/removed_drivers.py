@@ -14,7 +14,7 @@ from edgekube.controllers.context import ControllerContext
 
 
 class GoneDriverReconciler:
-    """Deletes a node's ResourceSlices when the node reports that their driver was removed."""
+    """Deletes a DRA driver's ResourceSlices when their node reports that the driver was removed."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.nodes = context.informers.of(NODES)

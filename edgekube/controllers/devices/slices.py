@@ -1,4 +1,7 @@
-"""Publishes each Node's device inventory as a ResourceSlice, and creates the built-in DeviceClasses."""
+"""Publishes the devices that each Node reports, such as cameras, as a ResourceSlice.
+
+It also creates the DeviceClasses that edgekube predefines.
+"""
 
 from typing import Annotated
 
@@ -25,7 +28,10 @@ _Attributes = Annotated[
 
 
 def listed_devices(node: core_v1.Node) -> tuple[resource_v1.Device, ...]:
-    """Return the devices in a Node's inventory annotation, or none if the annotation is malformed."""
+    """Return the devices that a Node's annotation lists as attached to the node.
+
+    The result is empty if the annotation is malformed.
+    """
     try:
         text = node.metadata.annotations.get(devices.INVENTORY_ANNOTATION, "{}")
         inventory = decode_json(text, dict[_DeviceName, _Attributes])
@@ -54,9 +60,9 @@ class ResourceSliceReconciler:
         self._class_writer = ObjectWriter(context.client, self.classes)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Create, update or delete one Node's ResourceSlice.
+        """Create, update or delete the ResourceSlice that lists one Node's devices.
 
-        The special key `DEVICE_CLASSES_KEY` creates the built-in DeviceClasses instead.
+        For the special key `DEVICE_CLASSES_KEY`, create the DeviceClasses that edgekube predefines instead.
         """
         if key == DEVICE_CLASSES_KEY:
             await self._create_classes()
@@ -97,9 +103,10 @@ class ResourceSliceReconciler:
 
 
 def build(context: ControllerContext) -> Controller[Key]:
-    """Create the ResourceSlice controller.
+    """Create the controller that publishes each node's devices as a ResourceSlice.
 
-    The DeviceClasses are not created until the cluster has its first device or ResourceClaim.
+    edgekube's predefined DeviceClasses are not created until the cluster has its first device or
+    ResourceClaim.
     """
     reconciler = ResourceSliceReconciler(context)
     controller = Controller("resource-slices", reconciler)

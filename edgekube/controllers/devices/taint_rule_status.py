@@ -29,7 +29,10 @@ class RuleEffect(NamedTuple):
 
 
 def would_evict(rule: resource_v1.DeviceTaintRule, claim: resource_v1.ResourceClaim) -> bool:
-    """Return whether a rule would eventually evict a claim's pods if its effect were NoExecute."""
+    """Return whether a DeviceTaintRule would eventually evict the pods of a ResourceClaim.
+
+    The rule is evaluated as if its effect were NoExecute.
+    """
     taint = core_v1.Taint(key=rule.spec.taint.key, value=rule.spec.taint.value, effect=NO_EXECUTE)
     return any(
         evict_at(device_tolerations(result.tolerations), {taint: 0}, 0) is not None

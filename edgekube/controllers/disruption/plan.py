@@ -27,7 +27,7 @@ class DesiredHealthy:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A budget's new status, and the evicted pods that were not deleted in time."""
+    """A PodDisruptionBudget's new status, and the evicted pods that were not deleted in time."""
 
     status: policy_v1.PodDisruptionBudgetStatus
     not_deleted: tuple[core_v1.Pod, ...]
@@ -35,7 +35,7 @@ class Plan:
 
 
 def needs_scale(spec: policy_v1.PodDisruptionBudgetSpec) -> bool:
-    """Return whether a budget depends on the replica counts of its pods' controllers."""
+    """Return whether a PodDisruptionBudget depends on its workloads' desired replica counts."""
     return spec.max_unavailable is not None or isinstance(spec.min_available, str)
 
 

@@ -99,7 +99,9 @@ class EndpointSliceReconciler:
     async def _write_endpoints_when_due(
         self, service: core_v1.Service, backends: Sequence[PodEndpoint]
     ) -> float | None:
-        """Write a Service's Endpoints object, unless the rate limit for large Services delays it.
+        """Write a Service's Endpoints object, unless the write must be delayed.
+
+        Writes are rate limited for Services that have many endpoints.
 
         Returns:
             The seconds until the write is allowed, or None if it was not delayed.

@@ -110,7 +110,7 @@ def _with_endpoints(
 
 
 class EndpointSliceMirroringReconciler:
-    """Mirrors Endpoints into EndpointSlices."""
+    """Mirrors user-created Endpoints objects to EndpointSlices."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.services = context.informers.of(core.SERVICES)
@@ -141,7 +141,10 @@ class EndpointSliceMirroringReconciler:
 
 
 def slices_key(endpoint_slice: Slice) -> Iterable[Key]:
-    """Return the key of the Endpoints object that a slice mirrors, or an empty list if there is none."""
+    """Return a list with the key of the Endpoints object that an EndpointSlice mirrors.
+
+    The list is empty if the slice is not a mirror.
+    """
     labels = endpoint_slice.metadata.labels
     if labels.get(MANAGED_BY_LABEL) != MANAGER or SERVICE_NAME_LABEL not in labels:
         return []

@@ -23,7 +23,7 @@ _EndpointCache = dict[str, tuple[core_v1.Pod, Sequence[PodEndpoint]]]
 def _labels(pod: core_v1.Pod) -> Iterable[Label]:
     """Return a pod's labels for indexing.
 
-    The result is empty if the pod has no IP address, because it then cannot be an endpoint.
+    The result is empty if the pod has no IP address, because such a pod cannot be a Service endpoint.
     """
     meta = pod.metadata
     status = pod.status

@@ -46,7 +46,10 @@ def zone_cpu_ratios(nodes: Iterable[core_v1.Node]) -> Mapping[str, float]:
 
 
 def is_worker(node: core_v1.Node) -> bool:
-    """Return whether a node is not a control plane node. Only the CPU of workers is counted."""
+    """Return whether a node is a worker, which means that it is not a control plane node.
+
+    Topology-aware routing counts only the CPU of workers.
+    """
     return not any(label in node.metadata.labels for label in CONTROL_PLANE_LABELS)
 
 
@@ -59,7 +62,10 @@ def allocatable_millicores(node: core_v1.Node) -> int:
 def add_topology_hints(
     backends: Sequence[PodEndpoint], cpu_ratios: Mapping[str, float]
 ) -> Sequence[PodEndpoint]:
-    """Return the endpoints with zone hints, or all without hints if the zones cannot be balanced."""
+    """Return a Service's endpoints with zone hints for topology-aware routing.
+
+    If the endpoints cannot be balanced across zones, no endpoint gets a hint.
+    """
     assigned = assign_zones([b.endpoint.zone if _is_ready(b) else None for b in backends], cpu_ratios)
     return [
         PodEndpoint(_hint(backend.endpoint, zone), backend.ports)
@@ -68,11 +74,11 @@ def add_topology_hints(
 
 
 def assign_zones(zones: Sequence[str | None], cpu_ratios: Mapping[str, float]) -> Sequence[str]:
-    """Decide which zone each endpoint serves.
+    """Decide which zone's clients each endpoint of a Service serves (topology-aware routing).
 
     Args:
         zones: The zone that each endpoint is in, or None for an endpoint that is not ready.
-        cpu_ratios: Each zone's share of the CPU.
+        cpu_ratios: Each zone's share of the cluster's CPU.
 
     Returns:
         The zone that each endpoint serves. All entries are "" if the zones cannot be balanced.

@@ -42,9 +42,9 @@ IGNORED_RESOURCES = frozenset({"events", "events.events.k8s.io"})
 
 
 class GarbageCollector:
-    """Deletes objects without owners, and carries out foreground and orphaning deletions.
+    """Deletes objects whose owners no longer exist, and handles cascading deletion.
 
-    The work queue keys are object UIDs.
+    It implements the Foreground and Orphan propagation policies. The work queue keys are object UIDs.
     """
 
     name = "garbage-collector"
@@ -190,7 +190,7 @@ class GarbageCollector:
             self._loop.queue.add_after(item.uid, 0.1)
 
     def _sync_monitors(self, group: asyncio.TaskGroup) -> None:
-        """Start watching new resources and stop watching those that are no longer served."""
+        """Start watching new API resource types, and stop watching types that are no longer served."""
         resources: dict[tuple[str, str], AnyResource] = {}
         for resource in self._scheme:
             if {"list", "watch", "delete"} <= set(
@@ -246,7 +246,7 @@ class GarbageCollector:
             self._queue_waiting_owners(item)
 
     def _queue_waiting_owners(self, item: ObjectNode) -> None:
-        """Queue those of an object's owners that are waiting for it in a foreground deletion."""
+        """Queue the owners whose foreground deletion is waiting for this object to be deleted."""
         for reference in item.meta.owner_references:
             owner = self.graph.get(reference.uid)
             if owner is not None and owner.foreground:

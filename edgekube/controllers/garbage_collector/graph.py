@@ -34,7 +34,7 @@ class ObjectNode(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def uid(self) -> str:
-        """The object's UID."""
+        """The UID of the API object that this entry of the ownership graph represents."""
         return self.meta.uid
 
     @property
@@ -105,7 +105,7 @@ class OwnershipGraph:
         self._dependents: defaultdict[str, set[str]] = defaultdict(set)
 
     def get(self, uid: str) -> ObjectNode | None:
-        """Return the object with the given UID, or None if it is not in the graph."""
+        """Return the object with the given UID, or None if it is not in the ownership graph."""
         return self._items.get(uid)
 
     def dependents(self, uid: str) -> Iterable[ObjectNode]:
@@ -123,11 +123,11 @@ class OwnershipGraph:
         return True
 
     def blocking(self, uid: str) -> Iterable[ObjectNode]:
-        """Return the dependents that block the foreground deletion of `uid`."""
+        """Return the dependents that block the foreground deletion of the object with this UID."""
         return [item for item in self.dependents(uid) if item.blocks(uid)]
 
     def set(self, item: ObjectNode) -> None:
-        """Add an object to the graph, or update it."""
+        """Add an object to the garbage collector's ownership graph, or update it."""
         uid = item.meta.uid
         owners = item.meta.owner_references
         known = self._items.get(uid)
@@ -138,7 +138,7 @@ class OwnershipGraph:
         self._items[uid] = item
 
     def drop(self, uid: str) -> None:
-        """Remove an object from the graph."""
+        """Remove an object from the garbage collector's ownership graph."""
         self._unlink(uid)
         self._items.pop(uid, None)
 

@@ -19,7 +19,10 @@ _MAX_DIGITS = 10
 
 
 def parse_ranges(text: str, limit: int) -> list[range]:
-    """Parse text such as `1,3-5` into ranges of indexes below `limit`, skipping invalid parts."""
+    """Parse text such as `1,3-5` into ranges of a Job's completion indexes.
+
+    Invalid parts and indexes that are not below `limit` are skipped.
+    """
     found = []
     for part in text.split(","):
         first, _, last = part.partition("-")
@@ -31,7 +34,10 @@ def parse_ranges(text: str, limit: int) -> list[range]:
 
 
 def parse_indexes(text: str, limit: int) -> set[int]:
-    """Parse text such as `1,3-5` into a set of indexes below `limit`, skipping invalid parts."""
+    """Parse text such as `1,3-5` into a set of a Job's completion indexes.
+
+    Invalid parts and indexes that are not below `limit` are skipped.
+    """
     return set(islice(chain.from_iterable(parse_ranges(text, limit)), MAX_INDEXES))
 
 
@@ -42,7 +48,10 @@ def count_within(indexes: Iterable[int], ranges: Iterable[range]) -> int:
 
 
 def format_indexes(indexes: Iterable[int]) -> str:
-    """Format indexes as text such as `1,3-5`, using a range for three or more consecutive ones."""
+    """Format a Job's completion indexes as text such as `1,3-5`.
+
+    Three or more consecutive indexes are written as a range.
+    """
     parts: list[list[int]] = []
     for index in sorted(indexes):
         if parts and parts[-1][1] == index - 1:

@@ -43,9 +43,10 @@ class PodToCreate:
 
 @dataclass(slots=True)
 class Plan:
-    """The changes for one Job, in the order in which they are applied.
+    """The changes to one Job's status and pods, in the order in which they are applied.
 
-    The status is written first, so that a pod never loses its tracking finalizer before it has been counted.
+    The status is written first, so that a pod never loses its Job tracking finalizer before the status counts
+    the pod.
     """
 
     status: batch_v1.JobStatus
@@ -98,7 +99,10 @@ def plan(
 
 
 def _start_time(job: batch_v1.Job, now: float, *, suspended: bool) -> str:
-    """Return the new `status.startTime`, which is reset when the Job resumes and "" while suspended."""
+    """Return a Job's new `status.startTime`.
+
+    The value is "" while the Job is suspended, and is reset when the Job resumes.
+    """
     resumed = has_condition(job.status.conditions, "Suspended")
     if suspended:
         return ""
@@ -114,9 +118,11 @@ def _restarts(job: batch_v1.Job, counts: PodCounts) -> int:
 
 
 def _pods_to_finalize(job: batch_v1.Job, counts: PodCounts, *, ending: bool) -> list[core_v1.Pod]:
-    """Return the finished pods whose tracking finalizer can be removed.
+    """Return the finished pods whose Job tracking finalizer can be removed.
 
-    With `backoffLimitPerIndex`, the last failed pod of an index is kept until its replacement exists.
+    With `backoffLimitPerIndex`, the last failed pod of a completion index is kept until its replacement
+    exists. This exception does not apply if `ending` is True, which means that the Job has an outcome or is
+    being deleted.
     """
     if not has_backoff_limit_per_index(job) or ending:
         return list(counts.finished)
@@ -137,9 +143,9 @@ def _pods_to_finalize(job: batch_v1.Job, counts: PodCounts, *, ending: bool) -> 
 def _plan_active_pods(
     job: batch_v1.Job, planned: Plan, counts: PodCounts, now: float, *, parse: ParseTime
 ) -> None:
-    """Add the pods to create or delete to `planned`, so that a Job has enough active pods.
+    """Decide which pods to create or delete so that a Job has the right number of active pods.
 
-    Pods are deleted if the Job has more active pods than it needs.
+    The pods are added to `planned`, the pending changes for the Job.
     """
     parallelism = 1 if job.spec.parallelism is None else job.spec.parallelism
     active = len(counts.active)
@@ -182,10 +188,10 @@ def _desired_active(job: batch_v1.Job, counts: PodCounts, active: int, paralleli
 
 
 def _drop_duplicates(planned: Plan, counts: PodCounts) -> int:
-    """Mark a Job's pods for deletion if their completion index is not needed.
+    """Mark an Indexed Job's pods for deletion if their completion index is not needed.
 
     This applies to an index that is a duplicate, invalid or already completed. The pods are added to
-    `planned`.
+    `planned`, the pending changes for the Job.
 
     Returns:
         The number of pods to delete.
@@ -207,9 +213,10 @@ def _taken_indexes(job: batch_v1.Job, counts: PodCounts) -> set[int]:
 def _create_by_index(
     job: batch_v1.Job, planned: Plan, counts: PodCounts, now: float, *, missing: int, parse: ParseTime
 ) -> None:
-    """Add the pods to create to `planned`, for a Job that sets `backoffLimitPerIndex`.
+    """Decide which pods to create for a Job that sets `backoffLimitPerIndex`.
 
-    An index gets a new pod only after its own backoff has ended.
+    The pods are added to `planned`, the pending changes for the Job. A completion index gets a new pod only
+    after its own backoff has ended.
     """
     taken = _taken_indexes(job, counts)
     delays = []

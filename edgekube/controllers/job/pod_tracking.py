@@ -25,7 +25,7 @@ _NO_UNCOUNTED_PODS = batch_v1.UncountedTerminatedPods()
 
 @dataclass(slots=True)
 class PodCounts:
-    """A Job's pods grouped by state, and its counters as updated by the current reconcile."""
+    """A Job's pods grouped by state, and the Job's new counts of succeeded and failed pods."""
 
     succeeded: int = 0
     """The number of succeeded pods for the status, excluding those in `uncounted`."""
@@ -91,7 +91,10 @@ def count_pods(job: batch_v1.Job, pods: Sequence[core_v1.Pod], *, ending: bool) 
 
 
 def _count_if_untracked(counts: PodCounts, uid: str, tracked_uids: set[str], *, success: bool) -> None:
-    """Count a pod from `uncountedTerminatedPods`, unless it still has the tracking finalizer."""
+    """Move a pod from a Job's `uncountedTerminatedPods` to its succeeded or failed count.
+
+    Nothing changes while the pod still has the Job tracking finalizer.
+    """
     if uid in tracked_uids:
         counts.uncounted[uid] = success
     elif success:
@@ -123,7 +126,7 @@ def _classify_pod(job: batch_v1.Job, counts: PodCounts, pod: core_v1.Pod, *, end
 def _has_stopped(pod: core_v1.Pod) -> bool:
     """Return whether a deleted pod has stopped and only waits for its finalizers to be removed.
 
-    The pod's phase is not considered.
+    The result does not depend on the pod's `status.phase`.
     """
     return bool(pod.metadata.deletion_timestamp) and not pod.metadata.deletion_grace_period_seconds
 

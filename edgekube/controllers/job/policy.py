@@ -14,7 +14,10 @@ FAIL_INDEX = "FailIndex"
 
 
 class PodFailureAction(NamedTuple):
-    """The action to take for a failed pod, and a message that explains which rule matched."""
+    """The action that a Job's `podFailurePolicy` requires for a failed pod.
+
+    It includes a message that explains which rule matched.
+    """
 
     action: str
     message: str = ""
@@ -35,7 +38,7 @@ def match_pod_failure_policy(job: batch_v1.Job, pod: core_v1.Pod) -> PodFailureA
 
 
 def _describe_match(rule: batch_v1.PodFailurePolicyRule, pod: core_v1.Pod) -> str:
-    """Return a description of how a failed pod matches a rule, or "" if it does not match."""
+    """Describe how a failed pod matches a `podFailurePolicy` rule, or return "" if it does not."""
     pod_name = f"{pod.metadata.namespace}/{pod.metadata.name}"
     if codes := rule.on_exit_codes:
         for status in _container_statuses(pod):

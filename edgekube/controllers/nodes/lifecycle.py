@@ -68,7 +68,10 @@ class NodeLifecycleReconciler:
         return name in self._lost
 
     async def reconcile(self, _key: str) -> float | None:
-        """Check all nodes, and return the seconds until the next Lease can expire."""
+        """Check the heartbeats of all nodes, and update their conditions and taints.
+
+        Return the seconds until the next node Lease can expire.
+        """
         now = self._tick()
         nodes = tuple(self.nodes)
         self._record_node_events(nodes)
@@ -145,9 +148,9 @@ class NodeLifecycleReconciler:
         self._known = current
 
     async def _write_changed(self, nodes: Sequence[core_v1.Node]) -> None:
-        """Update the changed nodes concurrently, so that the writes share store commits.
+        """Write the changed Nodes concurrently, so that the database commits them together.
 
-        A failed write does not prevent the others.
+        A failed write does not prevent the other writes.
         """
         states = {
             (

@@ -110,7 +110,11 @@ class TaintEvictionReconciler:
         self._pods_by_node = context.informers.index(core.PODS, node_of)
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Return a pod's key if its node has a NoExecute taint or the pod has the CutOff condition."""
+        """Return a pod's work queue key if the taint eviction controller must check the pod.
+
+        That is the case if its node has a NoExecute taint. It is also the case if the pod has edgekube's
+        CutOff condition, which marks pods that were kept on an offline node.
+        """
         is_tainted = no_execute_taints(self.nodes.get(Key("", pod.spec.node_name)))
         return [key_of(pod)] if is_tainted or cut_off_reason(pod) else []
 
@@ -145,7 +149,11 @@ class TaintEvictionReconciler:
         return since
 
     async def reconcile(self, key: Key) -> float | None:
-        """Evict one pod if its toleration has expired, or update its CutOff condition."""
+        """Evict one pod if its toleration of a NoExecute taint has expired.
+
+        A pod that is kept on an offline node is marked with edgekube's CutOff condition, which this method
+        also updates.
+        """
         pod = self.pods.get(key)
         node = self.nodes.get(Key("", pod.spec.node_name)) if pod is not None else None
         taints = self._first_seen(node)
@@ -191,7 +199,8 @@ class TaintEvictionReconciler:
     async def _handle_offline_node(self, pod: core_v1.Pod, node: core_v1.Node) -> float | None:
         """Handle a pod whose node has been offline for longer than the pod tolerates.
 
-        The pod is either evicted, or kept and marked with the CutOff condition.
+        The pod is either evicted or kept. A kept pod gets edgekube's CutOff condition, which shows that its
+        node is offline.
         """
         if _is_fenced(pod, node):
             return await self._evict_fenced(pod)
@@ -244,6 +253,8 @@ class TaintEvictionReconciler:
 
     async def _handle_reconnected_node(self, pod: core_v1.Pod) -> float | None:
         """Update the CutOff condition of a pod whose node was offline and is Ready again.
+
+        CutOff is edgekube's condition for a pod that was kept on an offline node.
 
         Returns:
             The seconds until the condition must be checked again, or None if no check is needed.

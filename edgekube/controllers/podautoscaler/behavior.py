@@ -25,9 +25,9 @@ DEFAULT_SCALE_DOWN = v2.HPAScalingRules(
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSample:
-    """A recommended replica count or a change in the count, with its time in Unix seconds.
+    """An autoscaler's recommended replica count, or a change that it made to the count.
 
-    A negative change means that the target was scaled down.
+    The time is in Unix seconds. A negative change means that the workload was scaled down.
     """
 
     time: float
@@ -36,14 +36,14 @@ class ReplicaSample:
 
 @dataclass(frozen=True, slots=True)
 class ScalingRules:
-    """The rules for scaling up and down, with defaults filled in."""
+    """A HorizontalPodAutoscaler's rules for scaling up and down, with defaults filled in."""
 
     up: v2.HPAScalingRules
     down: v2.HPAScalingRules
 
     @property
     def longest_window(self) -> float:
-        """The time in seconds for which recommendations and changes must be kept."""
+        """The seconds for which an autoscaler's replica recommendations and scale changes are kept."""
         periods = [p.period_seconds for rules in (self.up, self.down) for p in rules.policies]
         return max([_window(self.up), _window(self.down), *periods])
 
@@ -69,9 +69,9 @@ def _with_defaults(rules: v2.HPAScalingRules | None, default: v2.HPAScalingRules
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDecision:
-    """The replica count after a stabilization window or a scaling limit was applied.
+    """An autoscaler's replica count after a stabilization window or scaling limit was applied.
 
-    `reason` and `message` are set only if that changed the count.
+    `reason` and `message` are set only if the window or limit changed the count.
     """
 
     replicas: int

@@ -57,7 +57,7 @@ class ScaleTarget:
 
     @property
     def ready(self) -> int:
-        """The number of ready pods."""
+        """The number of ready pods in the workload that the autoscaler scales."""
         return sum(has_condition(pod.status.conditions, "Ready") for pod in self.pods)
 
     def target(self, desired: v2.MetricTarget, *, resource: str = "", container: str = "") -> MetricTarget:
@@ -84,7 +84,7 @@ class ScaleTarget:
 
 
 class MetricsClient:
-    """Fetches metrics and calculates the replica count that each one recommends."""
+    """Fetches an autoscaler's metrics and calculates the replica count that each recommends."""
 
     def __init__(self, client: Client, scheme: Scheme) -> None:
         self._client = client
@@ -216,7 +216,7 @@ class MetricsClient:
 
 
 def _describe_metric(metric: v2.MetricSpec) -> str:
-    """Describe a metric in the wording that Kubernetes uses in its events."""
+    """Describe an autoscaler's metric in the wording that Kubernetes uses in its events."""
     if metric.resource is not None:
         return f"{metric.resource.name} resource metric value"
     if metric.container_resource is not None:
@@ -228,7 +228,10 @@ def _describe_metric(metric: v2.MetricSpec) -> str:
 
 def _require_source(source: Any) -> Any:
     if source is None:
-        raise MetricUnavailable("invalid metric source: the field of its type is not set")
+        raise MetricUnavailable(
+            "invalid metric source: the field of its type is not set (for example, type Resource "
+            "requires the field resource)"
+        )
     return source
 
 

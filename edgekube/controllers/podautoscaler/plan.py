@@ -29,23 +29,26 @@ LIMITED = "ScalingLimited"
 
 @dataclass(frozen=True, slots=True)
 class ScalingHistory:
-    """The recent recommendations and scale changes that `spec.behavior` needs.
+    """An autoscaler's recent replica recommendations and scale changes.
 
-    As in Kubernetes, the history is kept only in memory.
+    They are needed to apply `spec.behavior`. As in Kubernetes, the history is kept only in memory.
     """
 
     recommendations: tuple[ReplicaSample, ...] = ()
     changes: tuple[ReplicaSample, ...] = ()
 
     def with_adjusted_times(self, adjust: Callable[[float], float]) -> "ScalingHistory":
-        """Return the history with `adjust` applied to each time, to compensate for a clock change."""
+        """Return an autoscaler's scaling history, corrected for a jump of the wall clock.
+
+        The function `adjust` is applied to each timestamp in the history.
+        """
         return ScalingHistory(
             tuple(replace(sample, time=adjust(sample.time)) for sample in self.recommendations),
             tuple(replace(sample, time=adjust(sample.time)) for sample in self.changes),
         )
 
     def since(self, time: float) -> "ScalingHistory":
-        """Return the history without entries older than `time`."""
+        """Return the autoscaler's scaling history without the entries from before `time`."""
         return ScalingHistory(
             tuple(m for m in self.recommendations if m.time > time),
             tuple(m for m in self.changes if m.time > time),
@@ -54,7 +57,7 @@ class ScalingHistory:
 
 @dataclass(frozen=True, slots=True)
 class MetricResult:
-    """The replica count that one metric recommends, and the metric's entry in the status."""
+    """The replica count that one metric recommends, and its entry in the autoscaler's status."""
 
     replicas: int
     name: str
@@ -76,14 +79,17 @@ class Plan:
 
 @dataclass(slots=True)
 class _Conditions:
-    """Collects an autoscaler's new conditions. `lastTransitionTime` changes only when a status does."""
+    """Collects the conditions for an autoscaler's new status.
+
+    A condition's `lastTransitionTime` changes only when its `status` value changes.
+    """
 
     old: Sequence[v2.HorizontalPodAutoscalerCondition]
     now: float
     found: dict[str, v2.HorizontalPodAutoscalerCondition] = field(default_factory=dict)
 
     def set(self, kind: str, status: str, reason: str, message: str) -> None:
-        """Set a condition."""
+        """Set one condition in the HorizontalPodAutoscaler's new status."""
         before = find_condition(self.old, kind)
         since = before.last_transition_time if before and before.status == status else format_time(self.now)
         self.found[kind] = v2.HorizontalPodAutoscalerCondition(

@@ -50,7 +50,7 @@ class PodMetric:
     containers: Mapping[str, int]
 
     def of(self, container: str) -> int:
-        """Return the usage of one container, or of the whole pod if `container` is ""."""
+        """Return a resource's usage by one container, or by the whole pod if `container` is ""."""
         return self.containers.get(container, 0) if container else sum(self.containers.values())
 
 
@@ -65,7 +65,7 @@ class PodGroups:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaProposal:
-    """A recommended replica count and the usage that it is based on."""
+    """The replica count that an autoscaler metric recommends, and the pods' measured usage."""
 
     replicas: int
     average: int
@@ -76,7 +76,7 @@ class ReplicaProposal:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricTarget:
-    """The target value of a metric and the tolerances around it."""
+    """The target value of an autoscaler metric, and the deviations that cause no scaling."""
 
     utilization: int | None = None
     """The target as a percentage of the pods' requests."""
@@ -210,7 +210,7 @@ def _is_initializing(pod: core_v1.Pod, sample: PodMetric, now: float) -> bool:
 
 
 def _targets_by_pod(pods: Sequence[core_v1.Pod], target: MetricTarget) -> dict[str, int]:
-    """Return each pod's target usage in milli-units."""
+    """Return each pod's target value of an autoscaler metric, in milli-units such as millicores."""
     if target.average is not None:
         return {pod.metadata.name: target.average for pod in pods}
     share = (target.utilization or 0) / 100

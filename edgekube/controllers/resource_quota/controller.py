@@ -119,7 +119,10 @@ class ResourceQuotaReconciler:
         return evaluation.total(usages, quota.spec.hard)
 
     def _ensure_watched(self, resource: str) -> bool:
-        """Start watching a resource if necessary, and return whether its cache is ready."""
+        """Start watching a resource type that a quota counts, unless it is already watched.
+
+        Return whether the cache of that resource type has synced.
+        """
         if resource not in self._objects:
             api_resource = self._find_resource(resource)
             if api_resource is None or self._group is None:

@@ -67,7 +67,7 @@ class StatefulSetReconciler:
         )
 
     def keys_of_claim(self, claim: core_v1.PersistentVolumeClaim) -> Iterable[Key]:
-        """Return the keys of the StatefulSets that may be waiting for a claim or must recreate it."""
+        """Return the keys of the StatefulSets that may be waiting for a PVC or must recreate it."""
         candidates = self._in_namespace.of(claim.metadata.namespace)
         return [
             key_of(stateful_set)
@@ -152,7 +152,10 @@ class StatefulSetReconciler:
     async def _ensure_claim(
         self, owner: apps_v1.StatefulSet, claim: core_v1.PersistentVolumeClaim, pod: core_v1.Pod
     ) -> None:
-        """Create a claim unless it exists. Raise `Conflict` if the existing claim is being deleted."""
+        """Create a StatefulSet pod's PersistentVolumeClaim unless it exists.
+
+        Raise `Conflict` if the existing claim is being deleted.
+        """
         if (existing := self.claims.get(key_of(claim))) is not None:
             _check_not_deleted(existing)
             return
@@ -174,7 +177,10 @@ class StatefulSetReconciler:
         )
 
     async def _sync_claim_owners(self, owner: apps_v1.StatefulSet, pods: Sequence[core_v1.Pod]) -> None:
-        """Set the claims' owner references according to `persistentVolumeClaimRetentionPolicy`."""
+        """Set the owner references of a StatefulSet's PersistentVolumeClaims.
+
+        They follow the StatefulSet's `persistentVolumeClaimRetentionPolicy`.
+        """
         replicas = range(start_ordinal(owner), start_ordinal(owner) + desired_replicas(owner))
         for ordinal, pod in pods_by_ordinal(owner, pods).items():
             for claim in claims_for_ordinal(owner, ordinal):

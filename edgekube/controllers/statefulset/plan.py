@@ -35,7 +35,11 @@ ON_DELETE = "OnDelete"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedStatefulSet:
-    """The input for planning: a StatefulSet, its pods, and its current and update revision names."""
+    """The state from which a StatefulSet's pod creations and deletions are decided.
+
+    It holds the StatefulSet, its pods, and the names for `status.currentRevision` and
+    `status.updateRevision`.
+    """
 
     owner: apps_v1.StatefulSet
     pods: Sequence[core_v1.Pod]
@@ -48,7 +52,10 @@ class ObservedStatefulSet:
 
 @dataclass(slots=True)
 class Plan:
-    """The pods to create, as pairs of ordinal and revision name, and the pods to delete."""
+    """The pods that a StatefulSet must create and delete.
+
+    Each pod to create is given as a pair of its ordinal and its ControllerRevision's name.
+    """
 
     create: list[tuple[int, str]] = field(default_factory=list)
     delete: list[core_v1.Pod] = field(default_factory=list)

@@ -117,7 +117,7 @@ class AttachDetach:
                 )
 
     def _pods_using(self, volume: core_v1.PersistentVolume, driver_name: str) -> list[core_v1.Pod]:
-        """Return the pods that need a volume attached."""
+        """Return the pods that need the given PersistentVolume to be attached to their node."""
         driver = self._drivers.get(Key("", driver_name))
         ref = volume.spec.claim_ref
         if ref is None or (driver is not None and driver.spec.attach_required is False):

@@ -27,7 +27,7 @@ RESYNC_SECONDS = 60.0
 
 
 class ClaimBinder:
-    """Binds each claim to a volume, or assigns it to a provisioner."""
+    """Binds each PersistentVolumeClaim to a volume, or assigns the claim to a provisioner."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
@@ -38,7 +38,7 @@ class ClaimBinder:
         self._events = context.events.recorder("persistentvolume-controller")
 
     async def reconcile(self, key: Key) -> float | None:
-        """Bind one claim, request a volume for it, or mark it as Lost."""
+        """Bind one PVC to a volume, request a new volume for the PVC, or mark the PVC as Lost."""
         claim = self.claims.get(key)
         if claim is None or (claim.metadata.deletion_timestamp and not rules.is_fully_bound(claim)):
             return None
@@ -90,7 +90,7 @@ class VolumeReclaimer:
         self._claim_writer = ObjectWriter(context.client, self.claims)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Update the phase of one volume."""
+        """Update the `status.phase` of one PersistentVolume."""
         volume = self.volumes.get(key)
         if volume is None:
             return None

@@ -32,7 +32,7 @@ def requested_expansion(claim: Claim) -> str:
 
 
 def with_capacity(claim: Claim, size: str) -> Claim:
-    """Return a copy of a claim with the given capacity and without resize conditions."""
+    """Return a copy of a PVC with the given capacity and without resize conditions."""
     assert claim.status is not None
     status = msgspec.structs.replace(
         claim.status,
@@ -47,7 +47,7 @@ def with_capacity(claim: Claim, size: str) -> Claim:
 
 
 class ClaimExpander:
-    """Expands the claims of local-path volumes."""
+    """Handles requests to expand the PersistentVolumeClaims of local-path volumes."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
@@ -58,7 +58,10 @@ class ClaimExpander:
         self._resizer = context.events.recorder(f"external-resizer {rules.LOCAL_PATH}")
 
     async def reconcile(self, key: Key) -> float | None:
-        """Expand one claim. Its volume is expanded first, so the claim is never larger than the volume."""
+        """Expand one PersistentVolumeClaim.
+
+        Its PersistentVolume is expanded first, so the claim's capacity never exceeds the volume's capacity.
+        """
         claim = self.claims.get(key)
         size = requested_expansion(claim) if claim is not None else ""
         if claim is None or not size:

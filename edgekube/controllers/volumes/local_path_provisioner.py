@@ -63,7 +63,7 @@ def new_volume(claim: Claim, storage_class: storage_v1.StorageClass, node: core_
 
 
 def unsupported_reason(claim: Claim) -> str:
-    """Return why a local-path volume cannot satisfy a claim, or "" if it can."""
+    """Return why a local-path volume cannot satisfy a PVC, or "" if it can."""
     if claim.spec.volume_mode == "Block":
         return "volumeMode Block is not supported, because a local-path volume is a directory"
     others = sorted(set(claim.spec.access_modes) - MODES)
@@ -138,7 +138,7 @@ class LocalPathProvisioner:
         )
 
     async def _clear_selected_node(self, claim: Claim) -> None:
-        """Remove the selected node from the claim, so that the scheduler selects another."""
+        """Remove a PVC's selected-node annotation, so that the scheduler selects another node."""
         annotations = {k: v for k, v in claim.metadata.annotations.items() if k != rules.SELECTED_NODE}
         meta = msgspec.structs.replace(claim.metadata, annotations=annotations)
         await self._writer.update(msgspec.structs.replace(claim, metadata=meta))

@@ -138,7 +138,7 @@ def with_claim_ref(volume: Volume, claim: Claim) -> Volume:
 
 
 def with_volume(claim: Claim, volume: Volume) -> Claim:
-    """Return a copy of a claim that is bound to the volume."""
+    """Return a copy of a PersistentVolumeClaim that is bound to the given PersistentVolume."""
     annotations = dict(claim.metadata.annotations)
     if not claim.spec.volume_name:
         annotations[rules.BOUND_BY_CONTROLLER] = "yes"
@@ -216,10 +216,10 @@ def without_claim_ref(volume: Volume) -> Volume:
 
 
 def is_claim_in_use(pods: Sequence[core_v1.Pod], claim: Claim) -> bool:
-    """Return whether a scheduled pod that has not terminated uses this claim.
+    """Return whether a scheduled pod that has not terminated uses this PersistentVolumeClaim.
 
-    Unscheduled pods are ignored. While a claim is being deleted, they cannot be scheduled, so they cannot
-    start to use it.
+    Unscheduled pods are ignored. The scheduler does not place a pod whose claim is being deleted, so such a
+    pod cannot start to use the claim.
     """
     return any(
         key == key_of(claim) and (not ephemeral or rules.is_owned_by_pod(claim, pod))

@@ -17,7 +17,7 @@ VOLUME_FINALIZER = "kubernetes.io/pv-protection"
 
 
 class VolumeProtectionReconciler:
-    """Removes the finalizer of deleted claims and volumes once nothing uses them."""
+    """Removes the protection finalizer of deleted PVCs and PVs once nothing uses them."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
@@ -29,9 +29,10 @@ class VolumeProtectionReconciler:
         self._users = Index(self.pods, lambda pod: [key for key, _ in pod_claims(pod)])
 
     async def reconcile(self, key: Key) -> float | None:
-        """Remove the protection finalizer from one deleted claim or volume if it is no longer in use.
+        """Remove the protection finalizer from one deleted claim or volume that is no longer in use.
 
-        A key with a namespace identifies a claim. A key without one identifies a volume.
+        A key with a namespace identifies a PersistentVolumeClaim. A key without a namespace identifies a
+        PersistentVolume.
         """
         if key.namespace:
             await self._reconcile_claim(key)

@@ -1,5 +1,6 @@
-"""MQTT dashboards: retained JSON state, commands and Home Assistant discovery.
+"""Publishes cluster state to MQTT dashboards such as Home Assistant, and runs their commands.
 
-Start with `publisher`, which sends the messages that `plan` builds from Boards and workloads. `commands`
-handles messages in the other direction. See docs/dashboards.md for the topics.
+Start with the `publisher` module. It sends the retained JSON messages that the `plan` module builds from
+workloads and Boards (node health summaries). The `commands` module handles messages from dashboards. See
+docs/dashboards.md for the topics.
 """

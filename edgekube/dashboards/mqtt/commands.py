@@ -53,11 +53,11 @@ def plan_command(message: Message, board: Board | None, *, now: float) -> tuple[
         raise BadRequest(f"there is no {subject.kind} {subject.name} to {command}")
     if command == "reboot":
         if not board.is_online:
-            raise BadRequest(f"{subject.name} is not connected")
+            raise BadRequest(f"cannot reboot the node: {subject.name} is not connected")
         return NODES, {"metadata": {"annotations": {REBOOT_ANNOTATION: board.boot_id}}}
     unschedulable = BOOLEAN_PAYLOADS.get(message.payload.strip().lower())
     if unschedulable is None:
-        raise BadRequest("the payload must be true or false")
+        raise BadRequest("the payload must be true or false for the MQTT command cordon")
     return NODES, {"spec": {"unschedulable": unschedulable}}
 
 

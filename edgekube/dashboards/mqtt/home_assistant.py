@@ -84,7 +84,7 @@ def board_device(board: Board, state: JsonObject, *, topics: DashboardTopics) ->
 
     Args:
         board: The node's health summary.
-        state: The payload of the node's `state` topic. Each non-empty field becomes a Home Assistant entity.
+        state: The payload of the node's `state` topic. Only non-empty fields get a Home Assistant entity.
         topics: The MQTT topics of the cluster.
     """
     subject = TopicSubject(NODE, board.metadata.name)

@@ -86,9 +86,9 @@ class RetainedPublisher:
                     self.changed(subject)
 
     async def withdraw(self) -> None:
-        """Remove all of this publisher's retained messages from the MQTT broker, permanently.
+        """Permanently remove this publisher's retained dashboard messages from the MQTT broker.
 
-        The method returns when they are removed or when the connection is lost.
+        The method returns when the messages are removed or when the connection to the broker is lost.
         """
         self._is_withdrawn = True
         self._resend(self._subjects())

@@ -1,6 +1,7 @@
-"""Parse the brokers and users of MQTT dashboards, which are stored as Secrets in kube-system.
+"""Parse the MQTT broker settings and MQTT user accounts that dashboards use.
 
-The CLI imports this module, so it must work on every operating system.
+Both are stored as Secrets in kube-system. The CLI imports this module, so it must work on every operating
+system.
 """
 
 import base64
@@ -29,7 +30,7 @@ _ROUNDS = 101
 
 
 class InvalidSettings(EdgekubeError):
-    """A setting is invalid. The error message names it."""
+    """An MQTT setting for dashboards is invalid. The error message names the setting."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +63,7 @@ def decode_data(data: Mapping[str, str]) -> dict[str, str]:
 
 
 def parse_broker(values: Mapping[str, str]) -> BrokerSettings:
-    """Parse the data of a Secret of the type `BROKER_TYPE`.
+    """Parse the MQTT broker settings in the data of a Secret of the type `BROKER_TYPE`.
 
     Raises:
         InvalidSettings: A value is invalid.

@@ -38,7 +38,10 @@ FLEET = TopicSubject("fleet", "all")
 
 
 def split_topic(topic: str) -> tuple[TopicSubject, str]:
-    """Split an MQTT topic into the node or workload that it refers to and its last level."""
+    """Split a dashboard MQTT topic into its subject and its last level, such as "state".
+
+    The subject is the node or workload that the topic refers to.
+    """
     kind, name, leaf = topic.split("/")[-3:]
     return TopicSubject(kind, name), leaf
 
@@ -82,5 +85,8 @@ class DashboardTopics:
 
     @property
     def will(self) -> Message:
-        """The MQTT last will message, which marks the fleet as offline when the server disconnects."""
+        """The MQTT last will, which the broker publishes when the server's connection is lost.
+
+        The message marks the fleet as offline in dashboards.
+        """
         return Message(self.of(FLEET, "availability"), OFFLINE, retain=True)

@@ -37,7 +37,10 @@ class StaticFile:
     etag: str
 
     def answer(self, request: web.BaseRequest) -> web.Response:
-        """Return an HTTP response with the file, or 304 if the browser's cached copy is current."""
+        """Return an HTTP response with this static file of the web page.
+
+        The status is 304 if the browser's cached copy is current.
+        """
         headers = SECURITY_HEADERS | {
             "Content-Type": self.content_type,
             "ETag": self.etag,
@@ -52,7 +55,7 @@ class StaticFile:
 
 
 def load_files() -> Mapping[str, StaticFile]:
-    """Read all static files, and return them by URL path."""
+    """Read all static files of the web page, and return them keyed by URL path."""
     found = {}
     for path in FOLDER.rglob("*"):
         if path.suffix in TYPES:

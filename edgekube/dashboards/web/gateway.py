@@ -34,7 +34,7 @@ MAX_REQUESTS_PER_SESSION = 32
 
 
 class Sessions(Protocol):
-    """The interface of a store for sign-in codes and sessions."""
+    """The interface of a store for the web page's one-time sign-in codes and sessions."""
 
     async def sign_in(self, code: str, secret: str) -> bool:
         """Redeem a one-time sign-in code and start a session that `secret` identifies.
@@ -49,7 +49,7 @@ class Sessions(Protocol):
 
 
 class PageGateway:
-    """The HTTP request handler of the web page."""
+    """The HTTP handler that serves the dashboard web page and proxies its API requests."""
 
     def __init__(
         self,
@@ -100,7 +100,9 @@ class PageGateway:
         self._authenticated(request, user)
         renew_allowance(request, UNLIMITED)
         if self._in_flight[secret] >= MAX_REQUESTS_PER_SESSION:
-            return _error_response(429, "this session has too many concurrent requests")
+            return _error_response(
+                429, "this session has too many concurrent requests to the dashboard. Try again in a moment"
+            )
         self._in_flight[secret] += 1
         task = asyncio.create_task(self._call(request, user))
         try:
@@ -134,7 +136,13 @@ class PageGateway:
         cookie = secrets.token_hex(16)
         key = secrets.token_hex(16)
         if not (code.isascii() and await self._sessions.sign_in(code, f"{cookie}.{key}")):
-            return _error_response(401, "the sign-in link was already used or has expired")
+            return _error_response(
+                401,
+                (
+                    "the sign-in link was already used or has expired. Run edgekube dashboard to get a "
+                    "new link"
+                ),
+            )
         response = web.json_response({**self._facts, "key": key}, headers=SECURITY_HEADERS)
         lifetime = SESSION_SECONDS if request.secure else None
         response.set_cookie(

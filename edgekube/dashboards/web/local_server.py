@@ -31,7 +31,7 @@ class LaptopSessions:
         self._rotate_code()
 
     async def sign_in(self, code: str, secret: str) -> bool:
-        """Redeem the current one-time sign-in code and start a session.
+        """Redeem the web page's current one-time sign-in code and start a session.
 
         Return False if the code is wrong.
         """
@@ -42,7 +42,10 @@ class LaptopSessions:
         return True
 
     def user_of(self, secret: str) -> ClientConfig | None:
-        """Return the kubeconfig's credentials for a valid session, or None for any other secret."""
+        """Return the kubeconfig's credentials if `secret` identifies a valid web session.
+
+        Return None otherwise.
+        """
         return self._config if hashlib.sha256(secret.encode()).digest() in self._digests else None
 
     def _rotate_code(self) -> None:

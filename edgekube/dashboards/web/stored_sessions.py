@@ -58,7 +58,7 @@ class StoredSessions:
         self.informer = Informer(client, SECRETS, fields=f"metadata.namespace={NAMESPACE},type={TYPE}")
 
     async def create_link(self, user: str, groups: tuple[str, ...]) -> str:
-        """Create a sign-in link for a user, and return its one-time code.
+        """Create a link that signs a user in to the web page, and return its one-time code.
 
         Raises:
             StatusError: The API server rejected the request.
@@ -91,7 +91,10 @@ class StoredSessions:
         return True
 
     def user_of(self, secret: str) -> ClientConfig | None:
-        """Return credentials that impersonate the session's user, or None if the session is invalid."""
+        """Return credentials that impersonate the user of the web session that `secret` identifies.
+
+        Return None if the session is invalid.
+        """
         grant = self._read(self.informer.get(_key_of(SESSION, secret)))
         return (
             self._access._replace(impersonate=grant.user, impersonate_groups=grant.groups) if grant else None

@@ -1,6 +1,6 @@
-"""Prepares pods for CronJobs that are pinned to a node, so that the node can run them while offline.
+"""Prepares the pods of CronJobs that are pinned to a node, so that they can run offline.
 
-The hub creates each pod with a dry run and sends the result to the node in advance. A node therefore never
+The server creates each pod with a dry run and sends the result to the node in advance. A node therefore never
 runs a pod that admission would reject.
 """
 
@@ -49,7 +49,10 @@ MAX_POD_BYTES = 32 << 10
 
 
 def draft_pod(owner: batch_v1.CronJob) -> core_v1.Pod | None:
-    """Build the pod to submit to admission, or None if a node cannot run the CronJob alone."""
+    """Build the pod of a CronJob, so that it can be submitted to admission.
+
+    Return None if a node cannot run the CronJob without the control plane.
+    """
     job = owner.spec.job_template.spec
     if job is None or job.suspend or owner.metadata.deletion_timestamp or "@every" in owner.spec.schedule:
         return None
@@ -90,9 +93,9 @@ def schedule_of(owner: batch_v1.CronJob) -> CronSchedule:
 
 
 class CronPods:
-    """A controller that keeps one admitted pod in `pods` for each CronJob that is pinned to a node.
+    """A controller that prepares a pod for each CronJob that is pinned to a node.
 
-    Each pod has the namespace and name of its CronJob.
+    The pods have passed admission, and are stored in `pods` under the namespace and name of their CronJob.
     """
 
     def __init__(self, client: Client, informers: Informers) -> None:
@@ -107,10 +110,10 @@ class CronPods:
         self._cron_jobs.subscribe(self._changed)
 
     async def announce_synced(self) -> None:
-        """Set `pods.synced` when the initial pods are prepared, or after a short timeout.
+        """Set `pods.synced` once the pods of existing CronJobs are prepared, or after a timeout.
 
-        A node that resynchronized earlier would delete its prepared pods and their Secrets, and then receive
-        them again.
+        Nodes must not be resynchronized before that. They would delete their stored CronJob pods and Secrets,
+        only to receive them again.
         """
         await self._cron_jobs.synced.wait()
         expected_count = sum(draft_pod(each) is not None for each in self._cron_jobs)
@@ -120,7 +123,7 @@ class CronPods:
         self.pods.synced.set()
 
     async def reconcile(self, key: Key) -> float | None:
-        """Submit the pod of one CronJob to admission, and store the result in `pods`."""
+        """Run admission on a CronJob's pod with a dry run, and store the admitted pod in `pods`."""
         owner = self._cron_jobs.get(key)
         if owner is None or (desired_pod := draft_pod(owner)) is None:
             self.pods.delete(key)
@@ -144,7 +147,11 @@ class CronPods:
         return READMIT_SECONDS
 
     async def _admit(self, key: Key, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Create the pod with a dry run. Return the admitted pod, or None if it is rejected."""
+        """Submit a CronJob's pod to admission by creating it with a server-side dry run.
+
+        Returns:
+            The admitted pod, or None if the pod is rejected.
+        """
         body = msgspec.json.encode(pod)
         node = self._nodes.get(Key("", pod.spec.node_name))
         # A joining node can choose any unused name, so its other labels must match too.

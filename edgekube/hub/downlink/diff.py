@@ -1,4 +1,4 @@
-"""Computes the difference between the objects that a node should have and those that it has.
+"""Computes the difference between the API objects that a node should have and those it has.
 
 The functions in this module do no I/O.
 """

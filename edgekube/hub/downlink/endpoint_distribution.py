@@ -1,11 +1,11 @@
-"""Decides which nodes receive the endpoints of which Services (see `api.edge.endpoints_on_demand`).
+"""Decides which nodes receive the endpoints of which Services.
 
 The endpoints of a small Service that rarely changes are sent to all nodes. Any node can then reach the
-Service immediately, even if it is offline and has never used the Service.
+Service immediately, even if the node is offline and has never used the Service.
 
-A Service that is large, or has used up its budget of changes, is sent on demand. All nodes receive only a
-small sample of its endpoints, and only the nodes that use the Service receive the full list. Its changes then
-cause no traffic for the other nodes.
+The endpoints of a Service that is large or changes too often are sent on demand. All nodes receive a small
+sample of the endpoints, and only the nodes that use the Service receive the full list. Changes to the Service
+then cause no traffic for the other nodes. See `api.edge.endpoints_on_demand`.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -53,8 +53,10 @@ class _ServiceState:
 class EndpointDistribution:
     """Turns EndpointSlices into the endpoint objects that are sent to nodes.
 
-    `update` fills four caches. `shared` and `samples` are sent to all nodes. `parts` and `subscriptions` are
-    sent to individual nodes.
+    `update` fills four caches. All nodes receive `shared` (complete EndpointSlices) and `samples` (a few
+    endpoints of each large or often changing Service). `parts` splits the EndpointSlices of such a Service by
+    node. Each node receives the parts with its own endpoints. A node that uses the Service also receives all
+    other parts and the Service's entry in `subscriptions`.
 
     Args:
         slices: The cache of all EndpointSlices.
@@ -83,7 +85,7 @@ class EndpointDistribution:
             del self._used[node]
 
     def node_objects(self, node: str) -> dict[ObjectRef, str]:
-        """Return the versions of the endpoint objects that are sent specifically to this node."""
+        """Return the versions of the partial EndpointSlices and subscriptions that this node must receive."""
         desired = dict(self._hosted.get(node, ()))
         used = self._used.get(node, ())
         for key in map(key_of, self.subscriptions) if used is None else used:
@@ -98,7 +100,7 @@ class EndpointDistribution:
             now: The time on the monotonic clock, in seconds.
 
         Returns:
-            The seconds until the next call is due, or None if nothing is scheduled.
+            The seconds until this method must be called again, or None if nothing is scheduled.
         """
         changed = self._changed
         self._changed = {}
@@ -167,7 +169,11 @@ class EndpointDistribution:
         self._notify_users(service)
 
     def _settle(self, service: Key, now: float) -> None:
-        """Renew the sample of a Service that has stopped changing, or send it to all nodes again."""
+        """Update what all nodes receive of a Service whose endpoints have stopped changing.
+
+        If the Service is small again, all nodes receive its full endpoint list. Otherwise, they receive a new
+        sample of its endpoints.
+        """
         state = self._services[service]
         sample = self.samples.get(service)
         slices = state.slices.values()
@@ -187,7 +193,7 @@ class EndpointDistribution:
             self.samples.set(sample_of(service, slices))
 
     def _update_parts(self, state: _ServiceState, key: Key, *, old: Slice | None, new: Slice | None) -> None:
-        """Update the per-node parts of one EndpointSlice."""
+        """Update the partial copies of an EndpointSlice, each of which lists one node's endpoints."""
         if state.parts is None:
             return
         before = by_node(old)

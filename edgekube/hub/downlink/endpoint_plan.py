@@ -1,6 +1,7 @@
-"""Splits EndpointSlices into per-node parts and samples, for Services that are sent on demand.
+"""Splits the EndpointSlices of Services that are too large or busy to send to every node.
 
-The functions in this module do no I/O.
+The results are one partial slice for each node, and a small sample of the endpoints. The functions in this
+module do no I/O.
 """
 
 from collections.abc import Iterable
@@ -27,7 +28,7 @@ def by_node(endpoint_slice: Slice | None) -> dict[str, list[discovery_v1.Endpoin
 
 
 def part_key(slice_key: Key, node: str) -> Key:
-    """Return the key of the partial slice that holds the endpoints on one node."""
+    """Return the key of the partial copy of an EndpointSlice that lists only one node's pods."""
     return Key(slice_key.namespace, f"{slice_key.name}{PER_NODE_MARKER}{quote(node, safe='')}")
 
 
@@ -53,14 +54,15 @@ def part_of(endpoint_slice: Slice, node: str, endpoints: Iterable[discovery_v1.E
 
 
 def is_small(slices: Iterable[Slice]) -> bool:
-    """Return True if a Service has no more endpoints than fit in a sample."""
+    """Return True if a Service has at most `SAMPLE_ENDPOINTS` endpoints. An empty slice counts as one."""
     return sum(len(endpoint_slice.endpoints) or 1 for endpoint_slice in slices) <= SAMPLE_ENDPOINTS
 
 
 def sample_of(service: Key, slices: Iterable[Slice]) -> EndpointSample:
-    """Select a sample of a Service's ready endpoints.
+    """Select a limited number of a Service's ready endpoints as a sample.
 
-    The oldest endpoints of each slice come first, and IPv4 and IPv6 slices alternate.
+    The oldest endpoints of each EndpointSlice are selected first. The selection alternates between IPv4 and
+    IPv6 EndpointSlices.
     """
     ordered = sorted(slices, key=lambda whole: whole.metadata.name)
     family_counts: dict[str, int] = {}

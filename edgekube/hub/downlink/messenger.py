@@ -1,4 +1,7 @@
-"""Queues the messages for a node that do not contain objects: notices, replies and confirmations."""
+"""Queues the messages to a node that do not contain API objects.
+
+These are notifications, replies to the node's requests, and confirmations of the node's reports.
+"""
 
 from collections.abc import Iterable
 
@@ -8,19 +11,29 @@ from edgekube.transport.wire import MessageKind, Reply
 
 
 class NodeMessenger:
-    """Adds messages to a node's session. `Downlink` sends them after any objects that are due."""
+    """Queues the messages to a node that do not contain API objects.
+
+    These are notifications, replies to the node's requests, and confirmations of the node's reports. The
+    `Downlink` publisher sends them after any API objects that are waiting to be sent to the node.
+    """
 
     def __init__(self, sessions: NodeSessions, downlink: Downlink) -> None:
         self._sessions = sessions
         self._downlink = downlink
 
     def notify(self, node: str, message: tuple[MessageKind, object]) -> None:
-        """Send a message with an empty body to a node, which may be connected to the hub of another cell."""
+        """Send a message with an empty body to a node.
+
+        The message also reaches a node that is connected to another of the cluster's MQTT brokers.
+        """
         self._sessions.elsewhere.notify(node, message[0])
         self.send(node, message)
 
     def send(self, node: str, message: tuple[MessageKind, object]) -> None:
-        """Send a message to a node that has a session with this hub, unless an equal message is waiting."""
+        """Send a message to a node, unless an equal message is already queued for it.
+
+        Do nothing if the node has no session with this server.
+        """
         session = self._sessions.get(node)
         if session is None:
             return
@@ -44,7 +57,10 @@ class NodeMessenger:
             self._downlink.send_now(node)
 
     def mark_written(self, node: str, seqs: Iterable[int]) -> None:
-        """Confirm the reports with these sequence numbers, so that the node stops repeating them."""
+        """Confirm to a node that its reports were processed, so that it stops resending them.
+
+        `seqs` holds the sequence numbers of the node's messages that carried the reports.
+        """
         session = self._sessions.get(node)
         written = set(seqs)
         if session is not None and written:

@@ -1,6 +1,6 @@
-"""Computes the objects that are specific to each node.
+"""Computes the API objects that are sent to individual nodes instead of being broadcast.
 
-These are the node's pods, the objects that those pods refer to, network policies and endpoints.
+These are a node's pods, the objects that those pods refer to, network policies and endpoints.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -116,7 +116,12 @@ class NodeObjects:
         self._caches |= {SLICES: self.endpoints.parts, SUBSCRIPTIONS_PATH: self.endpoints.subscriptions}
 
     def deltas(self, diff: ObjectDiff, desired: Mapping[ObjectRef, str]) -> Iterable[ObjectDelta]:
-        """Yield the changed and removed objects of a diff in the form that is sent to a node."""
+        """Yield an `ObjectDelta` message entry for each API object that a node must update or delete.
+
+        Args:
+            diff: The references to the changed objects and to the removed objects.
+            desired: The version of each object that the node should have.
+        """
         for ref in diff.changed:
             obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
             if obj is not None:
@@ -125,7 +130,7 @@ class NodeObjects:
             yield ObjectDelta(ref.path, ref.namespace, ref.name, "", b"")
 
     def versions(self, node: str) -> dict[ObjectRef, str]:
-        """Return the version of each node-specific object that the node should have."""
+        """Return the version of each API object that a node needs and that is not broadcast."""
         desired = self.endpoints.node_objects(node)
         pods = self._pods_by_node.of(node)
         cron_pods = self._cron_pods_by_node.of(node)
@@ -166,10 +171,10 @@ class NodeObjects:
                     yield ObjectRef(TRUST_BUNDLES_PATH, *key_of(bundle))
 
     def _claim_dependencies(self, node: str, claim: core_v1.PersistentVolumeClaim) -> Iterable[ObjectRef]:
-        """Yield references to a claim's volume and to the objects needed to mount it.
+        """Yield references to a PVC's PersistentVolume and to the objects needed to mount it.
 
-        Any user can name another user's volume in a claim, so the Secrets and the VolumeAttachment are
-        included only if the volume is bound to this claim.
+        Any user can name another user's volume in a PVC. The volume's Secrets and VolumeAttachment are
+        therefore included only if the volume is bound to this PVC.
         """
         yield ObjectRef(VOLUMES, "", claim.spec.volume_name)
         volume = self._caches[VOLUMES].get(Key("", claim.spec.volume_name))
@@ -184,7 +189,10 @@ class NodeObjects:
             desired[ref] = self._versions.version(ref, obj)
 
     def _has_volume_data(self, node: str, volume: core_v1.PersistentVolume) -> bool:
-        """Return True if the volume's data is on this node, which must then delete it."""
+        """Return True if a PersistentVolume's data is stored on this node.
+
+        That node is responsible for deleting the data.
+        """
         found = self._nodes.get(Key("", node))
         return (
             found is not None
@@ -208,7 +216,10 @@ class NodeObjects:
         return lambda obj: self._nodes_using(ObjectRef(path, *key_of(obj)))
 
     def _nodes_using(self, ref: ObjectRef) -> set[str]:
-        """Return the nodes that receive an object, through their pods or because all nodes do."""
+        """Return the nodes that receive an API object.
+
+        A node receives the object if one of its pods uses it, or if the object is sent to all nodes.
+        """
         users = {pod.spec.node_name for pod in self._pods_referencing(ref)}
         users.update(*map(self._nodes_of_volume, self._volumes_by_secret.of(ref)))
         return users | self._node_names() if ref == DNS_CONFIG_MAP else users

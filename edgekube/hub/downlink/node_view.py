@@ -51,7 +51,7 @@ AGENT_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/", "e
 
 
 def _pod(pod: core_v1.Pod) -> core_v1.Pod:
-    """Return the pod without the parts of its status that its node reports."""
+    """Return a copy of the pod without the status fields that the pod's own node reports."""
     status = pod.status
     other_conditions = tuple(
         core_v1.PodCondition(type=c.type, status=c.status)
@@ -72,7 +72,11 @@ def is_same_to_node(old: core_v1.Pod, new: core_v1.Pod) -> bool:
 
 
 def _node(node: core_v1.Node) -> core_v1.Node:
-    """Reduce a Node to its addresses, pod CIDRs, metadata and signs of removal."""
+    """Reduce a Node to the fields that agents need.
+
+    These are its addresses, pod CIDRs and metadata, and the fields that show that it is cordoned or being
+    removed.
+    """
     meta = node.metadata
     return core_v1.Node(
         metadata=meta_v1.ObjectMeta(
@@ -97,9 +101,9 @@ def _node(node: core_v1.Node) -> core_v1.Node:
 
 
 def _trim_metadata(obj: Any) -> Any:
-    """Limit the metadata of a Service or EndpointSlice.
+    """Limit the size of the metadata of a Service or EndpointSlice.
 
-    Every node stores these objects, regardless of which user created them.
+    Every node stores these objects, so any user who can create them could otherwise waste space on all nodes.
     """
     meta = obj.metadata
     trimmed = replace(
@@ -113,7 +117,10 @@ def _trim_metadata(obj: Any) -> Any:
 
 
 def _limit_size(pairs: Mapping[str, str]) -> dict[str, str]:
-    """Return the entries that fit in `MAX_METADATA_CHARACTERS`, preferring `AGENT_PREFIXES`."""
+    """Return as many labels or annotations as fit in `MAX_METADATA_CHARACTERS`.
+
+    Keys that start with one of `AGENT_PREFIXES` are kept first.
+    """
     kept = {}
     remaining = MAX_METADATA_CHARACTERS
     for name in sorted(pairs, key=lambda name: not name.startswith(AGENT_PREFIXES)):
@@ -144,7 +151,7 @@ def _namespace(namespace: core_v1.Namespace) -> core_v1.Namespace:
 
 
 def _trust_bundle(bundle: certificates_v1.ClusterTrustBundle) -> TrustBundle:
-    """Reduce a ClusterTrustBundle to its name, labels, signer and bare certificates."""
+    """Reduce a ClusterTrustBundle to its name, labels, signer name and certificates."""
     return TrustBundle(
         metadata=_name_and_labels(bundle.metadata),
         signer_name=bundle.spec.signer_name,
@@ -154,7 +161,10 @@ def _trust_bundle(bundle: certificates_v1.ClusterTrustBundle) -> TrustBundle:
 
 @lru_cache(2)
 def _anchors(pem: str) -> tuple[str, ...]:
-    """Parse a PEM bundle. The result is cached, because a changed bundle is sent to many nodes."""
+    """Split a PEM trust bundle into its certificates.
+
+    The result is cached, because a changed bundle is sent to many nodes.
+    """
     return tuple(each.pem for each in read_certificates(pem))
 
 
@@ -196,12 +206,15 @@ VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {
 
 @dataclass(slots=True)
 class ViewVersions:
-    """Caches the content version of each object by its resourceVersion, which never repeats."""
+    """Caches the content hash of each API object until the object's resourceVersion changes."""
 
     _known: dict[ObjectRef, tuple[str, str]] = field(default_factory=dict)
 
     def version(self, ref: ObjectRef, obj: Object) -> str:
-        """Return the content version of `obj`, computing it only if the object has changed."""
+        """Return the hash of the fields of `obj` that matter to nodes.
+
+        The hash is cached, and is computed again only if the object has changed.
+        """
         resource_version = obj.metadata.resource_version
         known = self._known.get(ref)
         if known is None or known[0] != resource_version:
@@ -209,7 +222,7 @@ class ViewVersions:
         return known[1]
 
     def keep(self, ref: ObjectRef, old: Object, *, new: Object) -> None:
-        """Keep the cached version after a change that does not matter to nodes.
+        """Keep an object's cached content hash after a change that does not matter to nodes.
 
         Args:
             ref: The object's reference.
@@ -221,7 +234,7 @@ class ViewVersions:
             self._known[ref] = (new.metadata.resource_version, known[1])
 
     def forget(self, ref: ObjectRef) -> None:
-        """Remove the cached version of a deleted object."""
+        """Remove the cached content hash of a deleted API object."""
         self._known.pop(ref, None)
 
 

@@ -1,8 +1,8 @@
-"""Requests the status of pods that the server marked as not Ready, once their node is Ready again.
+"""Requests the status of pods that the server marked as not Ready during a node's outage.
 
-An agent reports a pod's status only when it changes. From the agent's point of view, nothing changed while
-its node was offline, so these pods would otherwise never become Ready again. The mark is stored in the pod,
-and therefore this also works after a restart of the server.
+The request is sent once the node is Ready again. An agent reports a pod's status only when it changes. From
+the agent's point of view nothing changed during the outage, so these pods would otherwise never become Ready
+again. The server's mark is stored in the Pod object, so this also works after a restart of the server.
 """
 
 from collections.abc import Callable, Iterable
@@ -30,9 +30,10 @@ def _node_if_marked(pod: core_v1.Pod) -> Iterable[str]:
 
 
 class PodStatusRequests:
-    """Requests pod statuses, and repeats the request with a growing delay while marked pods remain.
+    """Requests from agents the status of pods that the server marked as not Ready.
 
-    The keys of the work queue are node names.
+    The request is repeated with a growing delay while such pods remain. The keys of the work queue are node
+    names.
     """
 
     def __init__(
@@ -55,16 +56,20 @@ class PodStatusRequests:
         self.controller.wait_for(self._nodes)
 
     def trigger(self, node: str) -> None:
-        """Request the status of a node's marked pods soon, if it has any.
+        """Schedule a request for the status of a node's pods that the server marked as not Ready.
 
-        The hub calls this method when the node connects.
+        This method is called when the node connects. It does nothing if the node has no such pods.
         """
         self._retries.forget(node)
         if self._marked_on.count(node):
             self.controller.queue.add_within(node, BATCH_SECONDS)
 
     async def reconcile(self, node: str) -> float | None:
-        """Request the status of a node's marked pods. Return the seconds until the next request."""
+        """Request the status of a node's pods that the server marked as not Ready.
+
+        Returns:
+            The seconds until the next request, or None if no further request is needed.
+        """
         if not self._sessions.is_connected(node) or outage_of(self._nodes.get(Key("", node))):
             return None
         uids = tuple(pod.metadata.uid for pod in self._marked_on.of(node))

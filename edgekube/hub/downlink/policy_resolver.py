@@ -36,7 +36,7 @@ from edgekube.node_state.network_policy import (
 
 
 class _PeerPod(NamedTuple):
-    """The node, IP addresses and ports of a pod that matches a peer query."""
+    """The node, IP addresses and ports of a pod that matches a NetworkPolicy's peer selector."""
 
     node: str
     addresses: tuple[str, ...]
@@ -44,8 +44,9 @@ class _PeerPod(NamedTuple):
 
 
 class NetworkPolicyResolver:
-    """Watches NetworkPolicies, Namespaces and pods, and keeps the PeerSlices in `slices` up to date.
+    """Resolves the peer selectors of NetworkPolicies to pod addresses.
 
+    It watches NetworkPolicies, Namespaces and pods, and stores the results as PeerSlice objects in `slices`.
     It calls `node_changed(node)` when the policies of a node may have changed.
     """
 
@@ -89,7 +90,10 @@ class NetworkPolicyResolver:
         self._namespaces.subscribe(self._namespace_changed)
 
     def node_objects(self, node: str, pods: tuple[core_v1.Pod, ...]) -> dict[ObjectRef, str]:
-        """Return the versions of the policies, Namespaces and PeerSlices that a node's pods need."""
+        """Return the version of each object that a node needs to enforce its pods' NetworkPolicies.
+
+        These are the NetworkPolicies, Namespaces and PeerSlices (the addresses of the allowed peer pods).
+        """
         desired: dict[ObjectRef, str] = {}
         query_names: set[str] = set()
         namespaces = {pod.metadata.namespace for pod in pods}
@@ -109,7 +113,7 @@ class NetworkPolicyResolver:
         return desired
 
     def nodes_using(self, peer_slice: Any) -> set[str]:
-        """Return the nodes that enforce a policy that uses this PeerSlice."""
+        """Return the nodes whose NetworkPolicies need the peer pod addresses in `peer_slice`."""
         return {
             node
             for key in self._policies_by_query.get(peer_slice.query, ())
@@ -208,9 +212,10 @@ class NetworkPolicyResolver:
                 self._count_selected(pod, count)
 
     def _count_selected(self, pod: core_v1.Pod, count: int) -> None:
-        """Add `count` to the pod's node in every policy that selects the pod.
+        """Adjust by `count` how many pods on this pod's node each matching NetworkPolicy selects.
 
-        The node needs no notification here, because the pod's own change already triggers one.
+        The node needs no notification here, because the change of the pod itself already triggers a
+        notification.
         """
         namespace = pod.metadata.namespace
         node = _node_name(pod)
@@ -222,7 +227,7 @@ class NetworkPolicyResolver:
                     del counts[node]
 
     def _update_matches(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
-        """Update the results of all peer queries after a pod has changed."""
+        """Update which NetworkPolicy peer selectors match a pod, after the pod has changed."""
         matches: dict[tuple[str, int, Key], _PeerPod | None] = {}
         for pod in (old, new):
             if pod is not None:
@@ -241,7 +246,10 @@ class NetworkPolicyResolver:
             self._publish_slice(name, bucket)
 
     def _match(self, query: PeerQuery, pod: core_v1.Pod) -> _PeerPod | None:
-        """Return the pod's peer data, or None if it does not match the query or has no IP address."""
+        """Return a pod's node, addresses and ports if it matches a NetworkPolicy's peer selector.
+
+        Return None if the pod does not match or has no IP address.
+        """
         addresses = addresses_of(pod)
         meta = pod.metadata
         if not addresses or not is_policy_target(pod) or is_mirror_pod(pod):
@@ -255,7 +263,10 @@ class NetworkPolicyResolver:
         return _PeerPod(_node_name(pod), addresses, ports) if ports else None
 
     def _publish_slice(self, name: str, bucket: int) -> None:
-        """Publish the PeerSlice of one bucket, or delete it if the bucket is empty."""
+        """Publish the addresses of one group of pods that match a NetworkPolicy's peer selector.
+
+        Each group (`bucket`) is published as one PeerSlice object, which is deleted when the group is empty.
+        """
         pods = self._matches[name][bucket]
         ref = ObjectRef(PEER_SLICES_PATH, "", _slice_name(name, bucket))
         if not pods:

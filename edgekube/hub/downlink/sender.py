@@ -1,7 +1,8 @@
-"""Sends each node the objects that it needs, as changes or as the snapshot that answers a resync.
+"""Sends each node the API objects that it needs.
 
-Objects that every node needs, such as Nodes and Services, are broadcast on one topic. All other objects are
-sent on the topic of each node that needs them. `hub.sessions.resync_state` explains the protocol.
+A node normally receives only changes. When it requests a resynchronization, it receives a snapshot. Objects
+that every node needs, such as Nodes and Services, are broadcast on one MQTT topic. All other objects are sent
+on the topic of each node that needs them. `hub.sessions.resync_state` explains the protocol.
 """
 
 import asyncio
@@ -67,7 +68,11 @@ BROADCAST_RESOURCES: tuple[AnyResource, ...] = (
 
 
 class Downlink:
-    """Publishes all messages to nodes. The keys of its queue are node names, ALL_NODES and ENDPOINTS."""
+    """Publishes all messages from the server to nodes.
+
+    Each key in its work queue is a node name, ALL_NODES (for broadcasts) or ENDPOINTS (for EndpointSlice
+    changes).
+    """
 
     def __init__(
         self,
@@ -96,7 +101,11 @@ class Downlink:
         self._subscribe(informers)
 
     async def reconcile(self, key: str) -> float | None:
-        """Send the messages that are due for `key`. Return the seconds until the next attempt, if any."""
+        """Send the pending messages for `key`, which is a node name, ALL_NODES or ENDPOINTS.
+
+        Returns:
+            The seconds until the next attempt, or None if no further attempt is needed.
+        """
         if not self._has_started:
             # The initial objects are not broadcast, because every node receives them in its snapshot.
             self._has_started = True
@@ -111,17 +120,20 @@ class Downlink:
                 await self._sync_node(key, session)
         except Disconnected as error:
             # The hub must retry. The node may still be connected, and then it does not request a resync.
-            log.info("sending to %s failed and will be retried: %s", key or "all nodes", error)
+            log.info("sending objects to %s failed and will be retried: %s", key or "all nodes", error)
             return self._resends.next(key)
         self._resends.forget(key)
         return None
 
     def send_now(self, node: str) -> None:
-        """Schedule the messages that are due for a node."""
+        """Schedule the sending of a node's pending messages."""
         self.controller.queue.add(node)
 
     def send_soon(self, key: str) -> None:
-        """Schedule messages that are not urgent. In a large fleet, they are delayed and sent in batches."""
+        """Schedule the sending of non-urgent messages to nodes.
+
+        In a large fleet, these messages are delayed and sent in batches.
+        """
         self.controller.add_batched(key, len(self._nodes))
 
     def set_used(self, node: str, used: UsedServices) -> None:
@@ -130,13 +142,20 @@ class Downlink:
         self._node_changed(node, 0)
 
     async def broadcast_hello(self) -> None:
-        """Broadcast HELLO, which shows nodes the current epoch and whether they have missed a broadcast."""
+        """Broadcast a HELLO message, from which nodes detect that they have missed messages.
+
+        The message carries the broadcast sequence number and the epoch, which identifies the server's current
+        connection to the MQTT broker.
+        """
         await self._publish(
             self._topics.broadcast, [self._sessions.broadcast_sender.encode(MessageKind.HELLO)]
         )
 
     async def send_probe(self, node: str, session: NodeSession) -> None:
-        """Send an empty OBJECTS message. If the node missed the previous message, it now detects the gap."""
+        """Send a node an empty OBJECTS message, so that it can detect a lost message.
+
+        If the node missed the previous message, it sees a gap in the sequence numbers.
+        """
         session.sync = resync_state.probe_sent(session.sync)
         await self._send_acknowledged(
             node, session, [session.sender.encode(MessageKind.OBJECTS, Objects(()))]
@@ -179,7 +198,11 @@ class Downlink:
         session.known_versions = desired
 
     def _encode_snapshot(self, session: NodeSession, request: Resync) -> list[bytes]:
-        """Return the messages that answer a resync. The node deletes the objects that the digest omits."""
+        """Return the messages that bring a node's API objects up to date after its resync request.
+
+        The last message lists the hash buckets of broadcast objects that already match, and the remaining
+        objects that the node should have. The node deletes every object that neither list covers.
+        """
         sender = session.sender
         desired = session.known_versions
         equal_buckets, shared = self._shared.compare(request.checksums)
@@ -220,14 +243,18 @@ class Downlink:
         self._has_lost_broadcast = False
 
     async def _send_acknowledged(self, node: str, session: NodeSession, payloads: Sequence[bytes]) -> None:
-        """Publish messages that the node must acknowledge once they are on its disk."""
+        """Publish messages to a node, which must acknowledge them after writing them to its disk."""
         if payloads:
             now = asyncio.get_running_loop().time()
             session.sync = resync_state.objects_sent(session.sync, session.sender.seq, now=now)
             await self._publish(self._topics.to_node(node), payloads)
 
     async def _publish(self, topic: str, payloads: Sequence[bytes]) -> None:
-        """Start publishing all payloads at once, so that a later broadcast cannot overtake a snapshot."""
+        """Publish MQTT messages on a topic.
+
+        All of them are started at once, so that a later broadcast cannot overtake a node's snapshot of
+        objects.
+        """
         sending = (self._transport.publish(Message(topic, payload)) for payload in payloads)
         for error in await asyncio.gather(*sending, return_exceptions=True):
             if error is not None:

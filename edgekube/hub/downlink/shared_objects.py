@@ -1,4 +1,4 @@
-"""Tracks the objects that are broadcast to all nodes, and encodes each of them only once."""
+"""Tracks the API objects that are broadcast to all nodes, and encodes each object only once."""
 
 from collections.abc import Mapping
 
@@ -11,7 +11,7 @@ from edgekube.transport.wire import ObjectDelta
 
 
 class SharedObjects:
-    """Holds the objects that have been broadcast, and the changes that are waiting for a broadcast.
+    """Holds the API objects that were broadcast to all nodes, and the changes not yet broadcast.
 
     The objects are grouped into buckets with checksums (see `transport.digest`). The cost of a change does
     not depend on the number of objects.
@@ -23,7 +23,10 @@ class SharedObjects:
         self._sums = [0] * BUCKETS
 
     def follow(self, path: str, cache: Lister[Object]) -> None:
-        """Subscribe to a cache, so that its objects are broadcast under the resource path `path`."""
+        """Subscribe to an informer's cache, so that its API objects are broadcast to all nodes.
+
+        `path` is the resource path of the objects, such as `v1/services`.
+        """
 
         def changed(old: Object | None, new: Object | None) -> None:
             if obj := new or old:
@@ -32,7 +35,7 @@ class SharedObjects:
         cache.subscribe(changed)
 
     def take_changes(self) -> list[ObjectDelta]:
-        """Return the changes since the last call, and record them as broadcast."""
+        """Return the API objects that changed since the last call, and mark them as broadcast."""
         changed = self._changed
         self._changed = {}
         deltas = (
@@ -44,14 +47,16 @@ class SharedObjects:
         return [delta for delta in deltas if self._store(delta)]
 
     def is_pending(self, ref: ObjectRef) -> bool:
-        """Return True if a new object is waiting for its first broadcast."""
+        """Return True if a new API object has not been broadcast to the nodes yet."""
         return ref in self._changed and str(ref) not in self._buckets.get(bucket_of(str(ref)), ())
 
     def compare(self, checksums: bytes) -> tuple[bytes, Mapping[str, ObjectDelta]]:
-        """Compare a node's bucket checksums with those of the broadcast objects.
+        """Find the broadcast API objects that may be out of date on a node.
+
+        The objects are grouped into hash buckets, and `checksums` holds the node's checksum for each bucket.
 
         Returns:
-            The numbers of the buckets that match, and the objects that are in no matching bucket, by key.
+            The numbers of the buckets whose checksums match, and all objects outside these buckets by key.
         """
         equal = equal_buckets(checksums, self._sums)
         others: dict[str, ObjectDelta] = {}
@@ -60,7 +65,11 @@ class SharedObjects:
         return equal, others
 
     def _store(self, delta: ObjectDelta) -> bool:
-        """Store a change and update its bucket's checksum. Return False if the version is unchanged."""
+        """Store a changed API object, and update the checksum of the hash bucket that contains it.
+
+        Returns:
+            False if this version of the object was already stored.
+        """
         key = delta.key
         bucket = bucket_of(key)
         objects = self._buckets.setdefault(bucket, {})

@@ -1,6 +1,7 @@
-"""Starts a new epoch whenever the hub has connected to the broker, and announces it to all nodes.
+"""Notifies all nodes whenever the server has connected to the MQTT broker.
 
-An epoch identifies one period in which the hub is connected. Sequence numbers restart in each epoch.
+Each period in which the server is connected has an ID, called an epoch. The sequence numbers of messages
+restart in each epoch.
 """
 
 import asyncio
@@ -19,10 +20,11 @@ HELLO_INTERVAL_SECONDS = 60
 
 
 class EpochAnnouncer:
-    """Follows the hub's own connections to the broker, and broadcasts HELLO.
+    """Tracks the server's own connections to the MQTT broker, and broadcasts HELLO messages.
 
-    Messages in both directions may be lost while one of the connections is down. When a node sees a new
-    epoch, it requests a resync and repeats its reports.
+    Messages in both directions may be lost while one of the connections is down. Each HELLO carries an ID
+    (the epoch) that changes when the server reconnects. When a node sees a new epoch, it requests a resync
+    and repeats its reports.
     """
 
     def __init__(
@@ -45,18 +47,23 @@ class EpochAnnouncer:
 
     @property
     def is_connected(self) -> bool:
-        """Whether all of the hub's connections to the broker are up."""
+        """Whether all of the server's connections to the MQTT broker are up."""
         return self._connected.is_set()
 
     async def run(self) -> None:
-        """Broadcast HELLO for each new epoch. Repeat it regularly, so that nodes detect a lost broadcast."""
+        """Broadcast a HELLO message to all nodes after each new connection to the MQTT broker.
+
+        The message is also repeated regularly, so that nodes can detect a lost broadcast.
+        """
         while True:
             await self._connected.wait()
             epoch = self._sessions.epoch
             try:
                 await self._downlink.broadcast_hello()
             except Disconnected as error:
-                log.info("cannot broadcast HELLO: %s", error)
+                log.info(
+                    "cannot broadcast the HELLO message that announces this server to all nodes: %s", error
+                )
             for _ in range(HELLO_INTERVAL_SECONDS):
                 await asyncio.sleep(1)
                 if epoch != self._sessions.epoch:

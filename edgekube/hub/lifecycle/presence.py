@@ -1,4 +1,4 @@
-"""Reacts to nodes that connect and disconnect."""
+"""Updates the server's state when nodes connect to or disconnect from the MQTT broker."""
 
 import asyncio
 import logging
@@ -42,13 +42,13 @@ class NodePresence:
         self._tasks = tasks
 
     def is_connected(self, node: str) -> bool:
-        """Return whether a node is connected to this hub or to the hub of another cell (broker)."""
+        """Return whether a node is connected to any of the cluster's MQTT brokers."""
         has_session = self._sessions.is_connected(node) or bool(self._sessions.elsewhere.cells_of(node))
         # Messages that were in transit when a Node was deleted can still create a session.
         return has_session and self._nodes.get(Key("", node)) is not None
 
     def node_connected(self, node: str) -> None:
-        """Update the status and the Lease of a node that has sent its first message after an interruption."""
+        """Update the Node status and the Lease of a node that has just connected or reconnected."""
         log.info("node %s connected", node)
         self._node_reports.trigger(node)
         self._pod_status_requests.trigger(node)
@@ -62,7 +62,7 @@ class NodePresence:
         self._node_reports.trigger(node)
 
     def will_received(self, message: Message) -> None:
-        """Handle a node's will message, with which the broker reports a broken connection."""
+        """Handle a node's MQTT will message, which the broker sends when the connection breaks."""
         node = node_of(message.topic)
         session = self._sessions.get(node)
         if session is not None and session.connectivity is NodeConnectivity.CONNECTED:
@@ -76,9 +76,10 @@ class NodePresence:
         self._node_reports.trigger(node, after=RECONNECT_GRACE_SECONDS)
 
     def ignore_recent_wills(self) -> None:
-        """Treat nodes whose will has just arrived as connected, until the reconnect timeout expires.
+        """Treat nodes whose MQTT will message has just arrived as still connected.
 
-        Mosquitto publishes the wills of all clients when it shuts down, although the nodes are healthy.
+        Mosquitto publishes the will messages of all clients when it shuts down, although the nodes are
+        healthy. The nodes count as connected until the timeout for reconnecting expires.
         """
         now = asyncio.get_running_loop().time()
         for _node, session in self._sessions:

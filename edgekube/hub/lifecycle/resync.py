@@ -1,4 +1,7 @@
-"""Applies the messages of nodes and changes of Node objects to the state machine in `resync_state`."""
+"""Updates each node's sync state when the node sends a message or its Node object changes.
+
+The state machine is defined in `resync_state`.
+"""
 
 from edgekube.api.types import core_v1
 from edgekube.hub.downlink.sender import Downlink
@@ -9,7 +12,7 @@ from edgekube.transport.wire import Ack, Envelope, Resync, UsedServices
 
 
 class ResyncHandler:
-    """Records which objects each node has and needs. `Downlink` then sends the difference."""
+    """Records which API objects each node has and needs, so that `Downlink` can send the rest."""
 
     def __init__(self, sessions: NodeSessions, downlink: Downlink, *, mark_written: MarkWritten) -> None:
         self._sessions = sessions
@@ -17,25 +20,32 @@ class ResyncHandler:
         self._mark_written = mark_written
 
     def resync_received(self, node: str, _envelope: Envelope, request: Resync) -> None:
-        """Schedule a snapshot for a node."""
+        """Handle a node's resync request by scheduling a snapshot of the API objects that it needs."""
         session = self._sessions.get_or_create(node)
         session.sync = resync_state.resync_requested(session.sync, request)
         self._downlink.set_used(node, request.used)
         self._downlink.send_now(node)
 
     def ack_received(self, node: str, _envelope: Envelope, ack: Ack) -> None:
-        """Record an acknowledgment, unless it belongs to an earlier epoch of the hub."""
+        """Record that a node has acknowledged the messages that it was sent.
+
+        The acknowledgment is ignored if it refers to messages from before the server last connected to the
+        MQTT broker.
+        """
         session = self._sessions.get_or_create(node)
         if ack.epoch == session.sender.epoch:
             session.sync = resync_state.ack_received(session.sync, ack.node_seq)
 
     def used_services_received(self, node: str, envelope: Envelope, used: UsedServices) -> None:
-        """Record the Services whose endpoints a node needs, and confirm the message."""
+        """Record which Services' endpoints a node needs, and acknowledge the node's message."""
         self._downlink.set_used(node, used)
         self._mark_written(node, (envelope.seq,))
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        """End the session of a deleted Node, or answer a request that was waiting for a new Node."""
+        """End a node's session when its Node object is deleted.
+
+        When a Node object is created, answer any resync request that the node sent before the object existed.
+        """
         if new is None and old is not None:
             self._sessions.remove(old.metadata.name)
             self._downlink.set_used(old.metadata.name, UsedServices(()))

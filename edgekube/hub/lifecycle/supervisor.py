@@ -1,4 +1,4 @@
-"""Checks all node sessions periodically."""
+"""Periodically expires the sessions of nodes that did not reconnect, and renews node Leases."""
 
 import asyncio
 import logging
@@ -24,7 +24,11 @@ STALL_SECONDS = 5.0
 
 
 class SessionSupervisor:
-    """Expires the sessions of nodes that did not reconnect, renews Leases, and sends probes."""
+    """Runs the periodic checks on the sessions of all nodes.
+
+    It expires the sessions of nodes that did not reconnect, and renews node Leases. It also sends an empty
+    message to each node whose acknowledgment is overdue, so that the node can detect lost messages.
+    """
 
     def __init__(
         self,
@@ -44,7 +48,7 @@ class SessionSupervisor:
         self._downlink = downlink
 
     async def run(self) -> None:
-        """Check the sessions every CHECK_INTERVAL_SECONDS until canceled."""
+        """Run the checks on all node sessions every CHECK_INTERVAL_SECONDS until canceled."""
         loop = asyncio.get_running_loop()
         due = loop.time() + CHECK_INTERVAL_SECONDS
         resumed_at = 0.0
@@ -85,4 +89,6 @@ class SessionSupervisor:
         try:
             await self._downlink.send_probe(node, session)
         except Disconnected as error:
-            log.debug("cannot send a probe to %s: %s", node, error)
+            log.debug(
+                "cannot send node %s the empty message that lets it detect lost messages: %s", node, error
+            )

@@ -19,7 +19,7 @@ It raises EdgekubeError if the request is not for the node's own key.
 
 
 def refuse_to_sign(node: core_v1.Node, _request: bytes) -> bytes:
-    """Raise Forbidden. This is the default signer for a hub that has no certificate authority."""
+    """Raise Forbidden. This function is the certificate signer if no CA is configured."""
     raise Forbidden(
         f"cannot sign a certificate for {node.metadata.name}: this server has no certificate authority"
     )
@@ -43,7 +43,7 @@ class CertificateHandler:
         """
         node_object = self._nodes.get(Key("", node))
         if node_object is None:
-            raise Forbidden(f"there is no node {node}")
+            raise Forbidden(f"cannot renew the node's certificate: there is no node {node}")
         certificate = self._sign(node_object, request)
         log.info("issued a new certificate to node %s", node)
         return certificate

@@ -1,8 +1,8 @@
-"""Creates PodCertificateRequests on behalf of nodes, and returns the issued certificates (KEP-4317).
+"""Creates PodCertificateRequests for nodes, and returns the issued certificates (KEP-4317).
 
-A node supplies only the public key. The hub takes every field that a signer relies on from the pod, and
-allows one request at a time for each projected volume source. Nodes therefore need no permissions for this
-resource.
+A node supplies only the public key. The server copies all other fields that a signer relies on from the Pod
+object. It allows one request at a time for each projected volume source. Nodes therefore need no permissions
+for PodCertificateRequests.
 """
 
 import asyncio
@@ -93,9 +93,10 @@ class PodCertificateHandler:
 
 
 def _source(pod: core_v1.Pod, order: PodCertificateOrder) -> core_v1.PodCertificateProjection | None:
-    """Return the volume source that an order refers to, or None if the order is not valid.
+    """Return the podCertificate volume source for which a node requests a certificate.
 
-    Mirror pods never qualify. The node itself creates them, and they have no ServiceAccount.
+    Return None if the request is not valid. Requests for mirror pods are never valid, because the node
+    creates those pods itself and they have no ServiceAccount.
     """
     if (
         pod.metadata.uid != order.uid

@@ -1,7 +1,8 @@
 """Renews the leases of pods that must stop when their node is offline.
 
 These pods are marked with `edgekube.io/when-cut-off: stop`. Their node runs them only while it holds a lease
-from the hub. The leases are kept in memory, so a restarted hub assumes that all of them were just renewed.
+from the server. The leases are kept in memory, so after a restart the server assumes that all leases were
+just renewed.
 """
 
 import asyncio
@@ -15,10 +16,10 @@ from edgekube.control.informer import Informers
 
 
 class PodLeases:
-    """Renews the leases of a node's pods when the node requests it.
+    """Renews the lease that lets a node run pods that must stop when the node is offline.
 
-    The node measures a lease from before it sent the request, so the lease never expires later on the node
-    than on the hub.
+    The node starts its timer before it sends the renewal request. The lease therefore never expires later on
+    the node than on the server.
     """
 
     def __init__(self, informers: Informers) -> None:
@@ -29,7 +30,11 @@ class PodLeases:
         self._renewed: dict[str, float] = {}
 
     async def handle(self, node: str, _body: bytes) -> bytes:
-        """Renew a node's lease, and return the encoded UIDs of the pods that may keep running."""
+        """Renew the lease for a node's pods that must stop when the node is offline.
+
+        Returns:
+            The encoded UIDs of the pods that may keep running.
+        """
         await self._synced.wait()
         uids = [
             pod.metadata.uid
@@ -41,5 +46,9 @@ class PodLeases:
         return msgspec.msgpack.encode(uids)
 
     def age(self, node: str) -> float:
-        """Return the seconds since the node's lease was last renewed, or since the hub started."""
+        """Return the seconds since the node last renewed the lease that lets its pods keep running.
+
+        If the node has not renewed the lease since the hub started, return the seconds since that start.
+        The hub also starts when this server becomes the leader.
+        """
         return self._now() - self._renewed.get(node, self._started)

@@ -21,20 +21,27 @@ MAX_REQUESTS_PER_NODE = 64
 
 
 class NodeRequestRouter:
-    """Passes each request to the handler of its subject."""
+    """Passes each request from a node to the handler for that type of request (its subject)."""
 
     def __init__(self, subjects: Mapping[str, RequestHandler]) -> None:
         self._handlers = dict(subjects)
 
     def register(self, subject: str, handler: RequestHandler) -> None:
-        """Set the handler of a subject, replacing any previous one."""
+        """Set the handler for one type of node request (`subject`), replacing any previous handler."""
         self._handlers[subject] = handler
 
     async def handle(self, node: str, request: Request) -> Reply:
         """Return the reply to a request. Failures are returned in `Reply.error` and never raised."""
         handler = self._handlers.get(request.subject)
         if handler is None:
-            return Reply(request.id, f"unknown subject {request.subject[:64]!r}", b"")
+            return Reply(
+                request.id,
+                (
+                    f"unknown subject {request.subject[:64]!r}: the server does not support this type of "
+                    "node request"
+                ),
+                b"",
+            )
         try:
             return Reply(request.id, "", await handler(node, request.body))
         except EdgekubeError as error:
@@ -46,7 +53,7 @@ class NodeRequestRouter:
 
 
 class NodeRequestServer:
-    """Handles each incoming request in its own task, and sends the reply."""
+    """Handles each request from a node in its own asyncio task, and sends the reply."""
 
     def __init__(
         self,
@@ -65,7 +72,11 @@ class NodeRequestServer:
         """The node, the agent's epoch and the ID of each request that is being handled."""
 
     def request_received(self, node: str, envelope: Envelope, request: Request) -> None:
-        """Start handling a request, unless it is already in progress or the node has reached its limit."""
+        """Start handling a node's request in a background task.
+
+        The request is ignored if it is already being handled, or if the node has too many requests in
+        progress.
+        """
         key = (node, envelope.epoch, request.id)
         group = self._tasks.group
         if group is not None and key not in self._in_progress and self._limit.take(node):

@@ -20,7 +20,7 @@ class TokenHandler:
         self._clients = clients
 
     async def handle(self, node: str, request: bytes) -> bytes:
-        """Return the encoded Token for an encoded TokenRequest.
+        """Issue a ServiceAccount token for a node's TokenRequest, and return the encoded Token.
 
         Raises:
             Forbidden: The node is not allowed to request this token.

@@ -1,6 +1,7 @@
-"""Exchanges WireGuard keys between nodes at different sites, and grants them access to the relay.
+"""Exchanges WireGuard keys between nodes at different locations.
 
-The state is kept only in memory. After the hub restarts, the nodes repeat their requests.
+It also grants these nodes access to the relay that forwards their WireGuard packets. The state is kept only
+in memory. After the server restarts, the nodes repeat their requests.
 """
 
 import asyncio
@@ -31,11 +32,11 @@ class TunnelRelay(Protocol):
     port: int
 
     def add(self, secret: bytes, public_key: bytes) -> None:
-        """Authorize the node with this relay secret and WireGuard public key."""
+        """Allow a node to use the WireGuard relay, given the node's relay secret and public key."""
         ...
 
     def remove(self, secret: bytes) -> None:
-        """Revoke the access of the node with this relay secret."""
+        """Revoke a node's access to the WireGuard relay. `secret` identifies the node to the relay."""
         ...
 
 
@@ -49,9 +50,9 @@ class TunnelDirectory:
     """Tracks the WireGuard key of each node with an open tunnel, and the peers that it requests.
 
     Args:
-        relay: The relay that forwards the tunnel traffic.
-        is_connected: Returns whether a node is connected to the broker.
-        notify: Makes a node repeat its tunnel request, so that it receives the current keys.
+        relay: The relay that forwards WireGuard packets between nodes.
+        is_connected: Returns whether a node is connected to the MQTT broker.
+        notify: Makes a node repeat its tunnel request, so that the node receives its peers' current keys.
     """
 
     def __init__(
@@ -67,7 +68,11 @@ class TunnelDirectory:
         """
 
     async def handle(self, node: str, body: bytes) -> bytes:
-        """Return the encoded TunnelGrant for an encoded TunnelRequest."""
+        """Handle a node's request for WireGuard tunnels to other nodes.
+
+        Returns:
+            An encoded TunnelGrant, which holds the peers' public keys and the node's access to the relay.
+        """
         request = decode_msgpack(body, TunnelRequest)
         if any(each.key == request.public_key and name != node for name, each in self._tunnel_nodes.items()):
             raise Forbidden("the WireGuard public key belongs to another node")
@@ -84,16 +89,17 @@ class TunnelDirectory:
         return msgspec.msgpack.encode(TunnelGrant(self._relay.port, secret, keys, absent))
 
     def remove(self, node: str) -> None:
-        """Revoke a node's access to the relay, and notify the peers that have its key."""
+        """Revoke a node's access to the WireGuard relay, and notify the peers that have its key."""
         if node in self._tunnel_nodes:
             peers = self._peers_of(node)
             self._relay.remove(self._tunnel_nodes.pop(node).secret)
             self._notify_peers(peers & self._tunnel_nodes.keys(), node)
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        """Revoke the relay access of a node that was removed from the cluster.
+        """Revoke a node's access to the WireGuard relay when the node is removed from the cluster.
 
-        This also applies if a finalizer keeps the Node object, or if another board has taken over the Node.
+        A node also counts as removed if only a finalizer keeps its Node object, or if another machine has
+        taken over the Node object.
         """
         if old is not None and _board(old) != _board(new):
             self._revoke(old.metadata.name)

@@ -1,7 +1,8 @@
-"""Tracks the nodes that are connected to the hubs of other cells.
+"""Tracks the nodes that are connected to the other MQTT brokers of a large cluster.
 
-A large cluster can be split into cells. Each cell has its own broker and hub, and serves some of the nodes.
-The cells report their connected nodes to the leader, which answers with the notices that they must forward.
+A large cluster can be split into cells. Each cell serves some of the nodes, and has its own broker and its
+own hub (the server component that talks to agents). The cells report their connected nodes to the server that
+is the elected leader. The leader answers with the messages that each cell must forward to its nodes.
 
 Desired state and node reports do not use this module, because every hub reads and writes them through the
 API.
@@ -21,10 +22,10 @@ REPORT_TIMEOUT_SECONDS = 10.0
 
 
 class CellReport(msgspec.Struct, frozen=True):
-    """The periodic report of a cell to the leader.
+    """The periodic report that a cell (one MQTT broker and its nodes) sends to the lead server.
 
-    It lists the cell's connected and disconnected nodes, and the metrics summaries that arrived since the
-    last report.
+    It lists the cell's connected and disconnected nodes, and the nodes' metrics summaries that arrived since
+    the last report.
     """
 
     cell: str
@@ -34,7 +35,10 @@ class CellReport(msgspec.Struct, frozen=True):
 
 
 class CellAnswer(msgspec.Struct, frozen=True):
-    """The leader's answer to a CellReport."""
+    """The lead server's answer when another server reports which nodes are connected to it.
+
+    In a large cluster, the nodes are divided into cells. A cell is one MQTT broker and its nodes.
+    """
 
     elsewhere: frozenset[str] = frozenset()
     """The cell's disconnected nodes that are now connected to another cell."""
@@ -43,7 +47,10 @@ class CellAnswer(msgspec.Struct, frozen=True):
 
 
 class OtherCells:
-    """The nodes that are connected to other cells, according to the latest reports."""
+    """Tracks the nodes that are connected to the cluster's other MQTT brokers (cells).
+
+    The information comes from the latest report of each cell.
+    """
 
     def __init__(self) -> None:
         self._now = asyncio.get_running_loop().time
@@ -51,23 +58,26 @@ class OtherCells:
         self._notices: dict[str, set[tuple[str, MessageKind]]] = {}
 
     def update(self, cell: str, nodes: frozenset[str]) -> None:
-        """Record the nodes that are currently connected to a cell."""
+        """Record which nodes are currently connected to the MQTT broker that `cell` names."""
         self._cells[cell] = (nodes, self._now() + REPORT_TIMEOUT_SECONDS)
 
     def cells_of(self, node: str) -> list[str]:
-        """Return the cells that report a node as connected.
+        """Return the cells (MQTT brokers with their nodes) that report a node as connected.
 
         There can be several, because the node's previous cell may not have detected the disconnection yet.
         """
         return [cell for cell, (nodes, until) in self._cells.items() if node in nodes and until > self._now()]
 
     def notify(self, node: str, kind: MessageKind) -> None:
-        """Queue a notice for a node, if the node is connected to another cell."""
+        """Queue a message without a body for a node that is connected to another MQTT broker.
+
+        Do nothing if the node is not connected to another broker.
+        """
         for cell in self.cells_of(node):
             self._notices.setdefault(cell, set()).add((node, kind))
 
     def answer(self, report: CellReport, is_connected: Callable[[str], bool]) -> CellAnswer:
-        """Record a cell's report, and build the leader's answer to it."""
+        """Record which nodes another MQTT broker serves, and build the answer to that broker's report."""
         self.update(report.cell, report.connected)
         return CellAnswer(
             frozenset(filter(is_connected, report.lost)), frozenset(self._notices.pop(report.cell, ()))

@@ -1,9 +1,10 @@
-"""Detects two running agents that use the same key.
+"""Detects two running agents that use the same private key.
 
 This happens when an SD card is copied and the boards have no serial numbers that would reveal the copy.
 
-Each run of an agent has a unique epoch, which is part of every message. After a restart, the old epoch never
-appears again. If two agents are running, their epochs alternate. The code in this module does no I/O.
+Every message from an agent contains an ID of the agent's current run, called its epoch. After a restart, the
+old epoch never appears again. If two agents are running, their epochs alternate. The code in this module does
+no I/O.
 """
 
 from dataclasses import dataclass, field
@@ -20,7 +21,10 @@ The delayed messages of a terminated agent arrive in a single burst.
 
 @dataclass(slots=True)
 class DuplicateDetector:
-    """Tracks the epochs in the messages of one node to detect a second agent with the same key."""
+    """Detects a second agent that uses a node's private key.
+
+    It compares the IDs in the node's messages. An agent has a new ID each time it starts.
+    """
 
     duplicate: str = ""
     """The epoch of the agent that started second, or "" if no duplicate has been detected."""
@@ -30,11 +34,14 @@ class DuplicateDetector:
     _counted_at: float = -float("inf")
 
     def observe(self, epoch: str, now: float) -> bool:
-        """Record a message, and return True if its sender must be notified of the duplicate.
+        """Record a message from an agent, and check whether a second agent uses the same private key.
 
         Args:
-            epoch: The epoch of the agent that sent the message.
+            epoch: The ID of the agent process that sent the message. It changes whenever the agent restarts.
             now: The time on the monotonic clock, in seconds.
+
+        Returns:
+            True if the sender must be notified that two agents use its private key.
         """
         previous = self.current
         self.current = epoch

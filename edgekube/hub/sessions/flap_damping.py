@@ -18,7 +18,7 @@ Each change of the Ready condition causes writes, and endpoint updates for other
 
 @dataclass(slots=True)
 class FlapDamper:
-    """Tracks the recent disconnections of one node."""
+    """Tracks a node's recent disconnections, to keep it NotReady while its connection is unstable."""
 
     _epoch: str = ""
     _losses: tuple[float, ...] = ()
@@ -37,7 +37,11 @@ class FlapDamper:
             self._reconnected_at = None
 
     def hold(self, epoch: str, now: float) -> float:
-        """Record that the node is connected, and return the seconds until it may become Ready."""
+        """Record that the node is connected, and return the seconds until it may become Ready.
+
+        The result is 0 unless the node's connection has been unstable. `epoch` identifies the current run of
+        the agent.
+        """
         if self._reconnected_at is None:
             self._reconnected_at = now
         is_flapping = epoch == self._epoch and len(self._losses) == FLAP_THRESHOLD
@@ -46,8 +50,9 @@ class FlapDamper:
         return remaining
 
     def is_damped(self, now: float) -> bool:
-        """Return True if the node disconnected recently while damping still kept it NotReady.
+        """Return True if the node recently went offline again before it was allowed to become Ready.
 
-        Such an outage does not need to be reported yet.
+        The node is still NotReady because of its unstable connection, so the new outage does not need to be
+        reported yet.
         """
         return self._is_held and now - self._losses[-1] < HOLD_SECONDS

@@ -48,7 +48,8 @@ class NodeLeases:
     async def renew_on_arrival(self, name: str) -> None:
         """Renew the Lease of a node that has just connected.
 
-        If many Ready nodes connect at once, most of them wait for their regular renewal instead.
+        If many Ready nodes connect at once, most of their Leases are not renewed until the next periodic
+        renewal.
         """
         await self._nodes.synced.wait()
         node = self._nodes.get(Key("", name))
@@ -60,7 +61,10 @@ class NodeLeases:
             await self.renew(name)
 
     async def renew_some(self, connected: Sequence[str]) -> None:
-        """Start the next round, and renew the Leases of the connected nodes that are due in it."""
+        """Renew the Leases of the next group of connected nodes.
+
+        Large fleets are divided into groups, and each call handles one group, to spread the writes over time.
+        """
         self._round = self._round + 1
         self._rounds = math.ceil(len(self._nodes) / RENEWED_PER_ROUND) or 1
         async with asyncio.TaskGroup() as group:

@@ -1,4 +1,4 @@
-"""Holds the hub's in-memory state for each node: connectivity, sequence numbers and queued messages."""
+"""Holds the in-memory state of each node: connectivity, sequence numbers and queued messages."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -16,7 +16,7 @@ from edgekube.transport.wire import MessageKind
 
 
 class NodeConnectivity(Enum):
-    """Whether a node is connected to the broker."""
+    """Whether a node is connected to the MQTT broker."""
 
     CONNECTED = auto()
     LOST = auto()
@@ -27,7 +27,7 @@ class NodeConnectivity(Enum):
 
 @dataclass(slots=True)
 class NodeSession:
-    """The hub's state for one node."""
+    """The state that the server keeps in memory for one node's MQTT session."""
 
     sender: SequenceSender
     receiver: SequenceReceiver = field(default_factory=SequenceReceiver)
@@ -46,16 +46,21 @@ class NodeSession:
     """The sequence numbers of the node's reports that have been written but not confirmed yet."""
 
     def disconnect(self, connectivity: NodeConnectivity) -> None:
-        """Record that the node is no longer connected. `connectivity` is LOST or DISCONNECTED."""
+        """Record that the node is no longer connected.
+
+        Args:
+            connectivity: LOST if the connection broke, or DISCONNECTED if the agent closed it on purpose.
+        """
         self.connectivity = connectivity
         self.sync = resync_state.connection_lost(self.sync)
 
 
 class NodeSessions:
-    """The sessions of all nodes, by node name.
+    """The MQTT sessions of all nodes, by node name.
 
     Args:
-        epoch: A value that is unique to this run of the hub. `start_epoch` appends a connection number to it.
+        epoch: An ID that is unique to this run of the hub. It shows nodes when message numbering has
+            restarted. `start_epoch` appends a connection number to it.
     """
 
     def __init__(self, epoch: str) -> None:
@@ -70,7 +75,7 @@ class NodeSessions:
         return iter(tuple(self._sessions.items()))
 
     def get(self, node: str) -> NodeSession | None:
-        """Return a node's session, or None if the node has never sent a message to this hub."""
+        """Return a node's session, or None if the node has sent no message since this hub started."""
         return self._sessions.get(node)
 
     def get_or_create(self, node: str) -> NodeSession:
@@ -82,7 +87,10 @@ class NodeSessions:
         return session
 
     def remove(self, node: str) -> None:
-        """Treat a deleted node as offline. Its session stays, so that the sequence numbers can continue."""
+        """Treat a deleted node as offline.
+
+        Its session is kept, so that its message sequence numbers continue if the node returns.
+        """
         session = self._sessions.get(node)
         if session is not None:
             session.connectivity = NodeConnectivity.LOST
@@ -90,12 +98,15 @@ class NodeSessions:
             session.pending_replies = []
 
     def is_connected(self, node: str) -> bool:
-        """Return whether a node is connected to this hub's broker."""
+        """Return whether a node is connected to the MQTT broker that this server uses."""
         session = self._sessions.get(node)
         return session is not None and session.connectivity is NodeConnectivity.CONNECTED
 
     def start_epoch(self) -> None:
-        """Restart all sequences under a new epoch, which makes every node request a resync."""
+        """Restart the sequence numbers of all messages to nodes under a new ID, called the epoch.
+
+        Every node then requests a resynchronization of its API objects.
+        """
         self._connection_number += 1
         self.epoch = f"{self._hub_id}.{self._connection_number}"
         self.broadcast_sender = SequenceSender(self.epoch)

@@ -35,7 +35,11 @@ MAX_ACK_TIMEOUT_SECONDS = 300.0
 
 
 class SyncState(Enum):
-    """The state of the hub's knowledge about a node's objects, including any request for a snapshot."""
+    """The state of the synchronization of one node's API objects.
+
+    It records whether the server knows which objects the node has, and whether the node is waiting for a
+    snapshot of its objects.
+    """
 
     UNSYNCED = auto()
     """The hub does not know which objects the node has. This is the initial state."""
@@ -48,7 +52,7 @@ class SyncState(Enum):
 
 
 class SyncAction(Enum):
-    """The next action that the downlink takes for a node."""
+    """What the server sends to a node next, such as a snapshot of its objects or only changes."""
 
     NOTHING = auto()
     POSTPONE = auto()
@@ -59,7 +63,7 @@ class SyncAction(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSync:
-    """The state of the resync protocol for one node."""
+    """The progress of sending one node the API objects that it needs."""
 
     state: SyncState = SyncState.UNSYNCED
     request: Resync | None = None
@@ -73,68 +77,95 @@ class NodeSync:
 
     @property
     def is_tracked(self) -> bool:
-        """Whether the hub tracks changes and acknowledgments for the node."""
+        """Whether the server sends this node changes of API objects and expects acknowledgments.
+
+        This starts when the node has been sent a snapshot of its API objects.
+        """
         return self.state in {SyncState.SYNCED, SyncState.RESYNC_DUE}
 
 
 def resync_requested(sync: NodeSync, request: Resync) -> NodeSync:
-    """Return the state after RESYNC has arrived. The request replaces an earlier one that is unanswered."""
+    """Return a node's sync state after the node has requested a resynchronization.
+
+    The new request replaces any earlier request that has not been answered yet.
+    """
     state = SyncState.RESYNC_DUE if sync.is_tracked else SyncState.SNAPSHOT_DUE
     return replace(sync, state=state, request=request)
 
 
 def snapshot_sent(sync: NodeSync) -> NodeSync:
-    """Return the state after the hub has sent a snapshot. If it is lost, the node requests another."""
+    """Return a node's sync state after the server has sent it a snapshot of its API objects.
+
+    If the snapshot is lost, the node requests a new snapshot.
+    """
     return replace(sync, state=SyncState.SYNCED, request=None)
 
 
 def connection_lost(sync: NodeSync) -> NodeSync:
-    """Return the state after the node has disconnected.
+    """Return a node's sync state after the node has disconnected.
 
-    An unanswered request stays valid. The broker may have reported the end of an old connection after the
-    node sent the request over a new one.
+    An unanswered resync request stays valid. The node may have sent the request over a new connection before
+    the MQTT broker reported the end of the old connection.
     """
     return replace(sync, state=SyncState.UNSYNCED if sync.request is None else SyncState.SNAPSHOT_DUE)
 
 
 def node_deleted(sync: NodeSync) -> NodeSync:
-    """Return the state after the Node object was deleted. The sequence continues if the node returns."""
+    """Return a node's sync state after its Node object was deleted.
+
+    The message sequence numbers continue if the node returns.
+    """
     return replace(sync, state=SyncState.UNSYNCED, request=None)
 
 
 def epoch_started(sync: NodeSync) -> NodeSync:
-    """Return the state after the hub has reconnected to the broker, which restarts the sequence numbers."""
+    """Return a node's sync state after the server has reconnected to the MQTT broker.
+
+    Reconnecting restarts the sequence numbers of all messages.
+    """
     return replace(sync, state=SyncState.UNSYNCED, request=None, required_ack=0, last_ack=0)
 
 
 def objects_sent(sync: NodeSync, seq: int, *, now: float) -> NodeSync:
-    """Return the state after the hub has sent messages up to `seq` that the node must acknowledge."""
+    """Return a node's sync state after the server has sent it messages that need acknowledgment.
+
+    `seq` is the sequence number of the last of these messages.
+    """
     return replace(sync, required_ack=seq, sent_at=now)
 
 
 def ack_received(sync: NodeSync, seq: int) -> NodeSync:
-    """Return the state after the node has acknowledged the messages of the current epoch up to `seq`."""
+    """Return a node's sync state after it has acknowledged all messages up to number `seq`."""
     return replace(sync, last_ack=max(sync.last_ack, seq), ack_timeout_seconds=ACK_TIMEOUT_SECONDS)
 
 
 def probe_sent(sync: NodeSync) -> NodeSync:
-    """Return the state after the hub has sent a probe."""
+    """Return a node's sync state after the server has sent it a probe.
+
+    A probe is an empty message that lets the node detect lost messages. Each probe doubles the acknowledgment
+    timeout, up to a limit.
+    """
     return replace(sync, ack_timeout_seconds=min(2 * sync.ack_timeout_seconds, MAX_ACK_TIMEOUT_SECONDS))
 
 
 def is_ack_overdue(sync: NodeSync, now: float) -> bool:
-    """Return whether the hub should send a probe. `now` is in seconds on the monotonic clock."""
+    """Return whether a node's acknowledgment of the objects that it was sent is overdue.
+
+    The server then sends an empty message, from which the node can detect lost messages. `now` is in seconds
+    on the monotonic clock.
+    """
     is_waiting = sync.is_tracked and sync.last_ack < sync.required_ack
     return is_waiting and now - sync.sent_at >= sync.ack_timeout_seconds
 
 
 def plan(sync: NodeSync, *, node_exists: bool, node_is_pending: bool, has_changes: bool) -> SyncAction:
-    """Decide which objects to send to a node.
+    """Decide whether to send a node a snapshot of its API objects, only the changes, or nothing.
 
     Args:
-        sync: The node's state.
-        node_exists: Whether its Node object exists. An agent without one must not receive any objects.
-        node_is_pending: Whether its Node object is waiting for its first broadcast. A snapshot would not
+        sync: The state of the synchronization of the node's API objects.
+        node_exists: Whether the node's Node object exists. An agent without a Node must not receive any
+            objects.
+        node_is_pending: Whether the Node object is waiting for its first broadcast. A snapshot would not
             contain the Node yet, and the agent would conclude that it has been removed from the cluster.
         has_changes: Whether the node's objects may have changed since they were last sent.
     """

@@ -1,4 +1,7 @@
-"""Defines how report writers confirm the reports of nodes and limit the number of pending reports."""
+"""Helpers for the components that write the reports of nodes to the API.
+
+They confirm each written report to its node, and limit the number of pending reports per node.
+"""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -6,22 +9,29 @@ from typing import Protocol
 
 
 class MarkWritten(Protocol):
-    """A callback that confirms a node's reports, given the node name and their sequence numbers."""
+    """A callback that confirms to a node that its reports were processed.
+
+    It takes the node name and the sequence numbers of the messages that carried the reports.
+    """
 
     def __call__(self, node: str, seqs: Iterable[int]) -> None: ...  # noqa: D102 - the class docstring describes the call
 
 
 class PendingLimit:
-    """Limits the pending items of each node, so that one busy node cannot crowd out the others."""
+    """Limits how many of each node's reports or requests may be pending at once.
+
+    One busy node therefore cannot crowd out the others.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._by_node: Counter[str] = Counter()
 
     def take(self, node: str) -> bool:
-        """Reserve a slot for the node, or return False if it has reached its limit.
+        """Count one more of a node's reports or requests as pending.
 
-        After False, the caller drops the message and the node repeats it later.
+        Return False if the node has reached its limit. The caller then drops the message, and the node sends
+        it again later.
         """
         if self._by_node[node] >= self._limit:
             return False
@@ -29,7 +39,7 @@ class PendingLimit:
         return True
 
     def free(self, node: str) -> None:
-        """Release one of the node's slots."""
+        """Record that one of a node's reports or requests is no longer pending."""
         self._by_node[node] -= 1
         if not self._by_node[node]:
             del self._by_node[node]

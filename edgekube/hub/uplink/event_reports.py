@@ -50,10 +50,10 @@ class _PendingReport:
 
 
 class RoutineEventLimit:
-    """Limits the rate of routine pod events, such as Pulled and Started.
+    """Limits the rate at which routine pod events, such as Pulled and Started, are written.
 
-    Nodes that exceed their share have a separate limit, so that a few busy nodes cannot use up the limit of
-    the others.
+    Events from nodes that send unusually many count against a separate limit. A few busy nodes therefore
+    cannot use up the limit that the other nodes share.
     """
 
     def __init__(self) -> None:
@@ -64,14 +64,17 @@ class RoutineEventLimit:
         )
 
     def take(self, node: str, now: float) -> bool:
-        """Count an event, and return True if the rate limit allows writing it."""
+        """Count a node's routine pod event, and return True if the rate limit allows writing it."""
         return (
             self._normal_limit.take(now) if self._shares.take(node, now) else self._busy_limit.take(node, now)
         )
 
 
 class EventReportWriter:
-    """Writes the newest version of each reported event. The keys of the work queue are Event keys."""
+    """Writes the newest version of each event that a node has reported to the API.
+
+    Each key in the work queue is the namespace and name of an Event.
+    """
 
     def __init__(
         self, clients: NodeClients, mark_written: MarkWritten, *, scheme: Scheme | None = None
@@ -87,11 +90,11 @@ class EventReportWriter:
         self.controller: Controller[Key] = Controller("hub-events", self, workers=8)
 
     def enqueue(self, node: str, seq: int, report: EventReport) -> None:
-        """Queue an event for writing, or drop it if the node has exceeded a limit.
+        """Queue a node's event for writing to the API, or drop it if the node sends too many events.
 
         Args:
-            node: The name of the node that sent the report.
-            seq: The sequence number to confirm after the write.
+            node: The name of the node that sent the event.
+            seq: The sequence number of the node's message, which is confirmed to the node after the write.
             report: The event.
         """
         is_routine = report.type == "Normal" and report.reason in ROUTINE_REASONS
@@ -109,7 +112,10 @@ class EventReportWriter:
         self.controller.queue.add(key)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Write one pending Event, and confirm its reports to the node."""
+        """Write one pending Event to the API, and confirm its reports to the node.
+
+        The reports are also confirmed if the API server rejects the Event permanently.
+        """
         pending = self._pending.pop(key, None)
         if pending is None:
             return None
@@ -130,7 +136,7 @@ class EventReportWriter:
         return None
 
     def _requeue(self, key: Key, pending: _PendingReport) -> None:
-        """Keep a report for another attempt, unless a newer one has arrived in the meantime."""
+        """Queue an Event for another write attempt, unless a newer version of it has arrived."""
         if self._pending.setdefault(key, pending) is not pending:
             self._pending_limit.free(pending.node)
 
@@ -190,7 +196,10 @@ def event_of(node: str, report: EventReport, *, scheme: Scheme) -> core_v1.Event
 
 
 def event_key(node: str, report: EventReport) -> Key:
-    """Return the namespace and name of a report's Event. Repeats of an event have the same key."""
+    """Return the namespace and name of the Event object for an event that a node reported.
+
+    Repeats of the same event have the same key.
+    """
     parts = (
         node,
         report.path,

@@ -57,7 +57,7 @@ class MirrorPodWriter:
 
         Args:
             node: The name of the node that sent the report.
-            seq: The sequence number to confirm after the write.
+            seq: The report's sequence number, which is confirmed to the node after the write.
             body: The report, which contains the static pod as JSON.
         """
         try:
@@ -74,7 +74,10 @@ class MirrorPodWriter:
         self.controller.queue.add(key)
 
     async def reconcile(self, key: NodePodKey) -> float | None:
-        """Create one pending mirror pod unless it exists, and confirm the report to the node."""
+        """Create a mirror pod that a node has requested, unless the pod already exists.
+
+        The node then receives a confirmation of its request.
+        """
         pending = self._pending.pop(key, None)
         if pending is None:
             return None

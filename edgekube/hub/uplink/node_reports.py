@@ -59,10 +59,10 @@ class _PendingReport:
 
     @property
     def node(self) -> core_v1.Node:
-        """The decoded report.
+        """The Node object that the agent reported, decoded from JSON.
 
-        It is not cached, because the report is kept as long as the node exists and needs three times as much
-        memory when decoded.
+        The result is not cached. The report is kept for as long as the node exists, and the decoded form
+        needs three times as much memory.
         """
         return decode_json(self.raw, core_v1.Node)
 
@@ -103,7 +103,7 @@ class NodeReportWriter:
 
         Args:
             name: The name of the node that sent the report.
-            seq: The sequence number to confirm after the write.
+            seq: The report's sequence number, which is confirmed to the node after the write.
             raw: The reported Node object as JSON.
         """
         try:
@@ -124,9 +124,10 @@ class NodeReportWriter:
             self.controller.queue.add(name)
 
     def _needs_report(self, node: core_v1.Node) -> bool:
-        """Return True if the node's last report must be written again.
+        """Return True if the status that the agent last reported must be written to the Node again.
 
-        This is the case if a connected node is marked as Unknown, or if its extended resources have changed.
+        This is the case if the Ready condition of a connected node is Unknown, or if the node's extended
+        resources have changed.
         """
         lost = has_condition(node.status.conditions, "Ready", status="Unknown")
         return has_unallocated_extended_resources(node.status) or (
@@ -134,7 +135,7 @@ class NodeReportWriter:
         )
 
     async def reconcile(self, name: str) -> float | None:
-        """Write the last report of a connected node, or update the conditions of an offline node."""
+        """Write a connected node's last reported status, or update an offline node's conditions."""
         session = self._sessions.get(name)
         report = self._pending.get(name)
         node = self._nodes.get(Key("", name))
@@ -182,7 +183,7 @@ class NodeReportWriter:
             self._rejections.add(key.name, error)
 
     async def _register_taints(self, node: core_v1.Node, taints: Iterable[core_v1.Taint]) -> core_v1.Node:
-        """Add the taints of a node's first report before the node becomes Ready.
+        """Add the taints from a node's first status report to its Node, before the Node is Ready.
 
         This matches the kubelet, which can register its Node with taints.
         """
@@ -210,8 +211,8 @@ def _offline_ready_state(
 ) -> tuple[str, str, str]:
     """Return the status, reason and message for the Ready condition of an offline node.
 
-    The last report is checked too, because a machine that shuts down may lose its network before the agent
-    sends DISCONNECT.
+    The result also depends on the last status that the node reported. A machine that shuts down may lose its
+    network before its agent can send the DISCONNECT message.
     """
     if report is not None and any(SHUTTING_DOWN in each.message for each in report.node.status.conditions):
         return SHUT_DOWN
@@ -247,7 +248,10 @@ def metadata_patch(current: meta_v1.ObjectMeta, report: meta_v1.ObjectMeta) -> d
 
 
 def _reported_status(node: core_v1.Node, report: core_v1.Node) -> dict[str, Any]:
-    """Return the reported status. On a cloud machine, keep the provider's ExternalIP addresses."""
+    """Return the Node status that the agent reported, as a JSON tree.
+
+    If the node is a cloud machine, the ExternalIP addresses that the cloud provider set are kept.
+    """
     status: dict[str, Any] = to_json_tree(report.status)
     if node.spec.provider_id:
         reported_addresses = [each for each in report.status.addresses if each.type != "ExternalIP"]
@@ -307,10 +311,10 @@ def _extended_resources(amounts: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def _resource_amounts(current: Mapping[str, Any], report: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the reported capacity and allocatable, plus the node's extended resources.
+    """Return a Node's capacity and allocatable: the reported values plus its extended resources.
 
-    An administrator patches only the capacity, and allocatable follows it (Kubernetes documentation,
-    "Advertise Extended Resources for a Node").
+    An administrator adds an extended resource only to the capacity, and this function copies it to
+    allocatable (Kubernetes documentation, "Advertise Extended Resources for a Node").
     """
     extended = _extended_resources(current.get("capacity"))
     return {part: {**extended, **report[part]} for part in ("capacity", "allocatable") if part in report}
@@ -319,10 +323,10 @@ def _resource_amounts(current: Mapping[str, Any], report: Mapping[str, Any]) -> 
 def _with_transition_time(
     report: Mapping[str, Any], known: Mapping[str, Any] | None, now: str
 ) -> dict[str, Any]:
-    """Return the reported condition with a correct `lastTransitionTime`.
+    """Return a Node condition that the agent reported, with a correct `lastTransitionTime`.
 
-    If the status changes only on the server, such as from Unknown after an outage, the transition time is
-    `now`.
+    The status may differ from the stored status without the agent having seen a change. For example, the
+    server sets it to Unknown during an outage. The transition time is then `now`.
     """
     if known is None or known.get("status") == report["status"]:
         return dict(report)

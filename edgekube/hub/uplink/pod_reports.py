@@ -53,7 +53,10 @@ class _PendingReport:
 
 
 class PodReportWriter:
-    """Writes the newest report of each pod, and then confirms it through `mark_written`."""
+    """Writes the newest status that a node has reported for each pod to the API.
+
+    It then calls `mark_written`, which confirms the write to the node.
+    """
 
     def __init__(self, clients: NodeClients, informers: Informers, mark_written: MarkWritten) -> None:
         self._clients = clients
@@ -68,12 +71,14 @@ class PodReportWriter:
         self.controller.wait_for(self._pods)
 
     def enqueue(self, node: str, seq: int, body: PodStatusReport | PodTerminated) -> None:
-        """Queue a pod report for writing. It replaces a pending status of the same pod.
+        """Queue a node's report about a pod for writing to the API.
+
+        The report replaces any status of the same pod that is still queued.
 
         Args:
             node: The name of the node that sent the report.
-            seq: The sequence number to confirm after the write.
-            body: The pod's status, or the notice that it has terminated.
+            seq: The report's sequence number, which is confirmed to the node after the write.
+            body: The pod's status, or the notice that the pod has terminated.
         """
         key = PodKey(node, body.namespace, body.name, body.uid)
         pending = self._pending.get(key)
@@ -87,7 +92,7 @@ class PodReportWriter:
         self.controller.queue.add(key)
 
     async def reconcile(self, key: PodKey) -> float | None:
-        """Write the pending report of one pod, and confirm it to the node."""
+        """Write the pending status report of one pod to the API, and confirm the write to its node."""
         pending = self._pending.get(key)
         if pending is None:
             return None
@@ -142,7 +147,10 @@ async def _delete_pod(writer: ObjectWriter[core_v1.Pod], pod: core_v1.Pod) -> No
 
 
 def status_patch(current: core_v1.PodStatus, report: core_v1.PodStatus) -> dict[str, Any]:
-    """Build the merge patch that applies a reported pod status, keeping what others have set."""
+    """Build the merge patch that applies the pod status that a node reported.
+
+    Fields and conditions that other components have set are kept.
+    """
     foreign = {name: getattr(report, name) or getattr(current, name) for name in FOREIGN_STATUS_FIELDS}
     desired = replace(report, conditions=_merged_conditions(current, report), **foreign)
     if desired == current:
@@ -154,9 +162,9 @@ def status_patch(current: core_v1.PodStatus, report: core_v1.PodStatus) -> dict[
 def _merged_conditions(
     current: core_v1.PodStatus, report: core_v1.PodStatus
 ) -> tuple[core_v1.PodCondition, ...]:
-    """Merge the reported conditions with those that other components have set.
+    """Merge the pod conditions that a node reports with those that other components have set.
 
-    The current conditions are returned if only the order differs.
+    If the result differs from the pod's current conditions only in order, return the current conditions.
     """
     reported_types = KUBELET_CONDITIONS.union([each.type for each in report.conditions])
     merged = [*report.conditions, *[each for each in current.conditions if each.type not in reported_types]]

@@ -37,7 +37,7 @@ MessageHandler = Callable[[str, Envelope, Any], None]
 
 @dataclass(slots=True)
 class Uplink:
-    """Decodes the messages of nodes, drops duplicates, and records that the sender is connected.
+    """Decodes the messages from nodes, drops duplicates, and marks each sender as connected.
 
     It calls `node_connected` when a node connects or reconnects, and `reply_waiting` when it has queued a
     message for a node.
@@ -113,7 +113,7 @@ class Uplink:
             self.unknown_kinds += 1
         elif len(envelope.body) > MAX_BYTES_BY_KIND.get(envelope.kind, MAX_REPORT_BYTES):
             self._rejections.add(
-                node, MalformedMessage(f"the {MessageKind(envelope.kind).name} message is too large")
+                node, MalformedMessage(f"the node's {MessageKind(envelope.kind).name} message is too large")
             )
             self.sessions.get_or_create(node).written_seqs.add(envelope.seq)
             self.reply_waiting(node)
@@ -121,7 +121,9 @@ class Uplink:
             entry[1](node, envelope, body)
 
     def _decode_within_budget(self, node: str, payload: bytes) -> Envelope | None:
-        """Decode a message's envelope, or return None if the node has exceeded its rate limit.
+        """Decode the header and raw body (the envelope) of a node's MQTT message.
+
+        Return None if the node has exceeded its rate limit.
 
         Raises:
             MalformedMessage: The payload cannot be decoded.

@@ -10,13 +10,17 @@ from edgekube.transport.wire import Envelope, MessageKind, StatsDelta, StatsRepo
 
 
 class NodeSummaries(MutableMapping[str, bytes]):
-    """Summaries by node name. They are stored compressed."""
+    """The metrics summary of each node, by node name. The summaries are stored compressed."""
 
     def __init__(self) -> None:
         self._packed: dict[str, PackedSummary] = {}
 
     def apply(self, node: str, delta: StatsDelta) -> None:
-        """Apply a delta to a node's summary. Raise MalformedData if the delta does not fit the summary."""
+        """Update a node's metrics summary with the changes that the node has sent.
+
+        Raises:
+            MalformedData: The changes do not match the stored summary.
+        """
         self._packed[node] = apply_delta(self._packed.get(node) or PackedSummary.of(b""), delta)
 
     def __getitem__(self, node: str) -> bytes:
@@ -36,7 +40,7 @@ class NodeSummaries(MutableMapping[str, bytes]):
 
 
 class SummaryCollector:
-    """Receives summaries from nodes and passes them to subscribers."""
+    """Receives metrics summaries from nodes and passes them to subscribers."""
 
     def __init__(self, messenger: NodeMessenger, *, is_connected: Callable[[str], bool]) -> None:
         self._messenger = messenger
@@ -46,24 +50,30 @@ class SummaryCollector:
         """The newest summaries, including those of offline nodes."""
 
     def subscribe(self, handler: Callable[[str, bytes], None]) -> None:
-        """Call `handler(node, summary)` for each summary that arrives. The handler must not block."""
+        """Call `handler(node, summary)` for each metrics summary that a node sends.
+
+        The handler must not block.
+        """
         self._subscribers.append(handler)
 
     def current(self, node: str) -> bytes | None:
-        """Return a node's newest summary, or None if the node has not sent one or is offline."""
+        """Return a node's newest metrics summary, or None if the node has sent none or is offline."""
         return self.by_node.get(node) if self._is_connected(node) else None
 
     def observe(self, node: str, summary: bytes) -> None:
-        """Store a node's newest summary and pass it to the subscribers."""
+        """Store a node's newest metrics summary and pass it to the subscribers."""
         self.by_node[node] = summary
         self._publish(node, summary)
 
     def report_received(self, node: str, _envelope: Envelope, report: StatsReport) -> None:
-        """Handle a message with a whole summary."""
+        """Handle a message in which a node sends its complete metrics summary instead of changes."""
         self.observe(node, report.summary)
 
     def delta_received(self, node: str, _envelope: Envelope, delta: StatsDelta) -> None:
-        """Apply a delta to the previous summary. Request a whole summary if the delta does not fit."""
+        """Update a node's metrics summary with the changes that the node has sent.
+
+        If the changes do not match the stored summary, request a complete summary from the node.
+        """
         try:
             self.by_node.apply(node, delta)
             self._publish(node, self.by_node[node])
@@ -71,7 +81,7 @@ class SummaryCollector:
             self._messenger.notify(node, (MessageKind.STATS_WANTED, StatsWanted()))
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        """Drop the summary of a deleted Node."""
+        """Delete the metrics summary of a node whose Node object was deleted."""
         if new is None and old is not None:
             self.by_node.pop(old.metadata.name, None)
 

@@ -1,7 +1,7 @@
 """Adds `volumeMounts` to the container statuses that a node reports (KEP-3857).
 
-These fields only repeat the pod's spec, so the hub fills them in and the node does not have to send them. The
-functions in this module do no I/O.
+These fields only repeat the pod's spec, so the server fills them in and the node does not have to send them.
+The functions in this module do no I/O.
 """
 
 from msgspec.structs import replace

@@ -45,12 +45,12 @@ class VolumeReportWriter:
         self.controller.wait_for(self._volumes)
 
     def enqueue(self, node: str, seq: int, body: VolumeDeleted) -> None:
-        """Queue a node's report that it has deleted the data of a volume.
+        """Queue a node's report that it has deleted the data of a PersistentVolume.
 
         Args:
             node: The name of the node that sent the report.
-            seq: The sequence number to confirm after the write.
-            body: The name and UID of the volume.
+            seq: The report's sequence number, which is confirmed to the node after the report is processed.
+            body: The name and UID of the PersistentVolume.
         """
         key = (body.name, body.uid)
         pending = self._pending.get(key)
@@ -62,7 +62,10 @@ class VolumeReportWriter:
         self.controller.queue.add(key)
 
     async def reconcile(self, key: tuple[str, str]) -> float | None:
-        """Remove the finalizer of one volume, and confirm the report to the node."""
+        """Remove the finalizer of a PersistentVolume whose data a node has reported as deleted.
+
+        The node then receives a confirmation of its report.
+        """
         pending = self._pending.get(key)
         if pending is None:
             return None

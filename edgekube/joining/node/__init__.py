@@ -1,6 +1,6 @@
 """The node's side of joining a cluster.
 
 The agent calls `enroll_process`, which runs the program `enroll` in a child process. That program loads the
-node's key (`applicant`) and repeats `enrollment` attempts, which contact servers through `client`. Read
+node's key (`identity`) and repeats `enrollment` attempts, which contact servers through `client`. Read
 `enrollment` first.
 """

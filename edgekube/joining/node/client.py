@@ -31,7 +31,7 @@ class _Status(msgspec.Struct):
 
 
 class JoinRefused(EdgekubeError):
-    """The server rejected the request, or it is not the expected server."""
+    """The server rejected a join request, or the server is not the one that the node expected."""
 
 
 class ServerUnavailable(EdgekubeError):
@@ -81,7 +81,7 @@ def send_request(server: str, authority: bytes, *, request: JoinRequest) -> Join
     try:
         context = ignore_dates(ssl.create_default_context(cadata=authority.decode()))
     except ssl.SSLError as error:
-        raise JoinRefused(f"its CA certificate is invalid: {error}") from error
+        raise JoinRefused(f"the server's CA certificate is invalid: {error}") from error
     return decode_response(*_call(server, JOIN_PATH, context=context, body=msgspec.json.encode(request)))
 
 
@@ -120,7 +120,12 @@ def decode_response(status: int, data: bytes) -> JoinAnswer | JoinPending:
 
 
 def _check_status(status: int, data: bytes) -> bytes:
-    """Return the body of a successful response, or raise the error that matches the status code."""
+    """Return the body of a successful HTTP response from the server that the node is joining.
+
+    Raises:
+        ServerUnavailable: The status code is 429 or 5xx.
+        JoinRefused: The status code is any other code from 300 up.
+    """
     if status < 300:
         return data
     try:

@@ -75,7 +75,10 @@ def _read_token(file: Path | None) -> JoinToken | None:
 
 
 def main() -> int:
-    """Run the join program and return its exit code. It waits indefinitely for approval."""
+    """Join this node to a cluster, and return the process's exit code.
+
+    The process waits indefinitely for the join request to be approved.
+    """
     parser = argparse.ArgumentParser(prog="edgekube.joining.node.enroll")
     parser.add_argument(
         "--server",
@@ -87,7 +90,7 @@ def main() -> int:
     parser.add_argument(
         "--await-token-file",
         action="store_true",
-        help="wait for the token file, which a starting server will write",
+        help="wait until the file given by --token-file exists (the server writes it at startup)",
     )
     parser.add_argument("--node-name", required=True)
     parser.add_argument("--data-dir", type=Path, required=True)

@@ -1,6 +1,7 @@
-"""Run the join program (`enroll`) on behalf of the agent.
+"""Run `enroll`, the subprocess that joins this node to a cluster, on behalf of the agent.
 
-The agent runs it at its first start, and again whenever it cannot connect to any MQTT broker for a while.
+The agent runs the subprocess at its first start, and again whenever no MQTT broker has been reachable for a
+while.
 """
 
 import asyncio
@@ -36,13 +37,13 @@ MAX_SEARCH_SECONDS = 200.0
 
 
 def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
-    """Return this node's membership, and join the cluster first if there is none.
+    """Return this node's record of its cluster membership, after joining a cluster if needed.
 
     Joining blocks until the node is approved, which can take days.
 
     Raises:
-        NotJoined: The node has no way to verify a server, its token is for a different cluster than its
-            membership, or joining failed.
+        NotJoined: The node has no way to verify a server, its join token is for a different cluster than the
+            one that it has joined, or joining failed.
     """
     try:
         member = membership.load(paths.membership)
@@ -83,7 +84,7 @@ def _refuse_token_of_another_cluster(options: AgentOptions, paths: AgentPaths) -
 
 
 async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> None:
-    """Log a warning for each option that is ignored because the node joined with another value."""
+    """Warn about each agent option that is ignored because the node joined with another value."""
     paths = AgentPaths(options.data_dir)
     if options.node_name != member.node_name:
         log.warning(
@@ -103,12 +104,12 @@ async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> 
 async def stop_when_refused(
     refused: asyncio.Event, paths: AgentPaths, *, agent: "asyncio.Task[None]"
 ) -> None:
-    """Stop the agent when the hub reports that another board is using this node's key.
+    """Stop the agent when the server reports that another machine uses this node's private key.
 
-    The key is also marked as copied on disk, so that the next start joins with a new key.
+    The key is also marked as copied on disk, so that the agent joins with a new key at its next start.
 
     Args:
-        refused: The event that is set when the hub rejects this node.
+        refused: The event that is set when the server rejects this node.
         paths: The paths of the agent's files.
         agent: The agent's main task, which is canceled.
     """
@@ -118,9 +119,9 @@ async def stop_when_refused(
 
 
 def leave_if_copied(options: AgentOptions, paths: AgentPaths) -> None:
-    """Stop all pods and raise NotJoined if the node's key was copied from another board.
+    """Stop all pods and raise NotJoined if the node's private key was copied from another board.
 
-    The pods must stop because they also run on the original board.
+    The pods must stop because they also run on the board that the key was copied from.
     """
     if membership.is_copied(paths, serial_number(SystemFiles(Path("/")))):
         from edgekube.joining.node_cleanup import clear_node  # noqa: PLC0415 - rarely needed
@@ -199,7 +200,11 @@ class ServerSearch:
 
 
 def _known_servers(options: AgentOptions, member: Membership) -> list[str]:
-    """Return the server URLs to try. LAN discovery is included unless the server is on loopback."""
+    """Return the server URLs that a node tries when it has lost its connection.
+
+    The list ends with AUTO, which stands for discovery on the LAN, unless the node's server is on a loopback
+    address.
+    """
     is_local = is_loopback(urlsplit(member.server or member.facts.brokers[0]).hostname or "")
     return [url for url in (options.server, member.server, "" if is_local else AUTO) if url]
 

@@ -69,7 +69,10 @@ class ServerReply:
 
 @dataclass(frozen=True, slots=True)
 class WaitingStatus:
-    """A message that explains why the node has not joined, and the verification codes in it."""
+    """A message that explains why the node has not joined a cluster yet.
+
+    It comes with the verification codes of the node's join requests, which also appear in the message.
+    """
 
     text: str
     codes: tuple[str, ...] = ()
@@ -102,7 +105,8 @@ class Enrollment:
         """Send one join request to every candidate server.
 
         Returns:
-            None if the node has joined and saved its membership. Otherwise, the reason why it is waiting.
+            None if the node has joined and saved the result. Otherwise, the reason why the node is still
+            waiting.
 
         Raises:
             OSError: The node's files cannot be read or written.
@@ -134,7 +138,11 @@ class Enrollment:
             self._clusters.add(authority)
 
     def _known_authority(self) -> str:
-        """Return the hash of the stored CA, or "". It applies even if the membership file is lost."""
+        """Return the hash of the CA certificate that this node stored when it joined a cluster.
+
+        Return "" if the node has never joined. The stored CA applies even if the node's membership file is
+        lost.
+        """
         certificate = self._applicant.paths.api_authority
         if self._applicant.member is None and not certificate.exists():
             return ""
@@ -186,7 +194,10 @@ class Enrollment:
         return ServerReply(server=verified, certificate=certificate, answer=answer)
 
     def _is_trusted(self, server: Candidate, answer: JoinAnswer) -> bool:
-        """Decide whether a node without a pinned CA hash should accept this server's approval."""
+        """Decide whether to accept a server's approval of this node's join request.
+
+        This check applies only to a node that does not know the hash of its cluster's CA in advance.
+        """
         if not server.coap_host and len(self._clusters) == 1:
             return True  # The owner configured this URL, and no other cluster has responded.
         proof = pin_proof(pin_of(self._applicant.key), server.authority)
@@ -194,7 +205,7 @@ class Enrollment:
         return is_alone or hmac.compare_digest(proof.encode(), answer.pin_proof.encode())
 
     def _status(self, replies: Sequence[ServerReply], request: JoinRequest) -> WaitingStatus:
-        """Build the waiting message for the user from the servers' replies."""
+        """Build the message that explains to the user why this node is still waiting to join."""
         board = self._applicant
         codes = []
         lines = [
@@ -213,7 +224,11 @@ class Enrollment:
                 "several clusters were found on this LAN. This node joins the cluster whose "
                 "administrator approves it with the node's PIN"
             )
-        approved = "approved without the board's PIN" if pin else "approved; listening for other clusters"
+        approved = (
+            "approved without the board's PIN"
+            if pin
+            else "approved; checking for other clusters on this LAN before joining"
+        )
         verified = {reply.server.authority for reply in replies if reply.certificate}
         for reply in replies:
             url = reply.server.url
@@ -244,9 +259,11 @@ class Enrollment:
 
 
 def _request_over_coap(host: str, request: JoinRequest) -> JoinPending | None:
-    """Send the join request over CoAP, which works even with only a link-local address.
+    """Send a join request over CoAP, which works even if the node has only a link-local address.
 
-    CoAP is not authenticated, so any response other than "pending" is ignored.
+    Returns:
+        The server's response if it says that approval is pending, or else None. Other responses are ignored
+        because CoAP is not authenticated.
     """
     from edgekube.transport.coap.search import post_application  # noqa: PLC0415 - only for discovery
 

@@ -30,7 +30,8 @@ class InvalidApplicant(EdgekubeError):
 class Applicant:
     """The identity of a node that requests to join a cluster.
 
-    `key` and `csr` are PEM. `member` is the membership already stored on the disk, or None if there is none.
+    `key` and `csr` are PEM. `member` is the record of an earlier join that is stored on the disk, or None if
+    there is no such record.
     """
 
     paths: AgentPaths
@@ -92,13 +93,16 @@ class Applicant:
 
     @property
     def is_member(self) -> bool:
-        """Whether the node has joined with this key, and only needs its server or new certificates."""
+        """Whether the node has already joined a cluster with this private key.
+
+        Such a node only needs to find its server again or to obtain new certificates.
+        """
         return self.member is not None and self.key_file == self.paths.key
 
     def save(self, answer: JoinAnswer, authority: bytes, *, server: str) -> None:
-        """Save the certificates and the membership from a successful join.
+        """Save the node's certificates and its cluster membership file after a successful join.
 
-        The membership is written last, because its presence means that all other files are complete.
+        The membership file is written last, because its presence means that all other files are complete.
 
         Args:
             answer: The server's response.

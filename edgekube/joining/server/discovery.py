@@ -23,9 +23,10 @@ WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::"})
 
 
 async def serve_discovery(joining: JoinHandler, options: Callable[[], ServerOptions]) -> None:
-    """Respond to discovery on every LAN on which the API server listens. Run until canceled.
+    """Answer the CoAP requests with which new nodes discover this server, until canceled.
 
-    Return immediately if discovery is disabled or the API server listens only on loopback.
+    Requests are answered on every LAN on which the API server listens. Return immediately if discovery is
+    disabled or the API server listens only on loopback.
 
     Args:
         joining: The handler for join requests.

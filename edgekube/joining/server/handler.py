@@ -60,7 +60,7 @@ POLL_SECONDS = 0.05
 
 @dataclass(frozen=True, slots=True)
 class _ValidatedRequest:
-    """A validated join request, with its parsed CSR, its verified token and its source address."""
+    """A validated join request, with its parsed CSR, its verified join token and its source IP."""
 
     message: JoinRequest
     csr_info: signers.CertificateRequestInfo
@@ -160,7 +160,9 @@ class JoinHandler:
         if is_unauthenticated and not self._unauthenticated_limit.take(
             address, asyncio.get_running_loop().time()
         ):
-            raise TooManyRequests("too many join requests", retry_after=5)
+            raise TooManyRequests(
+                "too many join requests without a valid join token. Try again in a few seconds", retry_after=5
+            )
         csr_info = await asyncio.to_thread(signers.parse_request, _encode_csr(message))
         problem = (
             signers.check_board(csr_info, frozenset(USAGES)) if csr_info else "not a PEM certificate request"
@@ -170,10 +172,17 @@ class JoinHandler:
         return _ValidatedRequest(message, csr_info, token, address)
 
     async def _token(self, bearer: str, address: str) -> TokenTerms:
-        """Return the terms of a token, even an expired one. Raise Unauthorized if it is unknown."""
+        """Look up a join token and return the data of its Secret, even if the token has expired.
+
+        Raises:
+            Unauthorized: The token is unknown.
+        """
         match = BOOTSTRAP_TOKEN.fullmatch(bearer)
         if match is None:
-            raise BadRequest("join request: token: must have the form <6 characters>.<16 characters>")
+            raise BadRequest(
+                "join request: token: must have the form <6 characters>.<16 characters>. Check that "
+                "the join token was copied completely"
+            )
         secret = await find_token(self.client_for(""), match[1])
         if secret is not None and (terms := TokenTerms.parse(secret.data)).matches(bearer):
             return terms
@@ -220,12 +229,15 @@ class JoinHandler:
             try:
                 return await client.create(CERTIFICATE_SIGNING_REQUESTS, fresh)
             except AlreadyExists as error:
-                raise ServiceUnavailable("the join request is still being created", retry_after=1) from error
+                raise ServiceUnavailable(
+                    "the join request is still being created. Try again in a moment", retry_after=1
+                ) from error
 
     def _pool(self, attempt: _ValidatedRequest) -> str:
-        """Return the quota pool that a new CSR counts against, or "" if no quota applies.
+        """Return the name of the quota on pending join requests that a new CSR counts against.
 
-        No quota applies to a node that has already joined, or to a valid token with unlimited uses.
+        Return "" if no quota applies. That is the case for a node that has already joined, and for a valid
+        join token with unlimited uses.
         """
         token = attempt.token
         if attempt.message.certificate_end is not None:
@@ -238,7 +250,7 @@ class JoinHandler:
         return NO_TOKEN
 
     async def _build_response(self, request: Request) -> JoinAnswer | JoinPending:
-        """Convert the state of a CSR into the response for the node."""
+        """Build the response to a node's join request from the state of the node's CSR."""
         annotations = request.metadata.annotations
         for condition in request.status.conditions:
             if condition.type == "Denied":
@@ -254,7 +266,9 @@ class JoinHandler:
             await self.admitted(_node_name(certificates_pem))
         except TimeoutError as error:
             raise ServiceUnavailable(
-                "the MQTT broker does not accept this node yet", retry_after=1
+                "the join request is approved, but the MQTT broker does not accept this node "
+                "yet. Try again in a moment",
+                retry_after=1,
             ) from error
         proof = annotations.get(board_annotations.PIN_PROOF_ANNOTATION, "")
         return JoinAnswer(
@@ -292,7 +306,11 @@ def _new_request(attempt: _ValidatedRequest, pool: str, authority: bytes) -> Req
 
 
 async def _wait_for_signer(client: Client, request: Request) -> Request:
-    """Wait until the signer has processed the CSR. Raise ServiceUnavailable on timeout."""
+    """Wait until the signing controller has processed a joining node's CSR.
+
+    Raises:
+        ServiceUnavailable: The wait timed out.
+    """
     for _ in range(round(PENDING_SECONDS / POLL_SECONDS)):
         state = signers.request_state(request.status)
         is_explained = board_annotations.REASON_ANNOTATION in request.metadata.annotations

@@ -34,9 +34,10 @@ MAX_TRACKED_REQUESTS = 8192
 
 
 class JoinQuota:
-    """Limits the number of waiting join requests per quota pool and per source address.
+    """Limits the number of join requests that wait for approval.
 
-    A request is never evicted while its node keeps polling.
+    Each join token has its own limit. Requests without a token share one limit, and only those requests are
+    also limited per source IP address. A request is never evicted while its node keeps polling.
     """
 
     def __init__(self) -> None:
@@ -53,17 +54,17 @@ class JoinQuota:
 
     @contextlib.asynccontextmanager
     async def reserve(self, client: Client, pool: str, *, address: str) -> AsyncIterator[None]:
-        """Reserve room in a quota pool while the caller creates a join request.
+        """Reserve a place among the pending join requests while the caller creates a new request.
 
-        If the pool is full, an abandoned request is deleted to make room.
+        If the quota is used up, an abandoned join request is deleted to make room.
 
         Args:
             client: The API client that lists and deletes CSRs.
-            pool: The ID of the join token, or NO_TOKEN.
+            pool: Selects the quota. It is the ID of the join token, or NO_TOKEN for requests without a token.
             address: The IP address of the joining node.
 
         Raises:
-            TooManyRequests: The pool is full and no request can be evicted.
+            TooManyRequests: The quota is used up and no request can be deleted.
         """
         async with self._lock:
             await self._make_room(client, pool, address)

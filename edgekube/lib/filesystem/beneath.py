@@ -90,7 +90,7 @@ class _PathResolver:
                 self._follow_link(os.readlink("", dir_fd=self.opened[-1]))
 
     def back_to(self, depth: int) -> None:
-        """Close descriptors until only `depth` of them remain open."""
+        """Close the descriptors of the deepest directories until only `depth` remain open."""
         while len(self.opened) > depth:
             os.close(self.opened.pop())
 
@@ -240,7 +240,10 @@ def _entries(current: int, device: int) -> Generator[Found, None, list[str]]:
 
 
 def _climb(current: int, level: _Level, root: int, above: list[_Level]) -> int:
-    """Close `current` and open its parent. If it was moved, reopen the parent's path from the root."""
+    """Close the directory descriptor `current`, and open the parent directory.
+
+    If `current` was moved during the walk, the original parent is reopened by its path from `root`.
+    """
     up = os.open("..", OPEN_DIRECTORY_FLAGS, dir_fd=current)
     os.close(current)
     if _identity(up) == level.parent:

@@ -4,7 +4,7 @@ import base64
 
 
 def encode_base64url(data: bytes) -> str:
-    """Encode bytes without padding."""
+    """Encode bytes as URL-safe base64 without padding."""
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 

@@ -63,7 +63,7 @@ def inflate(data: bytes, limit: int) -> bytes:
     try:
         found = inflater.decompress(data, limit)
     except zlib.error as error:
-        raise MalformedData(f"bad compression: {error}") from error
+        raise MalformedData(f"bad compression in the zlib data: {error}") from error
     if not inflater.eof:
         raise MalformedData(f"compressed data is truncated or expands to more than {limit} bytes")
     return found

@@ -70,7 +70,7 @@ class _Field(NamedTuple):
 
 
 def encode(message: Message) -> bytes:
-    """Serialize a message."""
+    """Serialize a message in the protobuf wire format."""
     parts = []
     for number, field in _fields(type(message)).items():
         value = getattr(message, field.name)
@@ -114,7 +114,7 @@ def _decode(data: memoryview, message_type: type[M], *, depth: int) -> M:
         if (field := fields.get(number)) is None:
             continue
         if wire != (VARINT if field.element is int or field.element is bool else BYTES):
-            raise MalformedData("wrong wire type")
+            raise MalformedData("a protobuf field has the wrong wire type")
         value = _decode_value(raw, field, depth=depth)
         if field.container:
             repeated.setdefault(field, []).append(value)

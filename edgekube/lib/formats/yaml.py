@@ -144,7 +144,11 @@ def _loader() -> type[Any]:  # noqa: C901 - defines a class whose base is import
             self.limit = len(text) + MAX_EXPANSION_BYTES if anchor in text and alias in text else 0  # type: ignore[operator]
 
         def descend_resolver(self, _parent: Any, _index: Any) -> None:
-            """Count a node. This is the only callback that can stop libyaml's composer."""
+            """Count one YAML node, and raise YamlError if the document has too many.
+
+            The check is here because this is the only callback that can stop libyaml while it builds the
+            document.
+            """
             self.nodes += 1
             if self.nodes > MAX_NODES:
                 raise YamlError(f"document has more than {MAX_NODES} keys and values")
@@ -157,7 +161,7 @@ def _loader() -> type[Any]:  # noqa: C901 - defines a class whose base is import
             try:
                 return super().construct_document(node)
             except CONSTRUCTOR_ERRORS as error:
-                raise YamlError(f"a value does not match its type: {error}") from error
+                raise YamlError(f"a YAML value does not match its type: {error}") from error
 
         def construct_mapping(self, node: Any, deep: bool = False) -> Any:  # noqa: FBT001, FBT002 - PyYAML's API
             seen: set[str] = set()
@@ -172,9 +176,10 @@ def _loader() -> type[Any]:  # noqa: C901 - defines a class whose base is import
 
 
 def _expanded_size(node: Any, sizes: dict[int, int], limit: int) -> int:
-    """Estimate a node's size in bytes with aliases expanded. Raise YamlError above `limit`.
+    """Estimate a YAML node's size in bytes with its aliases expanded.
 
-    An alias is the same object as its anchor, so each node is measured only once.
+    Raise YamlError if the size exceeds `limit`. An alias is the same object as its anchor, so each YAML node
+    is measured only once.
     """
     size = sizes.get(id(node))
     if size == 0:

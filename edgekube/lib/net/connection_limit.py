@@ -55,12 +55,15 @@ class FairConnectionLimit:
         return [sock for connections in self._by_owner.values() for sock in connections.values()]
 
     def close_all(self, owner: str) -> None:
-        """Close the connections of an owner."""
+        """Close all connections of the client that `owner` identifies."""
         for sock in self._by_owner.get(owner, {}).values():
             shut_down(sock)
 
     def _forget_closed(self) -> None:
-        """Stop tracking closed sockets. Checking only when needed avoids any cost per connection."""
+        """Stop tracking the sockets that have been closed.
+
+        Scanning for them on demand avoids the cost of watching each connection.
+        """
         for owner, connections in tuple(self._by_owner.items()):
             for key in [key for key, sock in connections.items() if sock.fileno() < 0]:
                 self.pop(owner, key)

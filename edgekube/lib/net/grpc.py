@@ -82,7 +82,7 @@ class TransportError(RpcError):
 
 
 class _BytesCodec(CodecBase):
-    """Passes encoded messages through unchanged, and rejects received ones that exceed `max_bytes`."""
+    """A gRPC codec that leaves messages as bytes, and rejects received messages over `max_bytes`."""
 
     __content_subtype__ = "proto"
 
@@ -94,12 +94,15 @@ class _BytesCodec(CodecBase):
 
     def decode(self, data: bytes, _type: Any) -> bytes:
         if self._max_bytes is not None and len(data) > self._max_bytes:
-            raise TransportError(f"a message is larger than {self._max_bytes} bytes")
+            raise TransportError(f"a received gRPC message is larger than {self._max_bytes} bytes")
         return data
 
 
 class TrustedChannel(Channel):
-    """A channel to a trusted server. It connects on demand, carries many calls and has no size limits."""
+    """A gRPC channel to a trusted server.
+
+    The channel connects on demand, carries many calls and has no size limits.
+    """
 
     def __init__(self, host: str, port: int, *, ssl: SSLContext) -> None:
         super().__init__(host, port, ssl=ssl, codec=_BytesCodec(None))
@@ -129,16 +132,19 @@ class _LimitedConnection:
         protocol.connection_made(writer.transport)
 
     async def receive(self) -> NoReturn:
-        """Read until the connection fails or the limit is exceeded, and then raise TransportError."""
+        """Pass received data to grpclib until the connection fails or its byte limit is exceeded.
+
+        This method always ends by raising TransportError.
+        """
         with _as_rpc_errors():
             while data := await self._reader.read(_CHUNK_BYTES):
                 self.bytes_left -= len(data)
                 if self.bytes_left < 0:
-                    raise TransportError("the peer sent too much data")
+                    raise TransportError("the peer sent too much data on the gRPC connection")
                 self.protocol.data_received(data)
                 # Backpressure: a peer must not be able to send pings without reading the acknowledgments.
                 await self._writer.drain()
-        raise TransportError("the connection was closed")
+        raise TransportError("the connection was closed by the gRPC peer")
 
     def close(self) -> None:
         abort(self._writer.transport)
@@ -253,7 +259,7 @@ async def unary_call(
     async for message in stream_replies(channel, method, request=request, reply=reply, metadata=metadata):
         result = message
     if result is None:
-        raise TransportError(f"{method} ended without a reply")
+        raise TransportError(f"the gRPC call {method} ended without a reply")
     return result
 
 
@@ -266,10 +272,12 @@ async def stream_replies(
     metadata: Mapping[str, str] | None = None,
     keep_open: bool = False,
 ) -> AsyncGenerator[M, None]:
-    """Send one request and yield the replies. Run this in its own task, as the module docstring explains.
+    """Send one gRPC request and yield the streamed replies.
+
+    Run this in its own task, because grpclib ends a broken call by canceling the current task.
 
     Args:
-        channel: One of the channels that this module defines.
+        channel: The connection to the gRPC server, such as a `TrustedChannel` or a `StreamChannel`.
         method: The full name of the method, in the form `/package.Service/Method`.
         request: The request message.
         reply: The type of the replies.
@@ -292,7 +300,7 @@ async def stream_replies(
                 async with asyncio.timeout(0):
                     await stream.recv_trailing_metadata()
             except TimeoutError as error:
-                raise RpcError(Status.UNKNOWN, "the stream ended without a status") from error
+                raise RpcError(Status.UNKNOWN, "the gRPC response stream ended without a status") from error
 
 
 async def serve(

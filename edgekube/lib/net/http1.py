@@ -117,7 +117,7 @@ class _Connection:
         async for piece in self.body():
             body += piece
             if len(body) > limit:
-                raise HttpError(f"the body is larger than {limit} bytes")
+                raise HttpError(f"the HTTP body is larger than {limit} bytes")
         return bytes(body)
 
 
@@ -128,11 +128,14 @@ class ClientConnection(_Connection):
         super().__init__(reader, writer, h11.CLIENT)
 
     async def _read_head(self) -> bytes:
-        """Read one line, so that nothing after the headers is consumed from the stream."""
+        """Read one line of the response headers.
+
+        Reading line by line ensures that no data after the headers is consumed from the stream.
+        """
         try:
             return await self.reader.readline()
         except ValueError as error:
-            raise HttpError("header line too long") from error
+            raise HttpError("HTTP response header line too long") from error
 
     async def request(
         self, method: str, target: str, headers: Headers, *, body: bytes | AsyncIterator[bytes] = b""

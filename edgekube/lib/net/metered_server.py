@@ -31,14 +31,15 @@ HEAD_TOO_LARGE = (
 
 
 class MeteredServer(web.Server):
-    """A server that closes a connection when it exceeds its allowance.
+    """An HTTP server that closes a connection if the client sends more bytes than allowed.
 
     Args:
         handler: Serves one request.
-        allowance: The bytes that a new connection may send.
-        backpressure: Pause a connection that exceeds its allowance during a request, instead of closing it.
-            This lets a large body follow its headers at once. The handler must then call either
-            `renew_allowance` or `end_backpressure`, because a paused connection is not seen to close.
+        allowance: The number of bytes that a new connection may send.
+        backpressure: Whether to pause, instead of close, a connection that exceeds its allowance during a
+            request. A client can then send a large body right after its headers. The handler must call either
+            `renew_allowance` or `end_backpressure`, because the server cannot detect that the client closed a
+            paused connection.
         options: The options of `aiohttp.web.Server`.
     """
 
@@ -55,7 +56,7 @@ class MeteredServer(web.Server):
         self._backpressure = backpressure
 
     def __call__(self) -> web.RequestHandler:
-        """Return the protocol of a new connection."""
+        """Return the asyncio protocol object for a new HTTP connection."""
         return _MeteredConnection(
             self, allowance=self._allowance, backpressure=self._backpressure, **self._kwargs
         )
@@ -131,7 +132,10 @@ class _MeteredConnection(web.RequestHandler):
         return is_exceeded
 
     def _drop_unserved_requests(self) -> None:
-        """Free the requests that will not be served. A client can delay the close for many seconds."""
+        """Free the HTTP requests that are queued on this connection but will not be served.
+
+        They are freed early because a client can delay the closing of the connection for many seconds.
+        """
         for message, _payload in self._messages:
             _release_frames(getattr(message, "exc", None))
         self._messages.clear()
@@ -147,7 +151,7 @@ class _MeteredConnection(web.RequestHandler):
         return response, is_reset
 
     def _resume(self) -> bytes:
-        """Resume reading if the allowance had paused it, and return the excess bytes."""
+        """Resume reading after a pause, and return the bytes that were received beyond the allowance."""
         excess = self._excess
         self._excess = b""
         if excess and self.transport is not None and not self.transport.is_closing():
@@ -185,13 +189,13 @@ class _MeteredConnection(web.RequestHandler):
 
 
 def _release_frames(error: BaseException | None) -> None:
-    """Break the cycle between a parser error and its frames, which hold a megabyte until it is collected."""
+    """Drop a parser error's traceback, whose reference cycle holds a megabyte until garbage collection."""
     if error is not None:
         error.__traceback__ = error.__cause__ = error.__context__ = None
 
 
 def _release_cancellation(task: "asyncio.Task[None]") -> None:
-    """Break the same cycle for a canceled task, which keeps its CancelledError until it is retrieved."""
+    """Retrieve a canceled task's CancelledError, to break the reference cycle through its traceback."""
     with suppress(asyncio.CancelledError):
         task.result()
 

@@ -56,20 +56,20 @@ def enable_in_child(pid: int, port: int, *, silence_seconds: int) -> None:
 
 
 def review_in_child(pid: int, port: int, *, silence_seconds: int, quiet_seconds: float) -> float:
-    """Check the connections that `enable_in_child` configured, and close the unresponsive ones.
+    """Close the TCP connections of a child process whose peers have stopped responding.
 
-    The kernel alone is not enough, because it restarts its timeout when new data is sent to an unresponsive
-    peer.
+    Only connections that `enable_in_child` configured are checked. TCP keepalive alone is not enough, because
+    the kernel restarts its timeout when new data is sent to an unresponsive peer.
 
     Args:
         pid: The process ID of the child.
         port: The local TCP port whose sockets are checked.
         silence_seconds: How long a peer may be unresponsive before its connection is closed.
-        quiet_seconds: If a peer answers probes but sends no data for this long, probing stops and the
-            program's own timeout applies.
+        quiet_seconds: If a peer answers keepalive probes but sends no data for this long, keepalive is turned
+            off and the child's own timeout applies.
 
     Returns:
-        The number of seconds until the next check is due.
+        The number of seconds until the next check.
 
     Raises:
         OSError: The sockets of the process cannot be inspected.

@@ -51,7 +51,10 @@ class FullCollections:
         self._is_due = False
 
     def __call__(self, phase: str, info: Mapping[str, int]) -> None:
-        """Update the thresholds after a collection. This is a callback for `gc.callbacks`."""
+        """Update the garbage collector's thresholds after a collection.
+
+        This is a callback for `gc.callbacks`.
+        """
         # The count is 0 after a full collection. Counting blocks takes too long to do it every time.
         if phase != "stop" or info["generation"] == 0 or gc.get_count()[2] % OLD_THRESHOLD:
             return
@@ -65,9 +68,9 @@ class FullCollections:
         )
 
     def collect_when_idle(self, loop: asyncio.AbstractEventLoop, previous_cpu_seconds: float = 0.0) -> None:
-        """Run a full collection if one is due and the event loop is idle, and repeat periodically.
+        """Run a full garbage collection if one is needed and the event loop is idle.
 
-        `previous_cpu_seconds` is the thread's CPU time at the previous check.
+        The check repeats periodically. `previous_cpu_seconds` is the thread's CPU time at the previous check.
         """
         if self._is_due and time.thread_time() - previous_cpu_seconds < IDLE_SHARE * CHECK_INTERVAL_SECONDS:
             gc.collect()

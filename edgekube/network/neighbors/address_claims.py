@@ -27,14 +27,14 @@ REPROBE_INTERVAL_SECONDS = 60.0
 
 
 class PacketKind(Enum):
-    """Whether a broadcast announces an address or probes for another machine that has it."""
+    """The purpose of an ARP or NDP broadcast: to announce an IP address or to detect a conflict."""
 
     ANNOUNCE = "announce"
     PROBE = "probe"
 
 
 class OutgoingPacket(NamedTuple):
-    """A packet to broadcast now."""
+    """An ARP or NDP packet that must be broadcast now."""
 
     kind: PacketKind
     address: str
@@ -56,9 +56,10 @@ class _Claim:
 
 
 class AddressClaims:
-    """Tracks whether each address that this node should announce is probing, held or yielded.
+    """Tracks the state of each IP address that this node should announce on the LAN.
 
-    All times are in seconds on the same monotonic clock.
+    An address is being probed for conflicts, is held by this node, or was yielded to another machine. All
+    times are in seconds on the same monotonic clock.
     """
 
     def __init__(self) -> None:
@@ -67,11 +68,11 @@ class AddressClaims:
 
     @property
     def addresses(self) -> frozenset[str]:
-        """All tracked addresses, whether or not this node holds them."""
+        """All IP addresses that this node should announce, including those it does not hold yet."""
         return frozenset(self._claims)
 
     def set_addresses(self, addresses: Collection[str], now: float) -> None:
-        """Replace the addresses to announce."""
+        """Replace the set of IP addresses that this node should announce on the LAN."""
         for removed in self._claims.keys() - set(addresses):
             del self._claims[removed]
         initial_phase = _Phase.HELD if self._started else _Phase.PROBING
@@ -80,12 +81,12 @@ class AddressClaims:
         self._started = True
 
     def is_held(self, address: str) -> bool:
-        """Return whether this node holds an address and therefore answers requests for it."""
+        """Return whether this node holds an IP address and so answers ARP or NDP requests for it."""
         claim = self._claims.get(address)
         return claim is not None and claim.phase is _Phase.HELD
 
     def conflict(self, address: str, now: float) -> bool:
-        """Yield an address that another machine has, and return whether this node was holding it."""
+        """Give up an IP address that another machine uses. Return whether this node was holding it."""
         claim = self._claims.get(address)
         if claim is None:
             return False
@@ -94,9 +95,9 @@ class AddressClaims:
         return was_held
 
     def probe_again(self, now: float) -> None:
-        """Schedule an immediate probe of all held addresses.
+        """Schedule an immediate conflict probe (ARP or NDP) for every IP address this node holds.
 
-        Call this after the interface was down, because another machine may have taken them.
+        Call this after the network interface was down, because another machine may have taken the addresses.
         """
         for claim in self._claims.values():
             if claim.phase is _Phase.HELD:
@@ -104,16 +105,23 @@ class AddressClaims:
                 claim.due_at = now
 
     def due(self, now: float) -> list[OutgoingPacket]:
-        """Return the packets that are due now, and record them as sent."""
+        """Return the ARP and NDP packets that must be sent now, and record them as sent."""
         return [packet for address, claim in self._claims.items() for packet in _step(address, claim, now)]
 
     def next_due(self) -> float | None:
-        """Return the time at which the next packet is due, or None if there are no addresses."""
+        """Return the time at which the next ARP or NDP packet must be sent.
+
+        Return None if this node has no IP addresses to announce.
+        """
         return min((claim.due_at for claim in self._claims.values()), default=None)
 
 
 def _step(address: str, claim: _Claim, now: float) -> list[OutgoingPacket]:
-    """Advance a claim to its next state if it is due, and return the packets to send."""
+    """Advance the conflict detection for an IP address if its timer has expired.
+
+    Returns:
+        The ARP or NDP packets to send.
+    """
     if claim.due_at > now:
         return []
     match claim.phase:

@@ -21,26 +21,29 @@ class NeighborSocket(Protocol):
     def open(
         self, claims: AddressClaims, on_conflict: Callable[[str], None], on_link_up: Callable[[], None]
     ) -> None:
-        """Start answering requests for the addresses that this node holds.
+        """Start answering ARP and NDP requests for the IP addresses that this node holds.
 
         Args:
-            claims: The state that determines which addresses this node holds.
-            on_conflict: Called with an address when another machine has it.
+            claims: Tracks which IP addresses this node currently holds.
+            on_conflict: Called with an IP address when another machine uses the same address.
             on_link_up: Called when the interface comes back up after a disconnection.
         """
         ...
 
     def send(self, packet: OutgoingPacket) -> None:
-        """Broadcast one packet. A packet that cannot be sent is dropped, as on any LAN."""
+        """Broadcast one ARP or NDP packet. A packet that cannot be sent is silently dropped."""
         ...
 
     def close(self) -> None:
-        """Stop answering requests and close the socket."""
+        """Stop answering ARP and NDP requests, and close the socket."""
         ...
 
 
 class AddressAnnouncer:
-    """Announces IP addresses on the LAN and answers requests for them while `run` is active."""
+    """Announces IP addresses on the LAN, and answers ARP and NDP requests for them.
+
+    It does so only while `run` is active.
+    """
 
     def __init__(self, sock: NeighborSocket) -> None:
         self._socket = sock
@@ -48,14 +51,16 @@ class AddressAnnouncer:
         self._changed = asyncio.Event()
 
     def set_addresses(self, addresses: Collection[str]) -> None:
-        """Replace the announced addresses."""
+        """Replace the set of IP addresses that this node announces on the LAN."""
         self._claims.set_addresses(addresses, _now())
         self._changed.set()
 
     def _on_conflict(self, address: str) -> None:
         if self._claims.conflict(address, _now()):
             log.warning(
-                "address conflict: another machine on the LAN has %s; no longer announcing it", address
+                "address conflict: another machine on the LAN has %s; this node is no longer "
+                "announcing it as a load balancer address",
+                address,
             )
         self._changed.set()
 
@@ -64,7 +69,7 @@ class AddressAnnouncer:
         self._changed.set()
 
     async def run(self) -> None:
-        """Send announcements and probes until the task is canceled."""
+        """Send ARP and NDP announcements and conflict probes until the task is canceled."""
         self._socket.open(self._claims, self._on_conflict, self._on_link_up)
         try:
             while True:
@@ -92,18 +97,18 @@ class MemoryLan:
     sockets: "list[MemoryNeighborSocket]" = field(default_factory=list)
 
     def add_socket(self, name: str) -> "MemoryNeighborSocket":
-        """Connect a machine called `name` to the LAN and return its socket."""
+        """Connect a machine called `name` to the simulated LAN, and return its ARP and NDP socket."""
         sock = MemoryNeighborSocket(self, name)
         self.sockets.append(sock)
         return sock
 
     def owners(self, address: str) -> list[str]:
-        """Return the names of the machines that answer requests for an address."""
+        """Return the names of the simulated machines that answer ARP or NDP for an IP address."""
         return [sock.name for sock in self.sockets if sock.answers(address)]
 
 
 class MemoryNeighborSocket:
-    """One machine's connection to a MemoryLan."""
+    """One machine's ARP and NDP socket on a simulated LAN (`MemoryLan`)."""
 
     def __init__(self, lan: MemoryLan, name: str) -> None:
         self._lan = lan
@@ -116,11 +121,11 @@ class MemoryNeighborSocket:
     def open(
         self, claims: AddressClaims, on_conflict: Callable[[str], None], on_link_up: Callable[[], None]
     ) -> None:
-        """Start answering requests for the addresses in `claims`.
+        """Start answering simulated ARP and NDP requests for the IP addresses in `claims`.
 
         Args:
-            on_conflict: Called with an address when another machine has it.
-            on_link_up: Called when the socket is connected again.
+            on_conflict: Called with an IP address when another machine uses the same address.
+            on_link_up: Called when the socket is connected to the simulated LAN again.
         """
         self._claims = claims
         self._on_conflict = on_conflict
@@ -133,11 +138,11 @@ class MemoryNeighborSocket:
             self._on_link_up()
 
     def answers(self, address: str) -> bool:
-        """Return whether this machine answers requests for an address."""
+        """Return whether this simulated machine answers ARP or NDP requests for an IP address."""
         return not self.unplugged and self._claims is not None and self._claims.is_held(address)
 
     def send(self, packet: OutgoingPacket) -> None:
-        """Deliver an announcement or a probe to the other connected machines."""
+        """Deliver an ARP or NDP packet to the other machines on the simulated LAN."""
         if self.unplugged:
             return
         for other in self._lan.sockets:
@@ -149,5 +154,5 @@ class MemoryNeighborSocket:
                 self._on_conflict(packet.address)
 
     def close(self) -> None:
-        """Stop answering requests."""
+        """Stop answering simulated ARP and NDP requests."""
         self._claims = None

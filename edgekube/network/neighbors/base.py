@@ -34,7 +34,7 @@ class NeighborProtocol(Protocol):
         ...
 
     def broadcast(self, kind: PacketKind, address: str, mac: bytes) -> bytes:
-        """Build the frame that announces an IP address or probes for it.
+        """Build the ARP or NDP frame that announces an IP address or checks whether it is in use.
 
         Args:
             mac: The MAC address of the sending interface, as six bytes.
@@ -42,5 +42,5 @@ class NeighborProtocol(Protocol):
         ...
 
     def groups(self, addresses: Iterable[str]) -> frozenset[str]:
-        """Return the multicast groups that requests for these addresses are sent to."""
+        """Return the multicast groups on which ARP or NDP requests for these IP addresses arrive."""
         ...

@@ -48,7 +48,10 @@ class NdpPacket(NamedTuple):
 
 
 def parse(frame: bytes) -> NdpPacket | None:
-    """Decode an Ethernet frame. Return None if it is not a valid solicitation or advertisement."""
+    """Decode an Ethernet frame that contains an IPv6 neighbor solicitation or advertisement.
+
+    Return None if the frame is invalid or contains anything else.
+    """
     start = _ETHERNET.size + _IP.size
     if len(frame) < start + _BODY.size:
         return None
@@ -91,9 +94,10 @@ def group_of(address: str) -> str:
 
 
 def answer(request: NdpPacket, mac: bytes) -> bytes:
-    """Build the advertisement that maps the requested IP address to `mac`.
+    """Build the neighbor advertisement that maps the requested IPv6 address to `mac`.
 
-    A probe has no source address, so the reply to a probe is sent to all nodes.
+    A duplicate address detection probe has no source address, so the reply to it is sent to the all-nodes
+    multicast address.
     """
     if request.source == UNSPECIFIED:
         return build(NdpPacket(ADVERTISEMENT, mac, request.target, ALL_NODES, request.target, OVERRIDE))
@@ -133,7 +137,10 @@ class Ndp:
     )
 
     def parse(self, frame: bytes) -> NeighborMessage | None:
-        """Decode an Ethernet frame. Return None if it is not a valid solicitation or advertisement."""
+        """Decode an Ethernet frame that contains an IPv6 neighbor solicitation or advertisement.
+
+        Return None if the frame is invalid or contains anything else.
+        """
         packet = parse(frame)
         if packet is None:
             return None

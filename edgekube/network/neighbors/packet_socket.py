@@ -62,12 +62,12 @@ class EthernetSocket:
     def open(
         self, claims: AddressClaims, on_conflict: Callable[[str], None], on_link_up: Callable[[], None]
     ) -> None:
-        """Start answering requests on every LAN interface.
+        """Start answering ARP or NDP requests on every LAN interface.
 
         Args:
-            claims: The state that determines which addresses this node holds.
-            on_conflict: Called with an address when another machine has it.
-            on_link_up: Called when an interface comes back up.
+            claims: Tracks which IP addresses this node currently holds.
+            on_conflict: Called with an IP address when another machine uses the same address.
+            on_link_up: Called when a network interface comes back up.
         """
         self._claims = claims
         self._on_conflict = on_conflict
@@ -82,7 +82,7 @@ class EthernetSocket:
         asyncio.get_running_loop().add_reader(self._socket.fileno(), self._readable)
 
     def close(self) -> None:
-        """Stop listening and close the sockets."""
+        """Stop listening for ARP or NDP frames, and close the sockets."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
             self._socket.close()
@@ -92,7 +92,7 @@ class EthernetSocket:
             self._socket = None
 
     def send(self, packet: OutgoingPacket) -> None:
-        """Broadcast a packet on every LAN interface."""
+        """Broadcast an ARP or NDP packet on every LAN interface."""
         assert self._socket is not None
         names = [name for name in self._interfaces(self._socket) if not name.startswith(POD_INTERFACE_PREFIX)]
         if self._groups is not None:
@@ -140,7 +140,9 @@ class EthernetSocket:
         try:
             self._socket.sendto(frame, (name, self._protocol.ethertype))
         except OSError as error:
-            log.debug("%s on %s: %s", type(self._protocol).__name__, name, error)
+            log.debug(
+                "cannot send an %s frame on interface %s: %s", type(self._protocol).__name__, name, error
+            )
 
 
 class DualStackSocket:
@@ -160,9 +162,9 @@ class DualStackSocket:
         """Open the ARP socket, and save the arguments to open the NDP socket later.
 
         Args:
-            claims: The state that determines which addresses this node holds.
-            on_conflict: Called with an address when another machine has it.
-            on_link_up: Called when an interface comes back up.
+            claims: Tracks which IP addresses this node currently holds.
+            on_conflict: Called with an IP address when another machine uses the same address.
+            on_link_up: Called when a network interface comes back up.
         """
         self._ipv4.open(claims, on_conflict, on_link_up)
         self._open_ipv6 = lambda: self._ipv6.open(claims, on_conflict, on_link_up)
@@ -204,7 +206,7 @@ class MulticastMemberships:
         self._joined: set[tuple[int, str]] = set()
 
     def set_groups(self, names: Iterable[str], groups: Iterable[str]) -> None:
-        """Join `groups` on the interfaces in `names`, and leave all other groups."""
+        """Join the multicast `groups` on the interfaces in `names`, and leave all other groups."""
         groups = tuple(groups)
         desired = {(index, group) for index in map(self._index, names) if index for group in groups}
         for option, members in (
@@ -219,7 +221,7 @@ class MulticastMemberships:
         self._joined = desired
 
     def close(self) -> None:
-        """Leave all groups by closing the socket."""
+        """Leave all multicast groups by closing the socket."""
         self._socket.close()
 
     def _index(self, name: str) -> int:
@@ -245,7 +247,7 @@ class CarrierMonitor:
         self._events.start()
 
     def close(self) -> None:
-        """Stop watching the interfaces."""
+        """Stop watching the carrier state of the LAN interfaces."""
         self._events.close()
 
     def _handle(self, message: Message | None) -> None:

@@ -29,10 +29,10 @@ LABEL = "ekvip"
 
 
 class _ElectedClaims(AddressClaims):
-    """Claims for an address that was won in a leader election.
+    """Tracks a virtual IP address that this machine holds because it won a leader election.
 
-    The address is never yielded to another machine. Requests are no longer answered as soon as the leader's
-    term may have expired.
+    The address is never yielded to another machine. This machine stops answering ARP and NDP requests for the
+    address as soon as its term as leader may have expired.
     """
 
     def __init__(self, is_entitled: Callable[[], bool]) -> None:
@@ -77,9 +77,9 @@ async def hold(address: str, is_entitled: Callable[[], bool]) -> None:
 
 
 def _close_connections(address: str) -> None:
-    """Shut down this process's connections on an address before the address is removed.
+    """Shut down this process's TCP connections on an IP address that is about to be removed.
 
-    Afterward, the clients could not be notified and would have to wait for a timeout.
+    Once the address is removed, the clients could not be notified and would have to wait for a timeout.
     """
     for entry in Path("/proc/self/fd").iterdir():
         with suppress(OSError):

@@ -76,7 +76,7 @@ class LinuxHostAddresses:
 
 
 def _is_relevant(message: Message) -> bool:
-    """Return whether a notification can affect the node's addresses or the routes between nodes."""
+    """Return whether a netlink notification can affect the node's addresses or inter-node routes."""
     kind = message["header"]["type"]
     if kind in {rtnl.RTM_NEWADDR, rtnl.RTM_DELADDR}:
         if message["family"] == socket.AF_INET6:

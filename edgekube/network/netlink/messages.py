@@ -71,7 +71,7 @@ _TERMINATOR_AND_PADDING = tuple(bytes(1 + (-(size + 1) & 3)) for size in range(4
 
 
 def nest(kind: int, *values: bytes) -> bytes:
-    """Pack already encoded attributes into one nested attribute."""
+    """Pack already encoded netlink attributes into one nested attribute."""
     value = b"".join(values)
     return _pack_head(len(value) + 4, kind | _NESTED) + value
 
@@ -92,7 +92,7 @@ def attributes(data: bytes, offset: int = 0) -> dict[int, bytes]:
 
 
 def attribute_list(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and value of every attribute in `data`, in order."""
+    """Yield the type and value of every netlink attribute in `data`, in order."""
     while offset + 4 <= len(data):
         size, kind = _ATTRIBUTE.unpack_from(data, offset)
         if size < 4:
@@ -173,20 +173,20 @@ class NetfilterSocket:
         self._socket.close()
 
     def reserve(self, count: int) -> int:
-        """Reserve `count` consecutive sequence numbers on this socket and return the first one."""
+        """Reserve `count` consecutive netlink sequence numbers, and return the first number."""
         first = self._sequence + 1
         self._sequence += count
         return first
 
     def send(self, data: bytes) -> None:
-        """Send already packed messages to the kernel."""
+        """Send already packed netlink messages to the kernel."""
         try:
             self._socket.send(data)
         except OSError as error:
             raise NetlinkError("netlink send", error.errno or errno.EIO) from error
 
     def receive(self) -> Iterator[Reply]:
-        """Wait for data from the kernel and return the messages from one read."""
+        """Wait for data from the kernel, and return the netlink messages from one socket read."""
         try:
             return messages(self._socket.recv(_READ_BYTES))
         except OSError as error:

@@ -89,7 +89,10 @@ class RtnetlinkEvents:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start delivering notifications, including those received since the object was created."""
+        """Start delivering rtnetlink notifications to the callback.
+
+        Notifications that arrived since this object was created are delivered too.
+        """
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._read(), name="rtnetlink-events")
 

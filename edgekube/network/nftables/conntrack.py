@@ -59,12 +59,12 @@ def conntrack_usage(settings: Path = SYSCTLS) -> ConntrackUsage:
 
 
 def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
-    """Delete the flows to the given frontends whose backend is no longer allowed.
+    """Delete the conntrack flows from each Service address in `allowed` to backends not listed for it.
 
-    For a few IPv4 frontends, the kernel filters the flows of each frontend. For more frontends, all flows are
-    listed once and compared as raw bytes, because pyroute2 takes 0.2 ms to decode a flow. IPv6 flows are
-    always listed in full, because the kernel's filter compares IPv6 addresses incorrectly (even in Linux
-    6.18).
+    For a few IPv4 Service addresses, the kernel filters the flows of each address. For more addresses, all
+    flows are listed once and compared as raw bytes, because pyroute2 takes 0.2 ms to decode a flow. IPv6
+    flows are always listed in full, because the kernel's filter compares IPv6 addresses incorrectly (even in
+    Linux 6.18).
 
     Returns:
         The number of deleted flows.
@@ -117,9 +117,10 @@ def delete_pod_flows(address: str) -> int:
 
 
 def _delete_from(source: bytes, direction: int) -> int:
-    """Delete the IPv4 flows that have the given source address in one direction.
+    """Delete the IPv4 conntrack flows whose source address is `source`.
 
-    The flows are compared as raw bytes, because a busy pod leaves thousands of them.
+    `direction` selects whether the original or the reply direction is compared. The flows are compared as raw
+    bytes for speed, because a busy pod leaves thousands of them.
     """
     ends = attribute(direction | _NESTED, attribute(1 | _NESTED, attribute(_SOURCE, source)))
     dump_filter = ends + attribute(_FILTER | _NESTED, attribute(direction, _BY_SOURCE))
@@ -130,7 +131,10 @@ def _delete_from(source: bytes, direction: int) -> int:
 
 
 def delete_unanswered_flows(cidrs: Collection[str]) -> int:
-    """Delete the flows to these CIDRs that have never received a reply, and return their number."""
+    """Delete the conntrack flows to these CIDRs that have never received a reply.
+
+    Return the number of deleted flows.
+    """
     networks = [ip_network(cidr) for cidr in cidrs]
 
     def is_stale(flow: Flow) -> bool:
@@ -155,14 +159,17 @@ def _connection() -> Iterator[Any]:
 
 
 def _flows(connection: Any, **ends: NFCTAttrTuple) -> list[Any]:
-    """Return the flows that match a tuple. Kernels before 5.8 ignore the filter, so check again."""
+    """Return the conntrack flows that match the address and port tuple in `ends`.
+
+    Kernels before 5.8 ignore the filter in the request, so the result is also filtered here.
+    """
     ((direction, expected),) = ends.items()
     name = f"CTA_{direction.upper()}"
     return [flow for flow in connection.dump(**ends) if expected.nla_eq(socket.AF_INET, flow.get_attr(name))]
 
 
 def _delete(connection: Any, flow: Any) -> bool:
-    """Delete a flow, and return whether it still existed."""
+    """Delete a conntrack flow, and return whether it still existed."""
     ends = {"attrs": flow.get_attr("CTA_TUPLE_ORIG")["attrs"]}
     try:
         # The ID prevents deleting a newer flow between the same endpoints.
@@ -216,7 +223,11 @@ def _delete_in_bulk(family: int, is_stale: Callable[[Flow], bool], *, dump_filte
 
 
 def _stale_predicate(family: int, allowed: Mapping[Frontend, Collection[Backend]]) -> Callable[[Flow], bool]:
-    """Return a predicate for flows that lead from a frontend to a backend that is not allowed."""
+    """Return a predicate that matches stale conntrack flows.
+
+    A flow is stale if it leads from a Service address in `allowed` to a backend that is not listed for that
+    address.
+    """
     current = {
         (
             frontend.transport.value,
@@ -240,6 +251,9 @@ def _stale_predicate(family: int, allowed: Mapping[Frontend, Collection[Backend]
 
 
 def _endpoint(flow: Flow, direction: int, address: int, port: int = _SOURCE_PORT) -> tuple[bytes, bytes]:
-    """Return the packed address and port of one endpoint in one direction of a flow."""
+    """Return the packed source or destination address and port of a conntrack flow.
+
+    `direction` selects the original or the reply direction.
+    """
     ends = attributes(flow.get(direction, b""))
     return attributes(ends.get(1, b"")).get(address, b""), attributes(ends.get(2, b"")).get(port, b"")

@@ -1,8 +1,8 @@
 """Maintains the nftables map `endpoints`, which maps numbers to the backends of all Services.
 
-The backends of a chain have consecutive numbers, and the chain's rule picks a number from that range.
-Thousands of Services therefore need only one map and a few netlink messages. If only a backend's address
-changes, no rule has to change.
+Each Service chain owns a range of consecutive numbers, one for each backend. Its rule picks a number from
+that range and looks it up in the map. Thousands of Services therefore need only one map and a few netlink
+messages. If only a backend's address changes, no rule has to change.
 """
 
 import struct
@@ -18,9 +18,9 @@ _MAX_NUMBERS = 1 << 32
 
 
 class EndpointMap:
-    """Collects changes to the `endpoints` map for one transaction.
+    """Collects the changes that one transaction makes to the nftables map of Service backends.
 
-    Call `mark_committed` after the transaction succeeds.
+    The map is named `endpoints`. Call `mark_committed` after the transaction succeeds.
     """
 
     def __init__(self, family: AddressFamily) -> None:
@@ -33,15 +33,16 @@ class EndpointMap:
         self._added: list[tuple[bytes, bytes]] = []
 
     def begin(self) -> None:
-        """Discard changes that were not committed."""
+        """Discard the uncommitted changes to the nftables map of Service backends."""
         self._pending_starts = {}
         self._removed = []
         self._added = []
 
     def put(self, chain: str, old: Sequence[Backend], new: Sequence[Backend]) -> int:
-        """Replace the backends of a chain, and return the number of its first backend.
+        """Replace the backends of a Service's nftables chain, and return the first backend's key.
 
-        The number stays the same if the count of backends does not change.
+        The keys are consecutive numbers in the nftables map `endpoints`. The first key stays the same if the
+        count of backends does not change.
 
         Args:
             chain: The name of the chain.
@@ -49,7 +50,7 @@ class EndpointMap:
             new: The desired backends.
 
         Raises:
-            NetworkError: All 32-bit endpoint numbers have been used.
+            NetworkError: All 32-bit keys have been used.
         """
         before = self._pack_backends(old)
         after = self._pack_backends(new)
@@ -75,12 +76,12 @@ class EndpointMap:
         return start
 
     def write(self, change: Transaction) -> None:
-        """Add the collected changes to a transaction."""
+        """Add the pending changes to the map of Service backends to an nftables transaction."""
         change.delete_elements(ENDPOINTS, self._removed)
         change.add_pairs(ENDPOINTS, self._added)
 
     def mark_committed(self) -> None:
-        """Record that the changes were committed."""
+        """Record that the kernel accepted the changes to the nftables map of Service backends."""
         for chain, start in self._pending_starts.items():
             if start is None:
                 del self._starts[chain]
@@ -103,7 +104,7 @@ _pack = struct.Struct("=I").pack
 
 
 def add_endpoint_map(change: Transaction, family: AddressFamily) -> None:
-    """Add an empty `endpoints` map to a transaction."""
+    """Add an empty `endpoints` map, which holds Service backends, to an nftables transaction."""
     change.add_map(ENDPOINTS, [NUMBER], [family.field, PORT], typeof=_typeof(family))
 
 
@@ -120,8 +121,8 @@ _DESTINATION = {"ip": (12, 12), "ip6": (13, 9)}
 def _typeof(family: AddressFamily) -> bytes:
     """Encode `typeof numgen inc mod 2 : ip daddr . th dport` as user data for nft(8).
 
-    The kernel ignores this data. nft(8) has no other way to name a key that is a plain number, and it cannot
-    load a listing whose types do not match.
+    The kernel ignores this data. nft(8) needs it to print the type of a map key that is a plain number.
+    Without the correct type, nft(8) could not load its own listing of the table.
     """
     address, port = (
         _user_data(1, _user_data(0, _PAYLOAD) + _user_data(1, _user_data(0, header) + _user_data(1, value)))

@@ -268,7 +268,7 @@ _LOCAL = 2
 
 @cached
 def _fib(flags: int, result: int) -> bytes:
-    """Load the result of a route lookup.
+    """Encode an nftables `fib` expression, which loads the result of a route lookup.
 
     The expression is packed directly, because pyroute2 wrongly treats `result` as a set of flags.
     """
@@ -370,7 +370,10 @@ def numgen(modulus: int, *, random: bool, start: int = 0) -> bytes:
 
 @cached
 def numgen_without_offset(modulus: int, *, random: bool) -> bytes:
-    """Encode `numgen` without its last four bytes, where the caller appends the offset."""
+    """Encode the nftables `numgen` expression without its offset.
+
+    The offset is the last four bytes, which the caller appends.
+    """
     kind = "NFT_NG_RANDOM" if random else "NFT_NG_INCREMENTAL"
     return expression("numgen", dreg=FIRST, modulus=modulus, type=kind, offset=0)[:-4]
 
@@ -381,7 +384,10 @@ def immediate(value: bytes, register: int) -> bytes:
 
 
 def dnat(family: int, *, port: int) -> bytes:
-    """Encode `dnat to` the address in register FIRST and the port in register `port`."""
+    """Encode a `dnat to` statement that reads its target from nftables registers.
+
+    The address is in register `FIRST`, and the port is in the register that `port` names.
+    """
     return expression("nat", type="NFT_NAT_DNAT", family=family, reg_addr_min=FIRST, reg_proto_min=port)
 
 

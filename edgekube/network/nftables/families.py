@@ -32,7 +32,7 @@ class AddressFamily:
 
     @property
     def original_destination(self) -> bytes:
-        """The expression that loads the destination address from before NAT."""
+        """The nftables expression that loads a packet's destination address from before NAT."""
         return nft.load_original_destination(self.number)
 
     @property
@@ -47,12 +47,18 @@ class AddressFamily:
 
     @property
     def dnat(self) -> bytes:
-        """The DNAT expression for the address and port in the registers that start at FIRST."""
+        """The DNAT expression that reads its target address and port from nftables registers.
+
+        The address starts at register `FIRST`, and the port follows it.
+        """
         return nft.dnat(self.number, port=self.port_register)
 
     @property
     def port_register(self) -> int:
-        """The first register after an address that was loaded into register FIRST."""
+        """The nftables register for a port that follows an IP address in a concatenated key.
+
+        The address must start at register `FIRST`.
+        """
         return nft.FIRST + self.registers
 
     def __contains__(self, address: str) -> bool:
@@ -94,7 +100,7 @@ FAMILIES = (IPV4_FAMILY, IPV6_FAMILY)
 
 
 def family_of(address: str) -> AddressFamily:
-    """Return the family of an address."""
+    """Return the IP family (IPv4 or IPv6) of an address."""
     return IPV6_FAMILY if ":" in address else IPV4_FAMILY
 
 

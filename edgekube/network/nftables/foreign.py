@@ -61,20 +61,20 @@ Element = tuple[bytes, Mapping[int, bytes]]
 
 
 class NftablesForeignRules:
-    """Reads the rules of the network namespace that the process runs in."""
+    """Reads other programs' nftables rules in this process's network namespace."""
 
     async def chains(self) -> Sequence[Chain]:
-        """Return all chains in other programs' tables of the families ip, ip6 and inet."""
+        """Return all chains in other programs' nftables tables of the families ip, ip6 and inet."""
         return await asyncio.to_thread(read)
 
     def close(self) -> None:
-        """Do nothing, because no socket stays open between calls."""
+        """Do nothing, because this nftables reader keeps no netlink socket open between calls."""
 
 
 def read() -> list[Chain]:
-    """Read the chains of other programs' tables from the kernel.
+    """Read the chains of other programs' nftables tables from the kernel.
 
-    This call blocks. If there are no such tables, it sends only one small request.
+    This call blocks. If there are no such tables, it sends only one small netlink request.
     """
     with NetfilterSocket(buffer=SOCKET_BUFFER_BYTES) as netlink:
         found = [
@@ -111,7 +111,10 @@ def _chain(family: int, values: Mapping[int, bytes], rules: Mapping[str, list[Ru
 
 
 class _Loaded(NamedTuple):
-    """The packet field that a register contains. `field` is None if it is unsupported."""
+    """The packet field that an nftables rule has loaded into a register.
+
+    `field` is None if this module does not support that packet field.
+    """
 
     field: Field | None
     size: int = 0
@@ -128,7 +131,7 @@ class _Table:
         self._sets: dict[str, Mapping[int, bytes]] = {}
 
     def rules(self) -> dict[str, list[Rule]]:
-        """Return the table's rules by chain name."""
+        """Return the rules of another program's nftables table, by chain name."""
         for body in self._netlink.dump("sets", _SET, self._body):
             values = attributes(body, 4)
             self._sets[_text(values, 2)] = values
@@ -206,7 +209,10 @@ class _Table:
     def _expand_set_lookup(
         self, registers: Mapping[int, _Loaded], data: Mapping[int, bytes]
     ) -> list[list[Match]]:
-        """Convert a set lookup, which may be inverted, into conditions on single values."""
+        """Convert an nftables set lookup into comparisons with the individual set elements.
+
+        The lookup may be inverted (`!= @set`).
+        """
         loaded = registers.get(_register_index(data, 2), _Loaded(None))
         elements = self._elements(_text(data, 1), loaded) if 3 not in data else None
         if elements is None:
@@ -221,7 +227,7 @@ class _Table:
         registers: Mapping[int, _Loaded],
         data: Mapping[int, bytes],
     ) -> list[Rule]:
-        """Return a rule for each element of a verdict map."""
+        """Expand an nftables rule that uses a verdict map into one rule for each map element."""
         loaded = registers.get(_register_index(data, 2), _Loaded(None))
         elements = self._elements(_text(data, 1), loaded)
         if elements is None:
@@ -234,7 +240,10 @@ class _Table:
         ]
 
     def _elements(self, name: str, loaded: _Loaded) -> list[Element] | None:
-        """Return the elements of a set, or None if they cannot be listed as single values."""
+        """Return the elements of an nftables set.
+
+        Return None if the set is too large, or if its elements are not simple values.
+        """
         set_attributes = self._sets.get(name)
         if set_attributes is None or loaded.field is None or _number(set_attributes, 5) != loaded.size:
             return None
@@ -258,7 +267,7 @@ def _verdict(data: Mapping[int, bytes]) -> tuple[Verdict, str]:
 
 
 def _match(data: Mapping[int, bytes]) -> list[list[Match]]:
-    """Convert an iptables match extension into conditions.
+    """Convert an iptables match extension into a list of packet match conditions.
 
     The only supported condition is the conntrack state (xt_conntrack.h, revision 3).
     """
@@ -279,13 +288,16 @@ _CT_STATE_ONLY = 1
 
 
 def _register_index(data: Mapping[int, bytes], kind: int) -> int:
-    """Return the index of a register's first 4-byte word. The verdict register is negative."""
+    """Return the index of the first 4-byte word of the nftables register that an attribute names.
+
+    The index is negative for the verdict register.
+    """
     number = _number(data, kind)
     return number - 8 if number >= 8 else 4 * (number - 1)
 
 
 def _number(data: Mapping[int, bytes], kind: int) -> int:
-    """Return a numeric attribute, or -1 if it is missing."""
+    """Return a numeric netlink attribute, or -1 if it is missing."""
     return int.from_bytes(data[kind], "big") if kind in data else -1
 
 

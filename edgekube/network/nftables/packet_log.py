@@ -24,9 +24,9 @@ _MAX_READS_PER_WAKEUP = 64
 
 
 def log_statement() -> bytes:
-    """Encode the statement `log group ... snaplen 64 queue-threshold 1`.
+    """Encode the nftables statement `log group ... snaplen 64 queue-threshold 1`.
 
-    It is packed directly, because pyroute2 wrongly packs its 16-bit numbers as 32-bit numbers.
+    The statement is packed without pyroute2, which wrongly encodes the 16-bit fields as 32-bit numbers.
     """
     values = ((1, _GROUP), (3, struct.pack(">I", _HEAD_BYTES)), (4, struct.pack(">H", 1)))
     return netlink.nest(
@@ -35,10 +35,12 @@ def log_statement() -> bytes:
 
 
 def open_log() -> socket.socket:
-    """Open a socket that receives the packets logged in this thread's network namespace.
+    """Open a netlink socket that receives the packets that nftables rules log.
+
+    It covers the network namespace of the calling thread.
 
     Raises:
-        NetlinkError: The socket cannot subscribe to the log group.
+        NetlinkError: The socket cannot subscribe to the nfnetlink_log group.
     """
     body = b"\0\0" + _GROUP + netlink.attribute(_COMMAND, _BIND)
     sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_NETFILTER)
@@ -64,7 +66,7 @@ class PacketLog:
         self._loop.add_reader(source, self._read)
 
     def close(self) -> None:
-        """Close the socket."""
+        """Close the netlink socket that receives logged packets."""
         self._loop.remove_reader(self._source)
         self._source.close()
 

@@ -27,7 +27,7 @@ _RAW = -300
 
 
 def program(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bool = False) -> None:
-    """Replace the table of one address family.
+    """Replace the nftables table that masquerades pod traffic for one address family.
 
     Args:
         pod_cidr: The CIDR of this node's pods. It selects the address family.
@@ -65,7 +65,9 @@ def program(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bo
 
 
 def ensure(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bool = False) -> None:
-    """Recreate the table if rules are missing, because another program may have flushed it.
+    """Recreate the nftables table that masquerades pod traffic if any of its rules are missing.
+
+    Another program may have flushed the table.
 
     Args:
         pod_cidr: The CIDR of this node's pods. It selects the address family.
@@ -81,7 +83,7 @@ def ensure(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: boo
 
 
 def clear(family: AddressFamily) -> None:
-    """Remove the table of one address family, if it exists."""
+    """Remove the masquerading table of one IP family, if it exists."""
     change = Transaction(TABLE, family=family.number)
     change.discard_table()
     with NetfilterSocket() as netlink:

@@ -53,9 +53,9 @@ Keys = frozenset[bytes]
 
 
 def policies_of_family(desired: DesiredPolicies, family: AddressFamily) -> DesiredPolicies:
-    """Restrict the policies to the addresses of one IP family.
+    """Restrict the NetworkPolicies to the addresses of one IP family.
 
-    The result is empty if no isolated pod has an address in that family.
+    The result is empty if no pod that a policy selects has an address in that family.
     """
     in_family = family.__contains__
     isolated = {pod: names for pod, names in desired.isolated.items() if in_family(pod.address)}
@@ -79,28 +79,28 @@ def policies_of_family(desired: DesiredPolicies, family: AddressFamily) -> Desir
 
 
 def isolated_pods_map(direction: Direction) -> str:
-    """Return the name of the map that contains the pods isolated in one direction."""
+    """Return the name of the nftables map of pods that are isolated for ingress or egress."""
     return f"isolated-{direction.value}"
 
 
 def chain_of(policy: Policy) -> str:
-    """Return the name of a policy's chain."""
+    """Return the name of the nftables chain for a NetworkPolicy."""
     name = str(policy)
     return name if len(name) <= _MAX_NAME_BYTES else f"{name[:_MAX_NAME_BYTES]}-{_digest(name)}"
 
 
 def pods_chain_of(direction: Direction, policies: tuple[Policy, ...]) -> str:
-    """Return the name of the chain for pods that are selected by exactly these policies."""
+    """Return the name of the nftables chain for pods that exactly these NetworkPolicies select."""
     return f"pods-{direction.value}-{_digest(' '.join(map(str, policies)))}"
 
 
 def peers_set_of(name: str) -> str:
-    """Return the nftables name of a set of peer addresses."""
+    """Return the name of the nftables set that holds the addresses of NetworkPolicy peers."""
     return f"peers-{name}"
 
 
 def ports_set_of(name: str) -> str:
-    """Return the nftables name of a set of named ports."""
+    """Return the name of the nftables set that holds a NetworkPolicy's named ports."""
     return f"ports-{name}" if len(name) <= _MAX_NAME_BYTES else f"ports-{_digest(name)}"
 
 
@@ -110,19 +110,22 @@ def _digest(text: str) -> str:
 
 @dataclass(frozen=True)
 class PolicyTable:
-    """The chains, maps and sets that enforce the desired policies for one IP family."""
+    """The nftables chains, maps and sets that enforce NetworkPolicies for one IP family."""
 
     desired: DesiredPolicies = field(default_factory=DesiredPolicies)
     family: AddressFamily = FAMILIES[0]
 
     @cached_property
     def groups(self) -> dict[str, tuple[Policy, ...]]:
-        """The policies that each pod chain jumps to, by chain name."""
+        """The NetworkPolicies for each group of pods, keyed by the group's nftables chain.
+
+        A group consists of the pods that the same policies select.
+        """
         return {pods_chain_of(pod.direction, names): names for pod, names in self.desired.isolated.items()}
 
     @cached_property
     def chains(self) -> dict[str, tuple[Direction, tuple[AllowRule, ...]]]:
-        """The direction and the allow rules of each policy, by chain name."""
+        """The direction and the allow rules of each NetworkPolicy, by nftables chain name."""
         return {
             chain_of(policy): (policy.direction, allow_rules)
             for policy, allow_rules in self.desired.policies.items()
@@ -130,7 +133,10 @@ class PolicyTable:
 
     @cached_property
     def pods(self) -> dict[tuple[str, bytes], str]:
-        """The chain of each isolated pod, keyed by map name and packed pod address."""
+        """The nftables chain of each pod that a NetworkPolicy isolates.
+
+        Each key is the name of an nftables map and the pod's packed IP address.
+        """
         return {
             (isolated_pods_map(pod.direction), nft.address_key(pod.address)): pods_chain_of(
                 pod.direction, names
@@ -140,17 +146,23 @@ class PolicyTable:
 
     @cached_property
     def self_pairs(self) -> Keys:
-        """The (source, destination) keys that match traffic from each isolated pod to itself."""
+        """The nftables (source, destination) keys that match traffic from a pod to itself.
+
+        There is one key for each pod that a NetworkPolicy isolates.
+        """
         return frozenset(key * 2 for _map, key in self.pods)
 
     @cached_property
     def sets(self) -> dict[str, frozenset[str] | frozenset[PodPort]]:
-        """The members of each peer set and port set, by nftables name."""
+        """The members of each nftables set of NetworkPolicy peers or named ports, by set name."""
         peers = {peers_set_of(name): members for name, members in self.desired.addresses.items()}
         return {**peers, **{ports_set_of(name): members for name, members in self.desired.port_sets.items()}}
 
     def count(self) -> tuple[int, Mapping[str, int]]:
-        """Return the expected number of rules, and the expected number of elements in each set."""
+        """Return the expected sizes of the nftables table for NetworkPolicies.
+
+        These are the number of rules and the number of elements in each set.
+        """
         rules = FIXED_RULES + sum(len(names) + 1 for names in self.groups.values())
         rules += sum(
             len(_conditions(rule)) for _direction, allow_rules in self.chains.values() for rule in allow_rules
@@ -164,7 +176,7 @@ class PolicyTable:
 
 
 def write_base_rules(change: Transaction, family: AddressFamily = FAMILIES[0]) -> None:
-    """Write the chains and sets that do not depend on any policy into an empty table."""
+    """Write the chains and sets that all NetworkPolicies share into an empty nftables table."""
     change.add_set(SELF_TRAFFIC, [family.field, family.field])
     for direction, priority in _PRIORITIES.items():
         change.add_verdict_map(isolated_pods_map(direction), [family.field])
@@ -186,10 +198,10 @@ def write_base_rules(change: Transaction, family: AddressFamily = FAMILIES[0]) -
 
 
 def write_change(change: Transaction, old: PolicyTable, new: PolicyTable) -> None:
-    """Add the operations that turn one policy table into another to a transaction.
+    """Add the changes between two nftables tables for NetworkPolicies to a transaction.
 
     Args:
-        change: The transaction to add the operations to.
+        change: The transaction to add the changes to.
         old: The table that is currently in the kernel.
         new: The desired table.
     """
@@ -275,7 +287,7 @@ def _write_policy(change: Transaction, chain: str, layout: PolicyTable) -> None:
 def _conditions(
     rule: AllowRule,
 ) -> list[tuple[str | tuple[str, ...] | None, str | PortRange | None]]:
-    """Split an allow rule into (peers, ports) pairs, one for each nftables rule.
+    """Split a NetworkPolicy allow rule into (peers, ports) pairs, one for each nftables rule.
 
     The peers are a set name or CIDRs. The ports are a set name or a range. None matches everything.
     """

@@ -20,9 +20,10 @@ from edgekube.network.policy import DesiredPolicies
 
 
 class NftablesPolicyRules:
-    """Implements `PolicyRules` with nftables in this process's network namespace.
+    """Enforces NetworkPolicies with nftables in this process's network namespace.
 
-    An IP family without policies has no table. Each call changes both families in one atomic netlink batch.
+    An IP family without policies has no nftables table. Each call changes both families in one atomic netlink
+    batch.
     """
 
     def __init__(self, *, table: str = TABLE) -> None:
@@ -31,28 +32,34 @@ class NftablesPolicyRules:
         """The programmed table of each IP family that has one, by family number."""
 
     async def replace(self, desired: DesiredPolicies) -> None:
-        """Rebuild the policy tables from scratch."""
+        """Rebuild the nftables tables for NetworkPolicies from scratch."""
         await self.kernel.run_in_thread(lambda: self._program(desired, rebuild=True))
 
     async def change(self, desired: DesiredPolicies) -> None:
-        """Apply only the difference between the programmed policies and `desired`."""
+        """Change the nftables rules from the current NetworkPolicies to `desired`.
+
+        Only the difference is sent to the kernel.
+        """
         await self.kernel.run_in_thread(lambda: self._program(desired, rebuild=False))
 
     async def intact(self) -> bool:
-        """Return whether the policy rules are still in the kernel.
+        """Return whether the nftables rules for NetworkPolicies are still in the kernel.
 
-        The rules are counted only if the kernel's ruleset generation has changed since the last check.
+        The rules are counted only if the kernel's ruleset generation number has changed since the last check.
         """
         return await self.kernel.run_in_thread(
             lambda: not self._layouts or self.kernel.is_intact(self._count)
         )
 
     async def clear(self) -> None:
-        """Remove the policy tables of both IP families."""
+        """Remove the nftables tables for NetworkPolicies of both IP families."""
         await self.replace(DesiredPolicies())
 
     def close(self) -> None:
-        """Close the socket and stop the worker thread. The rules stay in the kernel."""
+        """Close the netlink socket and stop the worker thread.
+
+        The nftables rules for NetworkPolicies stay in the kernel.
+        """
         self.kernel.close()
 
     def _count(self) -> dict[int, TableSize]:

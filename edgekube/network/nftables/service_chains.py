@@ -1,8 +1,9 @@
 """Writes the nftables chains that choose a backend for each Service frontend.
 
-Each frontend has a chain with a rule that picks a backend from the map `endpoints`. With session affinity,
-each backend also has its own chain and a set of client addresses. If pods and the node use different backends
-than external clients, the frontend has a second chain named `inside-...`.
+A frontend is an IP address, protocol and port that clients connect to. Each frontend has a chain with a rule
+that picks a backend from the map `endpoints`. With session affinity, each backend also has its own chain and
+a set of client addresses. If pods and the node use different backends than external clients, the frontend has
+a second chain named `inside-...`.
 """
 
 from collections.abc import Sequence
@@ -20,7 +21,10 @@ _AFFINITY_SIZE = 65536
 
 
 def chain_of(frontend: Frontend) -> str:
-    """Return the name of a frontend's chain. Colons are replaced, because nft(8) cannot parse them."""
+    """Return the name of the nftables chain for a Service address, protocol and port.
+
+    Colons are replaced, because nft(8) cannot parse them.
+    """
     address, transport, port = frontend
     if address in ANY_ADDRESSES:
         return f"node-port-{_NAMES[transport]}/{port}"
@@ -31,17 +35,23 @@ _NAMES = {transport: transport.name.lower() for transport in Transport}
 
 
 def internal_chain_of(chain: str) -> str:
-    """Return the name of the chain for connections from pods and from this node."""
+    """Return the name of a Service's chain for connections from pods and from this node."""
     return f"inside-{chain}"
 
 
 def endpoint_chain_of(chain: str, backend: Backend) -> str:
-    """Return the name of a backend's chain and client set, which are used for session affinity."""
+    """Return the name of the nftables chain for one Service backend with session affinity.
+
+    The set of that backend's client addresses has the same name.
+    """
     return f"endpoint-{chain}-{backend.address.replace(':', '_')}/{backend.port}"
 
 
 def has_chain(forwarding: ForwardingRule) -> bool:
-    """Return whether a frontend needs a chain. A frontend that only rejects connections does not."""
+    """Return whether a Service address and port needs its own nftables chain.
+
+    No chain is needed if all connections are simply rejected.
+    """
     return bool(
         forwarding.backends
         or forwarding.internal_backends
@@ -54,7 +64,7 @@ BackendsByChain = dict[str, tuple[Backend, ...]]
 
 
 def _backends_by_chain(chain: str, forwarding: ForwardingRule | None) -> BackendsByChain:
-    """Return the chains of a frontend, each with the backends that it balances over."""
+    """Return the nftables chains of one Service address and port, each with its backends."""
     if forwarding is None or not has_chain(forwarding):
         return {}
     if forwarding.internal_backends:
@@ -63,7 +73,10 @@ def _backends_by_chain(chain: str, forwarding: ForwardingRule | None) -> Backend
 
 
 def _endpoints(chain: str, forwarding: ForwardingRule | None) -> dict[str, tuple[Backend, int]]:
-    """Return the backend and affinity timeout (in seconds) of each per-backend chain."""
+    """Return the nftables chains that session affinity needs, one for each Service backend.
+
+    The result maps each chain name to its backend and the affinity timeout in seconds.
+    """
     if forwarding is None or not forwarding.affinity_seconds:
         return {}
     return {
@@ -74,7 +87,7 @@ def _endpoints(chain: str, forwarding: ForwardingRule | None) -> dict[str, tuple
 
 
 def rule_count(forwarding: ForwardingRule) -> int:
-    """Return the number of rules that `ServiceChains.write` creates for a frontend."""
+    """Return how many nftables rules the chains of one Service address and port contain."""
     if not has_chain(forwarding):
         return 0
     count = (forwarding.source_ranges != ()) + (2 if forwarding.internal_backends else 0)
@@ -85,9 +98,9 @@ def rule_count(forwarding: ForwardingRule) -> int:
 
 
 def _rule_inputs(forwarding: ForwardingRule) -> tuple[object, ...]:
-    """Return the values that a frontend's rules depend on.
+    """Return the values that the nftables rules of one Service address and port depend on.
 
-    Without session affinity, the backends are in the endpoint map, so only their count matters.
+    Without session affinity, the backends are stored in the `endpoints` map, so only their count matters.
     """
     rule = forwarding
     backends = (
@@ -107,7 +120,10 @@ def _rule_inputs(forwarding: ForwardingRule) -> tuple[object, ...]:
 
 
 class ServiceChains:
-    """Writes the chains of Service frontends and adds their backends to the endpoint map."""
+    """Writes the nftables chain of each Service address and port.
+
+    It also adds the Service's backends to the nftables map `endpoints`.
+    """
 
     def __init__(self, family: AddressFamily, cluster_cidr: str) -> None:
         self.endpoints = EndpointMap(family)
@@ -120,14 +136,14 @@ class ServiceChains:
     def write(
         self, change: Transaction, frontend: Frontend, old: ForwardingRule | None, new: ForwardingRule | None
     ) -> None:
-        """Add the changes to one frontend's chains to a transaction.
+        """Add the changes for one Service address and port to an nftables transaction.
 
-        The maps that lead to these chains are not changed.
+        Only its chains are changed, not the nftables maps that direct packets to these chains.
 
         Args:
             change: The transaction to add the changes to.
-            old: The currently programmed rule, or None if the frontend is new.
-            new: The desired rule, or None to remove the frontend.
+            old: How the kernel currently forwards this address and port, or None if they are new.
+            new: How they should be forwarded, or None to remove the chains.
         """
         chain = chain_of(frontend)
         old_chains = _backends_by_chain(chain, old)
@@ -161,7 +177,11 @@ class ServiceChains:
         old: ForwardingRule | None,
         new: ForwardingRule | None,
     ) -> dict[str, bytes]:
-        """Update the endpoint map, and return the packed number of each chain's first backend."""
+        """Store the backends of each chain in the nftables map `endpoints`.
+
+        Returns:
+            The map key of each chain's first backend, as four big-endian bytes, by chain name.
+        """
         # With session affinity, backends have their own chains and are not in the map.
         before = old_chains if old is not None and not old.affinity_seconds else {}
         after = new_chains if new is not None and not new.affinity_seconds else {}
@@ -179,7 +199,10 @@ class ServiceChains:
         *,
         transport: Transport,
     ) -> None:
-        """Write the per-backend chains and client sets for session affinity."""
+        """Write the nftables chains and sets that session affinity needs for a Service.
+
+        Each backend has one chain, and one set with the IP addresses of its clients.
+        """
         for name in (name for name, entry in before.items() if after.get(name) != entry):
             change.flush_chain(name)
             change.delete_chain(name)
@@ -203,7 +226,10 @@ class ServiceChains:
             )
 
     def _write_source_rules(self, change: Transaction, chain: str, forwarding: ForwardingRule) -> None:
-        """Write the rules that filter, redirect or mark a connection before a backend is chosen."""
+        """Write the nftables rules that run before a Service backend is chosen.
+
+        They filter, redirect or mark a connection.
+        """
         if forwarding.source_ranges:
             allowed = change.anonymous_ranges(forwarding.source_ranges)
             foreign = nft.lookup(ANONYMOUS_SET, set_id=allowed, inverted=True)
@@ -254,5 +280,9 @@ class ServiceChains:
 
 @nft.cached
 def _selection_prefix(transport: Transport, count: int, *, random: bool) -> bytes:
-    """Encode the start of a rule that picks one of `count` backends, up to the offset."""
+    """Encode the first part of an nftables rule that picks one of `count` backends.
+
+    The result matches the protocol and contains a `numgen` expression without its offset, which the caller
+    appends.
+    """
     return nft.match_protocol(transport) + nft.numgen_without_offset(count, random=random)

@@ -70,7 +70,7 @@ class ClusterCidrs:
 
     @property
     def parts(self) -> tuple[FamilyCidrs, FamilyCidrs]:
-        """The CIDRs of each IP family, with IPv4 first."""
+        """The Service CIDR and cluster CIDR of each IP family, with IPv4 first."""
         return (
             FamilyCidrs(IPV4_FAMILY, self.service_cidr, self.cluster_cidr),
             FamilyCidrs(IPV6_FAMILY, self.service_cidr6, self.cluster_cidr6),
@@ -80,13 +80,14 @@ class ClusterCidrs:
 def write_base_rules(
     change: Transaction, cidrs: FamilyCidrs, *, sockets: bool = True, logs: bool = False
 ) -> None:
-    """Write the base chains and maps, which do not depend on any Service, into an empty table.
+    """Write the chains and maps that all Services share into an empty nftables table.
 
     Args:
         change: The transaction to add them to.
         cidrs: The IP family of the table, and its CIDRs.
-        sockets: Whether the kernel can match listening sockets. See `write_socket_probe`.
-        logs: Whether to log connections to watched frontends. Set it only if the packet log has a reader.
+        sockets: Whether the kernel can match listening sockets, which requires the module nft_socket.
+        logs: Whether to log new connections to the Service addresses that the agent watches. Set it only if a
+            process reads the kernel's packet log.
     """
     key = [cidrs.family.field, PROTOCOL, PORT]
     change.add_verdict_map(SERVICES, key)
@@ -129,18 +130,24 @@ def _load_protocol_and_port(first: int) -> bytes:
 
 
 def _load_service_key(family: AddressFamily) -> bytes:
-    """Load the key of a Service frontend, which is the destination address, protocol and port."""
+    """Load a packet's destination address, protocol and port as the key for a Service lookup."""
     return family.destination(nft.FIRST) + _load_protocol_and_port(family.port_register)
 
 
 def _write_listening(change: Transaction, *matches: bytes) -> None:
-    """Exempt ports on which a local program (sshd, API server, broker) listens from Services."""
+    """Write rules that stop Services from taking over ports on which a local program listens.
+
+    Examples of such programs are sshd, the API server and the MQTT broker.
+    """
     expressions = (nft.match_local_destination(), nft.match_listening_socket(), nft.accept())
     change.add_rule("prerouting", *matches, *expressions, comment="a local program listens on this port")
 
 
 def write_socket_probe(change: Transaction) -> None:
-    """Write a temporary table that the kernel rejects if it lacks the module nft_socket."""
+    """Write a temporary nftables table that tests whether the kernel has the module nft_socket.
+
+    The kernel rejects the table if the module is missing.
+    """
     change.recreate_table()
     change.add_chain("prerouting", hook=Hook("nat", PREROUTING, -100))
     _write_listening(change)
@@ -148,7 +155,10 @@ def write_socket_probe(change: Transaction) -> None:
 
 
 def write_log_probe(change: Transaction) -> None:
-    """Write a temporary table that the kernel rejects if it lacks the module nft_log."""
+    """Write a temporary nftables table that tests whether the kernel has the module nft_log.
+
+    The kernel rejects the table if the module is missing.
+    """
     change.recreate_table()
     change.add_chain("dispatch")
     change.add_rule("dispatch", log_statement())
@@ -239,7 +249,7 @@ def _write_refusals(change: Transaction, cidrs: FamilyCidrs) -> None:
 
 
 def elements(rules: Mapping[Frontend, ForwardingRule], family: AddressFamily) -> dict[tuple[str, bytes], str]:
-    """Return the elements that the table's base maps and sets need for `rules`.
+    """Return the nftables map and set elements that the given Service forwarding rules need.
 
     Returns:
         A dictionary from (map or set name, packed key) to the target chain. The value is "" for a set.
@@ -268,13 +278,21 @@ def elements(rules: Mapping[Frontend, ForwardingRule], family: AddressFamily) ->
 
 
 def delete_elements(change: Transaction, removed: Iterable[tuple[str, bytes]]) -> None:
-    """Delete elements, given as (map or set name, packed key), in a transaction."""
+    """Add the deletion of set and map elements to an nftables transaction.
+
+    Each element is given as (map or set name, packed key).
+    """
     for name, keys in _by_name(removed).items():
         change.delete_elements(name, keys)
 
 
 def add_elements(change: Transaction, new: Mapping[tuple[str, bytes], str]) -> None:
-    """Add elements, in the format that `elements` returns, in a transaction."""
+    """Add the insertion of set and map elements to an nftables transaction.
+
+    Args:
+        new: The elements, as returned by `elements`. Each key is a set or map name and a packed key. For a
+            verdict map, the value is the name of the target chain.
+    """
     for name, keys in _by_name(new).items():
         if name in {SERVICES, OWN_ADDRESSES, NODE_PORTS, LOOPBACK_PORTS}:
             change.add_verdicts(name, [(key, nft.goto_chain(new[name, key])) for key in keys])
@@ -290,9 +308,9 @@ def _by_name(items: Iterable[tuple[str, bytes]]) -> dict[str, list[bytes]]:
 
 
 def hairpin_addresses(forwardings: Collection[ForwardingRule], cluster_cidr: str) -> list[str]:
-    """Return the addresses of this node's pods that are Service backends.
+    """Return the IP addresses of this node's pods that are Service backends.
 
-    An address appears once for every time that a rule lists it.
+    An address is repeated each time that a Service forwarding rule lists it.
     """
     if not cluster_cidr:
         return []

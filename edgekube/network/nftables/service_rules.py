@@ -28,10 +28,11 @@ T = TypeVar("T")
 
 
 class NftablesServiceRules:
-    """Implements `ServiceRules` with nftables in this process's network namespace.
+    """Programs the forwarding rules of Services with nftables in this network namespace.
 
     The changes of both IP families are sent in one batch. The IPv6 table is created in a dual-stack cluster
-    or when there are IPv6 frontends. If the kernel rejects it, only the IPv4 table is programmed.
+    or when a Service has an IPv6 address. If the kernel rejects that table, only the IPv4 table is
+    programmed.
     """
 
     def __init__(
@@ -52,25 +53,27 @@ class NftablesServiceRules:
         """Whether the kernel is known to have no leftover IPv6 table, for example from a previous process."""
 
     async def replace(self, rules: Mapping[Frontend, ForwardingRule]) -> None:
-        """Rebuild the Service tables from scratch in one batch."""
+        """Rebuild the nftables tables for Services from scratch in one atomic batch."""
         await self.kernel.run_in_thread(lambda: self._replace(dict(rules)))
 
     async def change(self, put: Mapping[Frontend, ForwardingRule], drop: Collection[Frontend]) -> None:
-        """Add or update the frontends in `put` and remove those in `drop`, in one batch."""
+        """Add or update the Service addresses in `put` and remove those in `drop`, in one batch."""
         await self.kernel.run_in_thread(lambda: self._change(dict(put), list(drop)))
 
     async def intact(self) -> bool:
-        """Return whether the Service rules are still in the kernel.
+        """Return whether the nftables rules for Services are still in the kernel.
 
-        The rules are counted only if the kernel's ruleset generation has changed. That also happens when
-        another program changes its own tables.
+        The rules are counted only if the kernel's ruleset generation number has changed since the last check.
+        It also changes when another program modifies its own tables.
         """
         return await self.kernel.run_in_thread(
             lambda: bool(self._tables) and self.kernel.is_intact(self._count)
         )
 
     async def watch(self, connecting: Callable[[Frontend], None]) -> None:
-        """Report new connections to watched frontends by reading the kernel's packet log.
+        """Call `connecting` for each new connection to a watched Service address and port.
+
+        The connections are read from the kernel's packet log.
 
         Raises:
             NetworkError: The kernel lacks the module nft_log or nfnetlink_log.
@@ -85,11 +88,14 @@ class NftablesServiceRules:
         return await self.kernel.run_in_thread(lambda: conntrack_usage(self._settings))
 
     async def clear(self) -> None:
-        """Remove the Service tables of both IP families."""
+        """Remove the nftables tables for Services of both IP families."""
         await self.kernel.run_in_thread(self._clear)
 
     def close(self) -> None:
-        """Close the sockets and stop the worker thread. The rules stay in the kernel."""
+        """Close the netlink sockets and stop the worker thread.
+
+        The nftables rules for Services stay in the kernel.
+        """
         if self._log is not None:
             self._log.close()
             self._log = None
@@ -180,7 +186,10 @@ class NftablesServiceRules:
         self._ipv6_error = ipv6_error
 
     def _remove_ipv6_table(self) -> None:
-        """Remove an IPv6 table that is left over from a previous process or a deleted Service."""
+        """Remove a leftover IPv6 nftables table for Services.
+
+        The table may come from a previous agent process or from a deleted Service.
+        """
         try:
             self.kernel.commit(self._removal(IPV6))
         except NetlinkError as error:
@@ -189,9 +198,10 @@ class NftablesServiceRules:
         self._ipv6_table_removed = True
 
     def _delete_stale_udp_flows(self, rules: Mapping[Frontend, ForwardingRule | None]) -> None:
-        """Delete the UDP flows that lead to removed backends.
+        """Delete the UDP conntrack flows that lead to removed Service backends.
 
-        A failure is only logged, because the rules are valid and the flows expire after two idle minutes.
+        A failure is only logged, because the nftables rules are still valid and the flows expire after two
+        idle minutes.
         """
         try:
             delete_stale_flows(
@@ -224,7 +234,7 @@ class NftablesServiceRules:
 
 
 def _by_family(rules: Mapping[Frontend, T]) -> dict[int, dict[Frontend, T]]:
-    """Split a mapping of frontends by IP family."""
+    """Split a mapping whose keys are Service addresses and ports into one mapping per IP family."""
     ipv4: dict[Frontend, T] = {}
     ipv6: dict[Frontend, T] = {}
     for frontend, rule in rules.items():
@@ -233,7 +243,10 @@ def _by_family(rules: Mapping[Frontend, T]) -> dict[int, dict[Frontend, T]]:
 
 
 def _may_have_stale_flows(old: ForwardingRule | None, new: ForwardingRule | None) -> bool:
-    """Return whether existing flows may lead to a removed backend or to no backend at all."""
+    """Return whether a change to a Service's forwarding rule may leave stale conntrack flows.
+
+    A stale flow leads to a removed backend, or to no backend.
+    """
     if old is None or new is None or not old.backends:
         return True
     return bool(set(old.all_backends) - set(new.all_backends))

@@ -1,4 +1,7 @@
-"""Tracks the Service table of one IP family and builds the transactions that change it."""
+"""Tracks the nftables table for Services and builds the transactions that change it.
+
+Each IP family has its own table.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
@@ -15,7 +18,7 @@ Rules = Mapping[Frontend, ForwardingRule]
 
 
 class ServiceTable:
-    """The programmed state of one IP family's Service table.
+    """The state of the nftables table for Services of one IP family, as programmed in the kernel.
 
     Get a transaction from `rebuild` or `change`, commit it, and then call `mark_committed`.
     """
@@ -36,7 +39,7 @@ class ServiceTable:
         self._maps = count(1)
 
     def rebuild(self, rules: Rules) -> Transaction:
-        """Return a transaction that rebuilds the whole table with `rules`."""
+        """Return a transaction that rebuilds the whole nftables table for Services with `rules`."""
         change = self._transaction()
         change.recreate_table("edgekube: services")
         before = len(change.steps)
@@ -46,10 +49,10 @@ class ServiceTable:
         return change
 
     def change(self, put: Rules, drop: Collection[Frontend]) -> Transaction:
-        """Return a transaction that sets the frontends in `put` and removes those in `drop`.
+        """Return a transaction that sets the Service addresses in `put` and removes those in `drop`.
 
         Raises:
-            NetworkError: A frontend in `drop` is not in the table.
+            NetworkError: An address in `drop` is not in the nftables table.
         """
         for frontend in drop:
             if frontend not in self.rules:
@@ -61,7 +64,7 @@ class ServiceTable:
         return change
 
     def mark_committed(self, put: Rules, drop: Iterable[Frontend]) -> None:
-        """Record that the transaction was committed."""
+        """Record that the kernel has accepted the changes to the nftables table for Services."""
         drop = tuple(drop)
         self._frontends.endpoints.mark_committed()
         deltas = self._hairpin_deltas(put, drop)
@@ -74,7 +77,10 @@ class ServiceTable:
         self.rules |= put
 
     def count(self) -> TableSize:
-        """Return the expected number of rules, and the expected number of elements in each set."""
+        """Return the expected sizes of the nftables table for Services.
+
+        These are the number of rules and the number of elements in each set.
+        """
         rules = self._base_rule_count + sum(map(rule_count, self.rules.values()))
         element_counts = Counter(
             name for name, _key in service_layout.elements(self.rules, self._part.family)
@@ -116,7 +122,10 @@ class ServiceTable:
         change.add_elements(service_layout.HAIRPIN, self._pairs(new))
 
     def _hairpin_deltas(self, put: Rules, drop: Collection[Frontend]) -> Counter[str]:
-        """Return how a change affects the number of times that each local pod is a backend."""
+        """Return how a change to Services affects the reference count of each local backend.
+
+        The count is the number of Service forwarding rules that list the IP address of a pod on this node.
+        """
         old = [self.rules[frontend] for frontend in (*put, *drop) if frontend in self.rules]
         deltas = Counter(service_layout.hairpin_addresses(put.values(), self._part.cluster_cidr))
         deltas.subtract(service_layout.hairpin_addresses(old, self._part.cluster_cidr))

@@ -1,6 +1,6 @@
-"""Restricts the tunnel between sites, so that it reaches only this node's pods.
+"""Restricts traffic from the WireGuard tunnel, so that it reaches only this node's pods.
 
-Traffic from the tunnel cannot reach the node itself or its LAN.
+The tunnel connects nodes in different locations. Its traffic cannot reach the node itself or the node's LAN.
 """
 
 from edgekube.network.nftables import expressions as nft
@@ -17,7 +17,9 @@ _BEFORE_MASQUERADING = 99
 
 
 def write_site_rules(change: Transaction, family: AddressFamily, *, pod_cidr: str, service_cidr: str) -> None:
-    """Add the chains that filter and translate traffic between sites to the pods' table.
+    """Add the nftables chains that filter and translate the traffic of the WireGuard tunnel.
+
+    The tunnel connects pods on nodes in different locations.
 
     Args:
         change: A transaction for the table `edgekube-pods`.

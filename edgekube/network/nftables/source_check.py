@@ -45,5 +45,5 @@ def write_source_check(change: Transaction, family: AddressFamily, *cidrs: str) 
 
 
 def count_source_check(*cidrs: str) -> int:
-    """Return the number of rules that `write_source_check` writes for these CIDRs."""
+    """Return the number of nftables rules that drop spoofed source addresses for these CIDRs."""
     return 1 + len(tuple(filter(None, cidrs)))

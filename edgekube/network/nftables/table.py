@@ -33,11 +33,11 @@ class KernelTable:
         self._netlink: NetfilterSocket | None = None
 
     async def run_in_thread(self, work: Callable[[], T]) -> T:
-        """Run a blocking function in the table's worker thread, one call at a time."""
+        """Run a blocking function in this nftables table's worker thread, one call at a time."""
         return await asyncio.get_running_loop().run_in_executor(self._executor, work)
 
     def close(self) -> None:
-        """Close the socket and stop the worker thread. The rules stay in the kernel."""
+        """Close the netlink socket and stop the worker thread. The nftables rules stay in the kernel."""
         # The socket must be closed by the thread that opened it.
         self._executor.submit(self._disconnect).result()
         self._executor.shutdown()
@@ -48,7 +48,7 @@ class KernelTable:
             self._netlink = None
 
     def commit(self, *changes: Transaction) -> None:
-        """Commit the transactions as one atomic batch. This call blocks."""
+        """Commit the nftables transactions as one atomic batch. This call blocks."""
         try:
             self.sent_bytes += commit(self._socket(), changes)
             self.sent_steps += sum(len(change.steps) for change in changes)
@@ -58,10 +58,11 @@ class KernelTable:
             self._generation = -1
 
     def is_intact(self, count: Callable[[], Mapping[int, TableSize]]) -> bool:
-        """Return whether the table has the expected number of rules and set elements.
+        """Return whether the nftables table has the expected number of rules and set elements.
 
-        This call blocks. `count` returns the expected sizes by IP family. It is called only if the kernel's
-        ruleset generation has changed, which also happens when another program changes its own tables.
+        This call blocks. The callback `count` returns the expected sizes by IP family. The table is checked
+        only if the kernel's ruleset generation number has changed, which also happens when another program
+        changes its own tables.
         """
         netlink = self._socket()
         generation = _generation(netlink)

@@ -84,7 +84,10 @@ NUMBER = DataType(4)
 
 
 class BatchMessage(NamedTuple):
-    """One netlink message of a batch. `action` and `name` describe it in error messages."""
+    """One netlink message in a batch of nftables changes.
+
+    `action` and `name` describe the message in errors.
+    """
 
     action: str
     name: str
@@ -94,12 +97,12 @@ class BatchMessage(NamedTuple):
 
     @property
     def is_rule(self) -> bool:
-        """Whether this message adds a rule."""
+        """Whether this netlink message adds an nftables rule."""
         return self.type == _NEWRULE
 
     @property
     def description(self) -> str:
-        """The description of this message in an error."""
+        """The text that identifies this netlink message in an error message."""
         return f"{self.action} {self.name}"
 
 
@@ -120,28 +123,32 @@ class Transaction:
         self._numbered = map_numbers if map_numbers is not None else count(1)
 
     def add_table(self, comment: str = "") -> None:
-        """Add the table, unless it already exists."""
+        """Add the nftables table, unless it already exists."""
         self._add("table", self.table, _NEWTABLE, CREATE, self._table + _comment(6, comment))
 
     def delete_table(self) -> None:
-        """Delete the table and everything in it."""
+        """Delete the nftables table and everything in it."""
         self._add("delete table", self.table, _DELTABLE, 0, self._table)
 
     def discard_table(self) -> None:
-        """Delete the table if it exists. It is added first, because deleting a missing table fails."""
+        """Delete the nftables table if it exists.
+
+        The transaction first adds the table, because deleting a missing table would fail.
+        """
         self.add_table()
         self.delete_table()
 
     def recreate_table(self, comment: str = "") -> None:
-        """Replace the table with an empty one, or create it if it does not exist."""
+        """Replace the nftables table with an empty table, or create it if it does not exist."""
         self.discard_table()
         self.add_table(comment)
 
     def add_chain(self, name: str, *, hook: Hook | None = None, comment: str = "") -> None:
-        """Add a chain to the table.
+        """Add a chain to the nftables table.
 
         Args:
-            hook: Makes the chain a base chain with the default policy `accept`. None adds a regular chain.
+            hook: The netfilter hook of a base chain, which gets the default policy `accept`. None adds a
+                regular chain.
             comment: A comment for `nft list` to show.
         """
         body = self._table + text(3, name)
@@ -153,15 +160,15 @@ class Transaction:
         self.steps.append(BatchMessage("chain", name, _NEWCHAIN, CREATE, body))
 
     def flush_chain(self, name: str) -> None:
-        """Delete the chain's rules."""
+        """Delete all rules of an nftables chain."""
         self._add("flush chain", name, _DELRULE, 0, self._table, text(2, name))
 
     def delete_chain(self, name: str) -> None:
-        """Delete a chain. It must be empty, and no rule or map may refer to it."""
+        """Delete an nftables chain. It must be empty, and no rule or map may refer to it."""
         self._add("delete chain", name, _DELCHAIN, 0, self._table, text(3, name))
 
     def add_rule(self, chain: str, *expressions: bytes, comment: str = "") -> None:
-        """Append a rule that consists of the encoded `expressions` to a chain."""
+        """Append a rule that consists of the encoded `expressions` to an nftables chain."""
         body = self._table + text(2, chain) + nest(4, *expressions)
         if comment:
             body += _comment(7, comment)
@@ -170,7 +177,7 @@ class Transaction:
     def add_set(
         self, name: str, key: Sequence[DataType], *, timeout: int = 0, size: int = 0, dynamic: bool = False
     ) -> None:
-        """Add a named set to the table.
+        """Add a named set to the nftables table.
 
         Args:
             key: The data types that are concatenated to form an element.
@@ -188,26 +195,27 @@ class Transaction:
         self._add_set(name, values)
 
     def add_verdict_map(self, name: str, key: Sequence[DataType]) -> None:
-        """Add a map from `key` to a verdict."""
+        """Add an nftables map whose keys have the data types in `key` and whose values are verdicts."""
         self._add_set(name, [number(3, _MAP), *_key(key), *_VERDICTS])
 
     def add_map(
         self, name: str, key: Sequence[DataType], value: Sequence[DataType], *, typeof: bytes = b""
     ) -> None:
-        """Add a named map to the table.
+        """Add a named map to the nftables table.
 
         Args:
             key: The data types that are concatenated to form a key.
             value: The data types that are concatenated to form a value.
-            typeof: User data that describes types without a name to nft(8).
+            typeof: Encoded user data that lets nft(8) display key or value types that have no name.
         """
         values = [number(3, _MAP), *_key(key), *_key(value, 6)]
         self._add_set(name, [*values, attribute(13, typeof)] if typeof else values)
 
     def anonymous_verdicts(self, verdicts: Sequence[bytes]) -> str:
-        """Add the anonymous map `{ 0 : goto ..., 1 : ... }` and return its name for `lookup`.
+        """Add the anonymous nftables map `{ 0 : goto ..., 1 : ... }` and return its name.
 
-        The name is chosen here, because the kernel would scan all names in the table to find a free one.
+        A rule can use the name in a lookup expression. The name is chosen here, because the kernel would scan
+        all names in the table to find a free one.
         """
         name = f"__map{next(self._numbered)}"
         # This user data marks the key as a number in host byte order for nft(8).
@@ -218,7 +226,10 @@ class Transaction:
         return name
 
     def anonymous_ranges(self, cidrs: Iterable[str]) -> int:
-        """Add an anonymous set of CIDRs in the table's family, and return its ID for `lookup`."""
+        """Add an anonymous nftables set of CIDRs, and return its ID for use in a lookup expression.
+
+        The CIDRs must belong to the table's IP family.
+        """
         key = ADDRESS6 if self.family == IPV6 else ADDRESS
         values = [number(3, _ANONYMOUS | _CONSTANT | _INTERVAL), *_key([key])]
         set_id = self._add_set(ANONYMOUS_SET, values)
@@ -237,19 +248,19 @@ class Transaction:
         return set_id
 
     def delete_set(self, name: str) -> None:
-        """Delete a set or map. No rule may refer to it."""
+        """Delete an nftables set or map. No rule may refer to it."""
         self._add("delete set", name, _DELSET, 0, self._table, text(2, name))
 
     def add_elements(self, name: str, keys: Iterable[bytes]) -> None:
-        """Add elements to a set."""
+        """Add elements to an nftables set."""
         self._elements(_NEWELEMENT, CREATE, name, [_element(key) for key in keys])
 
     def add_verdicts(self, name: str, verdicts: Iterable[tuple[bytes, bytes]]) -> None:
-        """Add elements to a verdict map."""
+        """Add elements to an nftables verdict map."""
         self._elements(_NEWELEMENT, CREATE, name, [_element(key, value) for key, value in verdicts])
 
     def add_pairs(self, name: str, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        """Add key-value pairs to a map.
+        """Add key-value pairs to an nftables map.
 
         All keys must have the same length, and so must all values. Both lengths must be multiples of four
         bytes.
@@ -260,18 +271,19 @@ class Transaction:
             self._elements(_NEWELEMENT, CREATE, name, elements)
 
     def delete_elements(self, name: str, keys: Iterable[bytes]) -> None:
-        """Delete elements of a set or map."""
+        """Delete elements from an nftables set or map."""
         self._elements(_DELELEMENT, 0, name, [_element(key) for key in keys])
 
     def encode(self, first: int = 0) -> bytes:
-        """Encode this transaction as a netlink batch that starts at sequence number `first`.
+        """Encode this nftables transaction as a netlink batch.
 
-        Only the last change requests an acknowledgment.
+        The sequence numbers start at `first`. Only the last change requests an acknowledgment from the
+        kernel.
         """
         return encode([self], first)
 
     def commit(self, netlink: NetfilterSocket) -> int:
-        """Commit this transaction atomically, and return the number of bytes sent."""
+        """Commit this nftables transaction atomically, and return the number of bytes sent."""
         return commit(netlink, [self])
 
     def _add_set(self, name: str, values: Iterable[bytes]) -> int:
@@ -298,7 +310,10 @@ class Transaction:
 
 
 def encode(changes: Sequence[Transaction], first: int = 0) -> bytes:
-    """Encode several transactions as one netlink batch that starts at sequence number `first`."""
+    """Encode several nftables transactions as one netlink batch.
+
+    The sequence numbers start at `first`.
+    """
     parts = [_batch_marker(_BEGIN, first)]
     pack = _HEADER.pack
     subsystem = _SUBSYSTEM << 8
@@ -316,13 +331,13 @@ def encode(changes: Sequence[Transaction], first: int = 0) -> bytes:
 
 
 def commit(netlink: NetfilterSocket, changes: Sequence[Transaction]) -> int:
-    """Commit several transactions as one atomic batch, and return the number of bytes sent.
+    """Commit several nftables transactions atomically, and return the number of bytes sent.
 
-    This call blocks. Pass a socket that stays open, because closing a socket waits until the kernel has
-    cleaned up after the last batch.
+    This call blocks. Pass a netlink socket that stays open, because closing a socket waits until the kernel
+    has cleaned up after the last commit.
 
     Raises:
-        NetlinkError: The kernel rejected the messages that the error names. Nothing was changed.
+        NetlinkError: The kernel rejected some netlink messages, which the error lists. Nothing was changed.
     """
     steps = [step for change in changes for step in change.steps]
     if not steps:
@@ -349,7 +364,9 @@ _TIMEOUT = 0x10
 
 
 def _read_failures(netlink: NetfilterSocket, first: int, last: int) -> list[tuple[int, int, str]]:
-    """Read replies until the last message, or the batch as a whole, is acknowledged or rejected.
+    """Read the kernel's replies to an nftables batch, and return the rejected messages.
+
+    Reading stops when the last message, or the batch as a whole, is acknowledged or rejected.
 
     Returns:
         The position, errno and kernel explanation of each rejected message. Positions start at 1, and 0
@@ -377,7 +394,10 @@ _ENDIAN: Literal["little", "big"] = "little" if struct.pack("=H", 1) == b"\1\0" 
 
 
 def _uncached_number(kind: int, value: int) -> bytes:
-    """Pack a number that is used only once, so that it does not fill the cache."""
+    """Pack a number as a netlink attribute without caching the result.
+
+    Use this for numbers that occur only once, which would otherwise fill the cache of packed attributes.
+    """
     return _NUMBER.pack(8, kind, value.to_bytes(4, "big"))
 
 
@@ -386,15 +406,18 @@ _NUMBER = struct.Struct("=HH4s")
 
 @cached
 def _around(key: int, value: int) -> tuple[bytes, bytes]:
-    """Return the bytes before and after the key in a map element, for these key and value sizes."""
+    """Return the netlink bytes that precede and follow the key in an nftables map element.
+
+    `key` and `value` are the sizes of the element's key and value, in bytes.
+    """
     between = nest(2, data(bytes(value)))[:-value]
     return nest(1, nest(1, data(bytes(key))), between + bytes(value))[: -len(between) - value - key], between
 
 
 def _key(fields: Sequence[DataType], first: int = 4) -> tuple[bytes, bytes]:
-    """Pack the type and length of a key (`first=4`) or a value (`first=6`).
+    """Pack the data type and length of an nftables set key (`first=4`) or value (`first=6`).
 
-    The type uses six bits per field, as nft(8) expects.
+    `first` is the netlink attribute number of the type. The type uses six bits per field, as nft(8) expects.
     """
     kind = 0
     for field in fields:
@@ -429,7 +452,7 @@ def _comment(kind: int, comment: str) -> bytes:
 
 
 def count_rules(netlink: NetfilterSocket, table: str, *, family: int = IPV4) -> int:
-    """Return the number of rules in a table, or 0 if the table does not exist.
+    """Return the number of rules in an nftables table, or 0 if the table does not exist.
 
     Args:
         table: The name of the table.
@@ -439,7 +462,9 @@ def count_rules(netlink: NetfilterSocket, table: str, *, family: int = IPV4) -> 
 
 
 def list_rules(netlink: NetfilterSocket, table: str, *, family: int) -> Iterator[bytes]:
-    """Yield the raw netlink message of each rule in a table. A missing table has no rules.
+    """Yield the raw netlink message of each rule in an nftables table.
+
+    A missing table has no rules.
 
     Args:
         table: The name of the table.

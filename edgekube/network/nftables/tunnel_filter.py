@@ -50,7 +50,10 @@ def program(nodes: Collection[str]) -> None:
 
 
 def ensure(nodes: Collection[str]) -> None:
-    """Recreate the VXLAN filter if another program flushed it."""
+    """Recreate the nftables rules that accept VXLAN packets only from the given nodes.
+
+    Nothing is changed unless rules are missing, for example because another program flushed them.
+    """
     if nodes:
         with NetfilterSocket() as netlink:
             if count_rules(netlink, TABLE, family=family_of(next(iter(nodes))).number) == _RULES:

@@ -1,8 +1,8 @@
 """Counts the bytes that an interface exchanges with hosts outside its LAN.
 
-The interface's own counters include LAN traffic, such as a camera stream or an image layer from another node,
-which does not use the router's mobile data plan. The nftables table stays in the kernel while the agent
-restarts, so no traffic is missed.
+This traffic uses the router's mobile data plan. The interface's own counters cannot measure it, because they
+also include LAN traffic, such as a camera stream or an image layer from another node. The counters are in an
+nftables table that stays in the kernel while the agent restarts, so no traffic is missed.
 
 All functions block and can raise NetlinkError.
 """
@@ -58,7 +58,7 @@ def read(interface: str, lans: Collection[str], *, pod_cidrs: Collection[str] = 
 
 
 def clear() -> None:
-    """Remove the counter tables, if they exist."""
+    """Remove the nftables tables that count uplink traffic, if they exist."""
     with NetfilterSocket() as netlink:
         for family in FAMILIES:
             change = Transaction(TABLE, family=family.number)
@@ -83,7 +83,7 @@ def _table(family: AddressFamily, interface: str, *, local: Collection[str], com
 
 
 def _counters(netlink: NetfilterSocket, family: AddressFamily, *, comment: str) -> Iterator[int]:
-    """Yield the byte counter of each rule that has the given comment."""
+    """Yield the byte counter of each nftables rule that has the given comment."""
     for rule in (attributes(each, 4) for each in list_rules(netlink, TABLE, family=family.number)):
         if comment.encode() in rule.get(_RULE_COMMENT, b""):
             for expression in (attributes(each) for _, each in attribute_list(rule[_RULE_EXPRESSIONS])):

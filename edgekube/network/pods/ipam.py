@@ -46,7 +46,7 @@ class PodAddressAllocator:
         return self._file.pods.get(uid)
 
     def all(self) -> Mapping[str, str]:
-        """Return all allocated addresses by pod UID."""
+        """Return all allocated pod IP addresses by pod UID."""
         return dict(self._file.pods)
 
     def allocate(self, uid: str) -> str:
@@ -71,9 +71,9 @@ class PodAddressAllocator:
             self._write(_File(pods, self._file.last))
 
     def adopt(self, found: Mapping[str, str]) -> None:
-        """Record the addresses that were found on pod interfaces, by pod UID.
+        """Record the IP addresses that were found on existing pod interfaces, keyed by pod UID.
 
-        These addresses override the file, which may have been lost or damaged.
+        They override the entries in the allocation file, which may have been lost or damaged.
         """
         taken = set(found.values())
         pods = {uid: address for uid, address in self._file.pods.items() if address not in taken} | dict(
@@ -87,7 +87,7 @@ class PodAddressAllocator:
         return IPv4Address(address) in self._network and address not in self._reserved
 
     def sync(self) -> None:
-        """Flush the records to disk so that they survive a power cut.
+        """Flush the file of allocated pod addresses to disk, so that it survives a power cut.
 
         Errors are ignored. This method can be called from any thread.
         """

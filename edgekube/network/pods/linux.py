@@ -74,11 +74,14 @@ class LinuxPodNetwork:
 
     @property
     def pod_cidrs(self) -> tuple[str, str]:
-        """The IPv4 and IPv6 CIDRs for new pods. The CIDR of an unused family is ""."""
+        """The IPv4 and IPv6 CIDRs for new pods. The CIDR of an unused IP family is ""."""
         return self._config.pod_cidr, self._config.pod_cidr6
 
     async def prepare(self) -> None:
-        """Set up forwarding, the gateway, Service routes and masquerading, and adopt existing pods."""
+        """Set up the node's side of the pod network, and adopt the networks of existing pods.
+
+        The setup covers IP forwarding, the pods' gateway address, Service routes and masquerading.
+        """
         await self._run_with_netlink(self._prepare)
 
     async def renumber(self, pod_cidr: str, pod_cidr6: str = "") -> None:
@@ -96,7 +99,7 @@ class LinuxPodNetwork:
         await self._run_with_netlink(work)
 
     async def reserve(self, uid: str) -> Attachment:
-        """Allocate the pod's address and create its namespace, without interfaces."""
+        """Allocate the pod's IP address and create its network namespace, without interfaces."""
         _validate_uid(uid)
         return await self._run_serialized(lambda: self._in_thread(lambda: self._reserve(uid)))
 
@@ -136,9 +139,10 @@ class LinuxPodNetwork:
         self._sync_addresses()
 
     async def list(self) -> Sequence[Attachment]:
-        """Return the attachment of every pod that holds an IP address.
+        """Return the network details of every pod that holds an IP address.
 
-        Partly attached pods are included. The caller should attach or detach them.
+        Pods whose network is only partly set up are included. The caller should complete or remove their
+        networks.
         """
 
         async def work() -> Sequence[Attachment]:
@@ -153,7 +157,7 @@ class LinuxPodNetwork:
             address = self._addresses.get(uid)
             link = await kernel.find(pod_interfaces.host_interface_name(address)) if address else None
             if link is None:
-                raise NetworkError(f"pod {uid} has no interface")
+                raise NetworkError(f"cannot read the pod's traffic counters: pod {uid} has no interface")
             return link.traffic
 
         return await self._run_with_netlink(work)
@@ -175,7 +179,7 @@ class LinuxPodNetwork:
         await self._run_serialized(lambda: self._in_thread(self._masquerade))
 
     async def clear(self) -> None:
-        """Remove all pod networks and everything that `prepare` created, and close the sockets.
+        """Remove all pod networks and the node's side of the pod network, and close the sockets.
 
         Sysctls keep their values.
         """
@@ -245,7 +249,7 @@ class LinuxPodNetwork:
         await self._in_thread(lambda: self._masquerade(afresh=True))
 
     def _adopt(self, found: Mapping[str, str]) -> None:
-        """Update the recorded addresses to match the existing pod interfaces. This call blocks."""
+        """Update the recorded pod IP addresses to match the existing interfaces. This call blocks."""
         self._addresses.adopt(found)
         for uid, address in self._addresses.all().items():
             is_attached = uid in found or self._path(uid).exists()
@@ -253,7 +257,7 @@ class LinuxPodNetwork:
                 self._addresses.release(uid)
 
     async def _remove_former_gateways(self, kernel: Rtnetlink, index: int) -> None:
-        """Remove the gateway addresses of a former CIDR once no pod is left that uses them."""
+        """Remove the gateway addresses of the node's former pod CIDR once no pod uses that CIDR."""
         if not self._config.pod_cidr:
             return
         network = IPv4Network(self._config.pod_cidr)
@@ -268,7 +272,10 @@ class LinuxPodNetwork:
                 await kernel.remove_address(item.index, item.address)
 
     def _masquerade(self, *, afresh: bool = False, loopback: bool = False) -> None:
-        """Restore the masquerading rules, or rewrite them if `afresh` is true. This call blocks."""
+        """Restore any missing masquerading rules for pod traffic. This call blocks.
+
+        If `afresh` is true, the rules are rewritten even if they are complete.
+        """
         loopback = loopback or any(
             pod_interfaces.allows_loopback_routing(item.interface) for item in self._list()
         )
@@ -312,7 +319,11 @@ class LinuxPodNetwork:
         return attachment
 
     def _create_namespace(self, uid: str) -> tuple[Attachment, socket.socket]:
-        """Allocate an address, create the namespace, and open an rtnetlink socket in it (blocking)."""
+        """Allocate a pod's IP address and create its network namespace. This call blocks.
+
+        Returns:
+            The pod's network details, and an rtnetlink socket that is open in the new namespace.
+        """
         attachment = self._reserve(uid)
         return attachment, netns.run_inside(Path(attachment.netns), open_socket)
 
@@ -323,7 +334,7 @@ class LinuxPodNetwork:
         await self._in_thread(lambda: self._release(uid, address))
 
     def _release(self, uid: str, address: str | None) -> None:
-        """Remove the namespace, then release the address (blocking)."""
+        """Remove a pod's network namespace, and then release its IP address. This call blocks."""
         netns.remove(self._path(uid))
         if address is not None:
             for each in self._attachment(uid, address).addresses:

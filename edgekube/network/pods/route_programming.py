@@ -1,7 +1,7 @@
-"""Programs the planned routes and VXLAN tunnels to the pods of other nodes.
+"""Programs the routes and VXLAN tunnels to the pods of other nodes.
 
 The module reads the kernel's current state and writes only the difference. It changes only the VXLAN device
-with its entries, and the routes that have a gateway and edgekube's protocol number.
+and its entries, and those routes that have both a gateway and edgekube's routing protocol number.
 """
 
 import errno
@@ -36,7 +36,7 @@ async def lan_addresses(kernel: Rtnetlink) -> list[LanAddress]:
 async def program_routes(
     kernel: Rtnetlink, plan: RoutePlan, *, own: Sequence[str], device_added: Callable[[], Awaitable[None]]
 ) -> Sequence[str]:
-    """Apply a route plan to the kernel.
+    """Program the routes and VXLAN tunnels in `plan` into the kernel.
 
     Tunnel entries are added before the route that needs them, and removed after that route.
 
@@ -45,7 +45,7 @@ async def program_routes(
         device_added: Called before the VXLAN device is brought up.
 
     Returns:
-        An error message for each part of the plan that could not be applied.
+        An error message for each route or tunnel that could not be programmed.
     """
     problems: list[str] = []
     device = None

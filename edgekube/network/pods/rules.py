@@ -15,7 +15,7 @@ class PodRules:
         self._vxlan_nodes: frozenset[str] = frozenset()
 
     def ensure(self, config: NodeNetworkConfig, *, afresh: bool, loopback: bool) -> None:
-        """Write every table that is missing or incomplete.
+        """Write each nftables table of the pod network that is missing or incomplete.
 
         Args:
             afresh: Whether to rewrite the masquerading tables even if they are complete.
@@ -34,7 +34,7 @@ class PodRules:
         self._vxlan_nodes = nodes
 
     def clear(self, config: NodeNetworkConfig) -> None:
-        """Remove the masquerading, VXLAN filter and uplink counter tables."""
+        """Remove the nftables tables for masquerading, VXLAN filtering and counting uplink traffic."""
         self.filter_vxlan(frozenset())
         uplink_counter.clear()
         pod_masquerade.clear(IPV4_FAMILY)

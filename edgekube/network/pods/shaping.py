@@ -52,7 +52,7 @@ class _TbfMessage(tcmsg):  # type: ignore[misc]  # pyroute2 has no types
         )
 
         class parameters(nla):  # type: ignore[misc]  # noqa: N801 - named in the map
-            """The kernel's `struct tc_tbf_qopt`."""
+            """The parameters of a token bucket filter (the kernel's `struct tc_tbf_qopt`)."""
 
             fields = tbf_options.tbf_parms.fields
 

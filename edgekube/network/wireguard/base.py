@@ -1,4 +1,4 @@
-"""The constants, value types and interfaces of the WireGuard tunnel between sites."""
+"""Constants, types and interfaces of the WireGuard tunnel between nodes in different locations."""
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol
@@ -32,47 +32,50 @@ class WireGuardControl(Protocol):
     """Configures the WireGuard device. All calls block and can raise NetworkError or OSError."""
 
     def set_key(self, private_key: bytes) -> tuple[bytes, int]:
-        """Set the device's private key, and return its public key and its UDP port."""
+        """Set the WireGuard device's private key, and return its public key and UDP port."""
         ...
 
     def add_peer(self, peer: TunnelPeer, endpoint: SocketAddress) -> None:
-        """Add a peer that is reached at `endpoint`."""
+        """Add a WireGuard peer whose UDP address is `endpoint`."""
         ...
 
     def remove_peer(self, key: bytes) -> None:
-        """Remove the peer with the given public key."""
+        """Remove the WireGuard peer with the given public key."""
         ...
 
     def counters(self) -> Mapping[bytes, PeerCounters]:
-        """Return the traffic counters of all peers, by public key."""
+        """Return the bytes received from and sent to each WireGuard peer, by public key."""
         ...
 
     def close(self) -> None:
-        """Release sockets and processes."""
+        """Release the sockets and processes that are used to control the WireGuard device."""
         ...
 
 
 class Tunnel(Protocol):
-    """This node's end of an open tunnel between sites. Calls can raise NetworkError or OSError."""
+    """This node's end of an open WireGuard tunnel to nodes in other locations.
+
+    Calls can raise NetworkError or OSError.
+    """
 
     public_key: bytes
 
     async def connect(self, hosts: Iterable[str], port: int, *, secret: bytes) -> None:
-        """Find the relay on one of the servers and register this node with it.
+        """Find the WireGuard relay on one of the servers and register this node with it.
 
         Args:
             hosts: The names or addresses of the servers that may run the relay.
             port: The relay's UDP port.
-            secret: The secret from the hub that authenticates this node to the relay.
+            secret: The secret, issued by the server, that authenticates this node to the relay.
         """
         ...
 
     def keep_alive(self) -> None:
-        """Repeat the registration with the relay, which keeps the NAT mapping open."""
+        """Register with the WireGuard relay again, which keeps the NAT mapping open."""
         ...
 
     async def set_peers(self, peers: Iterable[TunnelPeer]) -> None:
-        """Replace the tunnel's peers and the routes to their pods."""
+        """Replace the WireGuard tunnel's peers and the routes to their pods."""
         ...
 
     def send(self, peer: TunnelPeer, packets: Iterable[bytes]) -> None:
@@ -80,5 +83,5 @@ class Tunnel(Protocol):
         ...
 
     async def counters(self) -> Mapping[bytes, PeerCounters]:
-        """Return the traffic counters of all peers, by public key."""
+        """Return the bytes received from and sent to each WireGuard peer, by public key."""
         ...

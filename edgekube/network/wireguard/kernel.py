@@ -12,31 +12,31 @@ from edgekube.network.wireguard.base import DEVICE, PeerCounters, SocketAddress,
 
 
 class KernelWireGuard:
-    """Implements `WireGuardControl` with the kernel module.
+    """Configures a WireGuard device through the kernel module.
 
-    Use it from a single thread that does not run an event loop.
+    Use this object from a single thread that does not run an event loop.
     """
 
     def __init__(self) -> None:
         self._socket = WireGuard()
 
     def set_key(self, private_key: bytes) -> tuple[bytes, int]:
-        """Set the device's private key, and return its public key and its UDP port."""
+        """Set the WireGuard device's private key, and return its public key and UDP port."""
         self._call("set", private_key=b64encode(private_key))
         device = self._call("info")[0]
         return b64decode(device.get_attr("WGDEVICE_A_PUBLIC_KEY")), device.get_attr("WGDEVICE_A_LISTEN_PORT")
 
     def add_peer(self, peer: TunnelPeer, endpoint: SocketAddress) -> None:
-        """Add a peer that is reached at `endpoint`."""
+        """Add a WireGuard peer whose UDP address is `endpoint`."""
         address = {"endpoint_addr": endpoint[0], "endpoint_port": endpoint[1]}
         self._call("set", peer={"public_key": b64encode(peer.key), "allowed_ips": peer.cidrs, **address})
 
     def remove_peer(self, key: bytes) -> None:
-        """Remove the peer with the given public key."""
+        """Remove the WireGuard peer with the given public key."""
         self._call("set", peer={"public_key": b64encode(key), "remove": True})
 
     def counters(self) -> Mapping[bytes, PeerCounters]:
-        """Return the traffic counters of all peers, by public key."""
+        """Return the bytes received from and sent to each WireGuard peer, by public key."""
         return {
             b64decode(peer.get_attr("WGPEER_A_PUBLIC_KEY")): PeerCounters(
                 received, peer.get_attr("WGPEER_A_TX_BYTES")

@@ -1,8 +1,8 @@
-"""Implements `Tunnel` with a WireGuard device, its peers and its routes.
+"""Implements the tunnel between locations with a WireGuard device, its peers and routes.
 
-A new key is generated each time the tunnel opens, and it is never written to disk. This also makes it safe
-for the clock to go backward. With a reused key, a peer would reject handshakes that have an older timestamp
-than the previous one.
+A new private key is generated each time the tunnel opens, and it is never written to disk. The new key also
+makes it safe for the clock to go backward. With a reused key, a peer would reject any handshake whose
+timestamp is older than that of the previous handshake.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The relay process, which forwards WireGuard datagrams between nodes in different sites.
+"""The relay process, which forwards WireGuard datagrams between nodes in different locations.
 
 Run it as `python -m edgekube.network.wireguard.relay PORT`. It needs no privileges.
 
@@ -49,7 +49,11 @@ def _forward(udp: socket.socket, table: RelayTable) -> None:
 
 
 def serve(udp: socket.socket, commands: int) -> None:
-    """Forward datagrams on `udp` until the file descriptor `commands` reaches end of file."""
+    """Forward WireGuard datagrams between nodes on the socket `udp`.
+
+    The file descriptor `commands` delivers lines that add or remove nodes. The function returns at its end of
+    file.
+    """
     table = RelayTable()
     rest = b""
     while True:

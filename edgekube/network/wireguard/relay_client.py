@@ -1,4 +1,4 @@
-"""Finds the relay among the servers and registers this node's WireGuard port with it."""
+"""Finds the server that runs the WireGuard relay, and registers this node's port with it."""
 
 import asyncio
 import socket
@@ -17,12 +17,12 @@ _CHECKSUM_OFFSET = 6
 
 
 async def find_relay(hosts: Iterable[str], port: int, *, secret: bytes) -> SocketAddress:
-    """Ping all hosts and return the address of the first relay that responds.
+    """Ping all servers and return the address of the first WireGuard relay that responds.
 
     Args:
         hosts: The names or addresses of the servers.
         port: The relay's UDP port.
-        secret: The secret from the hub. A relay responds only if it knows this secret.
+        secret: This node's relay secret, issued by the server. A relay responds only if it knows this secret.
 
     Raises:
         NetworkError: No relay responded in time.
@@ -55,13 +55,13 @@ async def _ping(target: SocketAddress, family: int, secret: bytes) -> SocketAddr
 
 
 def register(relay: SocketAddress, port: int, *, secret: bytes, counter: int) -> None:
-    """Send a registration to the relay from WireGuard's UDP port.
+    """Register this node with the WireGuard relay, sending from WireGuard's own UDP port.
 
-    It uses a raw socket, because WireGuard has already bound that port.
+    The function uses a raw socket, because WireGuard has already bound that port.
 
     Args:
         port: WireGuard's local UDP port.
-        secret: The secret from the hub that signs the registration.
+        secret: The secret, issued by the server, that signs the registration.
         counter: A number that increases with each registration, which prevents replays.
 
     Raises:

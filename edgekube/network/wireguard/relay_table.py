@@ -1,13 +1,11 @@
-"""Decides where the relay forwards each datagram.
+"""Decides where the WireGuard relay forwards each datagram.
 
 WireGuard messages pass through unchanged, and the relay has no key to decrypt them. The relay identifies the
 receiver of a handshake initiation by its mac1 field, which is keyed with the receiver's public key. All later
 messages carry an index that the relay saw in the handshake. See https://www.wireguard.com/protocol/.
 
-To learn a node's address behind NAT, the relay relies on a registration that the node sends from WireGuard's
-port. It is signed with a secret from the hub.
-
-The functions in this module do no I/O.
+The relay learns a node's address behind NAT from a registration that the node sends from WireGuard's port.
+The registration is signed with a secret that the server issued. The functions in this module do no I/O.
 """
 
 import hmac
@@ -37,7 +35,7 @@ _INDEXES_PER_PAIR = 32
 
 
 def control_message(kind: int, secret: bytes, *, counter: int) -> bytes:
-    """Build a signed control message.
+    """Build a signed control message for the WireGuard relay protocol.
 
     Args:
         kind: REGISTER, PING or PONG.
@@ -74,7 +72,7 @@ Delivery = tuple[bytes, SocketAddress, bytes]
 
 
 class RelayTable:
-    """The nodes that the hub has admitted to the relay, with their addresses and sessions."""
+    """The nodes that may use the WireGuard relay, with their addresses and sessions."""
 
     def __init__(self) -> None:
         self._nodes: dict[bytes, _Node] = {}
@@ -93,13 +91,16 @@ class RelayTable:
                     del node.receivers[index]
 
     def route(self, data: bytes, source: SocketAddress, *, local: bytes = b"", now: float) -> Delivery | None:
-        """Return the datagram to send in response to a received one, or None to send nothing.
+        """Return the datagram that the relay forwards or replies with, and its destination.
 
         Args:
             data: The received datagram.
-            source: The address that it came from.
-            local: An opaque value for the relay's address that received it.
+            source: The sender's address.
+            local: An opaque value that identifies the relay's own address at which the datagram arrived.
             now: The time on the monotonic clock, in seconds.
+
+        Returns:
+            The datagram, the receiver's address, and the `local` value to send from. None if nothing is sent.
         """
         if len(data) <= CONTROL_SIZE:
             return self._control(data, source, local)

@@ -1,7 +1,7 @@
 """Captures packets for pods that have no route yet, with a TUN device (tuntap.rst).
 
-The first captured packet triggers the opening of the tunnel, and no such packet leaks through the default
-route. The device and its routes disappear when the process exits.
+The first captured packet causes the agent to open the WireGuard tunnel. Capturing also prevents these packets
+from leaving through the default route. The device and its routes disappear when the process exits.
 """
 
 import asyncio
@@ -28,9 +28,9 @@ _METRIC = 4096
 
 
 class PacketTrap:
-    """Calls `handle(destination, packet)` for each packet that has no route to its pod yet.
+    """Captures packets for remote pods that have no route yet.
 
-    The destination is the packed IP address.
+    It calls `handle(destination, packet)` for each packet. `destination` is the packed IP address.
     """
 
     def __init__(self, handle: Callable[[bytes, bytes], None]) -> None:
@@ -39,7 +39,7 @@ class PacketTrap:
         self._pause: asyncio.TimerHandle | None = None
 
     async def ensure(self, kernel: Rtnetlink, config: NodeNetworkConfig, *, cidrs: Sequence[str]) -> None:
-        """Create the trap device and its routes if they are missing.
+        """Create the TUN device that captures packets for unrouted pods, and its routes, if missing.
 
         Args:
             config: The pod network configuration, which provides the source addresses of the routes.
@@ -64,7 +64,7 @@ class PacketTrap:
                 await kernel.add_route(cidr, index=link.index, source=gateway_of(own), metric=_METRIC)
 
     def close(self) -> None:
-        """Remove the trap device and its routes."""
+        """Remove the TUN device that captures packets, and its routes."""
         if self._pause is not None:
             self._pause.cancel()
         if self._descriptor >= 0:

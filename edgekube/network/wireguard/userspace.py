@@ -19,7 +19,7 @@ _POLL_SECONDS = 0.02
 
 
 class UserspaceWireGuard:
-    """Implements `WireGuardControl` with a wireguard-go child process.
+    """Configures a WireGuard device through a wireguard-go child process.
 
     The process creates the device, and exits if the device is removed.
     """
@@ -43,7 +43,7 @@ class UserspaceWireGuard:
             raise
 
     def set_key(self, private_key: bytes) -> tuple[bytes, int]:
-        """Set the device's private key, and return its public key and its UDP port."""
+        """Set the WireGuard device's private key, and return its public key and UDP port."""
         from cryptography.hazmat.primitives.asymmetric import x25519  # noqa: PLC0415 - large, and only needed to derive the public key
 
         _request("set=1", f"private_key={private_key.hex()}")
@@ -51,17 +51,17 @@ class UserspaceWireGuard:
         return public.public_bytes_raw(), int(self._wait_for("listen_port"))
 
     def add_peer(self, peer: TunnelPeer, endpoint: SocketAddress) -> None:
-        """Add a peer that is reached at `endpoint`."""
+        """Add a WireGuard peer whose UDP address is `endpoint`."""
         host = url_host(endpoint[0])
         allowed = (f"allowed_ip={cidr}" for cidr in peer.cidrs)
         _request("set=1", f"public_key={peer.key.hex()}", f"endpoint={host}:{endpoint[1]}", *allowed)
 
     def remove_peer(self, key: bytes) -> None:
-        """Remove the peer with the given public key."""
+        """Remove the WireGuard peer with the given public key."""
         _request("set=1", f"public_key={key.hex()}", "remove=true")
 
     def counters(self) -> Mapping[bytes, PeerCounters]:
-        """Return the traffic counters of all peers, by public key."""
+        """Return the bytes received from and sent to each WireGuard peer, by public key."""
         response = _request("get=1")
         columns = (response.get(name, ()) for name in ("public_key", "rx_bytes", "tx_bytes"))
         return {

@@ -88,9 +88,10 @@ class PodAdmission:
         return True
 
     async def admit_late(self, worker: PodWorker) -> None:
-        """Wait briefly for the node labels that a pod requires, and reject the pod if they do not arrive.
+        """Wait briefly for the node labels that a pod requires, and reject the pod if they are missing.
 
-        Labels and pods reach the node by different paths, so a pod can arrive first.
+        The agent receives node labels and pods separately, so a pod can arrive before the labels that it
+        requires.
         """
         termination: TerminationReason | None = None
         for _ in range(int(LABEL_WAIT_SECONDS / LABEL_POLL_SECONDS)):
@@ -106,7 +107,10 @@ class PodAdmission:
         self._requests.forget(uid)
 
     def _preempt(self, pod: core_v1.Pod) -> TerminationReason | None:
-        """Preempt other pods for a critical pod. Return the rejection if it still cannot run."""
+        """Preempt other pods to make room for a critical pod.
+
+        If the critical pod still cannot run, return the reason for rejecting it.
+        """
         found = select_victims(pod, self._node_snapshot(pod))
         if isinstance(found, TerminationReason):
             return found

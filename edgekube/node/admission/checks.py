@@ -49,7 +49,7 @@ class Requests:
         self._known: dict[str, tuple[core_v1.PodSpec, dict[str, int]]] = {}
 
     def of(self, pod: core_v1.Pod) -> dict[str, int]:
-        """Return the pod's requests by resource name, in thousandths of a unit."""
+        """Return the pod's resource requests by resource name, in thousandths of a unit."""
         cached = self._known.get(pod.metadata.uid)
         if cached is None or cached[0] is not pod.spec:
             found = of_pod(msgspec.to_builtins(pod.spec), "requests")
@@ -58,7 +58,7 @@ class Requests:
         return cached[1]
 
     def forget(self, uid: str) -> None:
-        """Remove a deleted pod from the cache."""
+        """Remove the cached resource requests of a deleted pod."""
         self._known.pop(uid, None)
 
 
@@ -112,7 +112,10 @@ def shortages(pod: core_v1.Pod, node: NodeSnapshot) -> dict[str, tuple[int, int,
 
 
 def unit_of(resource: str) -> int:
-    """Return the kubelet's unit for a resource in thousandths: 1 for CPU, and 1000 otherwise."""
+    """Return the size of the kubelet's unit for a resource, in thousandths.
+
+    The result is 1 for CPU, which the kubelet counts in millicores, and 1000 for all other resources.
+    """
     return 1 if resource == "cpu" else 1000
 
 

@@ -1,7 +1,9 @@
 """Selects pods to preempt when a critical pod does not fit (kubelet's preemption/preemption.go).
 
-A static pod, or a pod that was scheduled with outdated information, may find the node full. A critical pod
-then replaces as few pods as possible, and the least important ones. The functions in this module do no I/O.
+The node may be too full for a static pod, or for a pod that was scheduled with outdated information. If that
+pod is critical, it preempts as few pods as possible, and prefers the least important pods.
+
+The functions in this module do no I/O.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -67,10 +69,10 @@ def _still_missing(missing: Amounts, pods: Iterable[core_v1.Pod], node: NodeSnap
 
 
 def _closest_matches(pods: Sequence[core_v1.Pod], missing: Amounts, node: NodeSnapshot) -> list[core_v1.Pod]:
-    """Choose pods until the missing resources are covered.
+    """Choose pods to preempt until they free all of the `missing` resources.
 
-    Each round picks the pod that leaves the least missing. On a tie, it picks the one that requests less
-    memory.
+    Each round picks the pod whose removal leaves the smallest shortfall. On a tie, the pod with the smaller
+    memory request is picked.
     """
     remaining = dict(missing)
     candidates = list(pods)

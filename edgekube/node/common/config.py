@@ -147,5 +147,5 @@ class KubeletConfig:
 
     @property
     def imported_images(self) -> Path:
-        """The file that records which archives were loaded, and the IDs of their images."""
+        """The file that records which image archives were imported, and the IDs of their images."""
         return self.data_dir / "imported-images.json"

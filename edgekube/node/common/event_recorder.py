@@ -8,13 +8,13 @@ from edgekube.node_state.reporter import MAX_MESSAGE_LENGTH, NodeEvent, Reporter
 
 
 class EventRecorder:
-    """Builds events and passes them to a reporter.
+    """Builds Kubernetes events and passes them to a reporter.
 
     Args:
         reporter: Receives the events.
         node_name: The name of this node.
-        is_over_budget: Returns whether the node has spent its daily data or flash budget. While it has,
-            Normal events about pods stay on the node.
+        is_over_budget: Returns whether the node has reached its daily limit for network data or SD card
+            writes. While that is true, Normal events about pods are not sent to the server.
     """
 
     def __init__(

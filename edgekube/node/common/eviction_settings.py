@@ -44,7 +44,7 @@ class Amount:
     share: float = 0.0
 
     def of(self, capacity: int) -> int:
-        """Return the amount in units for a resource with the given capacity."""
+        """Return this amount in bytes, inodes or processes, resolving a fraction against `capacity`."""
         return int(capacity * self.share) if self.share else self.units
 
 
@@ -64,12 +64,12 @@ class Threshold:
 
     @property
     def condition(self) -> str:
-        """The node condition that is set when the threshold is met."""
+        """The node condition that is set when this eviction threshold is met."""
         return SIGNALS[self.signal][0]
 
     @property
     def resource(self) -> str:
-        """The name of the resource, for use in messages."""
+        """The name of the resource that this eviction signal measures, for use in messages."""
         return SIGNALS[self.signal][1]
 
 

@@ -24,7 +24,7 @@ def all_containers(pod: core_v1.Pod) -> Iterator[core_v1.Container]:
 def ephemeral_containers(pod: core_v1.Pod) -> Iterator[core_v1.Container]:
     """Yield the pod's ephemeral containers, converted to Container objects.
 
-    An ephemeral container has all the fields of a Container and one more, which is dropped.
+    The conversion drops targetContainerName, the only field that a Container lacks.
     """
     for ephemeral in pod.spec.ephemeral_containers:
         fields = {name: getattr(ephemeral, name) for name in core_v1.Container.__struct_fields__}

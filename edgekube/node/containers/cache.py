@@ -80,9 +80,9 @@ class ContainerCache:
     def defer_events(self, uid: str) -> Iterator[None]:
         """Defer a pod's runtime events while its worker creates or starts a container.
 
-        The event arrives before the runtime's response, and inspecting the container at that moment would
-        delay its start. The worker must record the result with `record_created` or `refresh` before it leaves
-        this context.
+        The runtime sends an event before it responds to the create or start request. Handling that event
+        would inspect the container and delay its start. The worker must record the result with
+        `record_created` or `refresh` before it leaves this context.
         """
         events = self._deferred[uid] = list[ContainerEvent]()
         try:
@@ -170,14 +170,14 @@ class ContainerCache:
         self.synced.set()
 
     def _is_reflected(self, event: ContainerEvent) -> bool:
-        """Return whether the cache already contains the change that an event reports."""
+        """Return whether the container cache already contains the change in a runtime event."""
         info = self._infos.get(event.id)
         if info is None:
             return event.id in self._removed
         return info.phase in PHASES_AFTER_EVENT.get(event.action, ())
 
     def _store(self, request_number: int, container_id: str, info: ContainerInfo | None) -> None:
-        """Store a container's state, unless the result of a newer request is already stored."""
+        """Cache a container's state, unless a later request to the runtime has already updated it."""
         if self._last_request.get(container_id, 0) > request_number:
             return
         old = self._infos.get(container_id)

@@ -26,8 +26,8 @@ def removable_containers(
 ) -> Sequence[ContainerInfo]:
     """Return the dead containers that garbage collection can remove.
 
-    The newest attempt of each container is always kept, because it proves that the container has run. If the
-    pod has terminated, the newest attempt is treated like the others.
+    Each start or restart of a container is called an attempt. While a pod has not terminated, the newest
+    attempt of each of its containers is kept, because it proves that the container has run.
 
     Args:
         keep: How many additional dead attempts to keep for each container.

@@ -23,7 +23,10 @@ Its parent directory is not mounted because it contains udev's control socket.
 
 
 class BoardDevices:
-    """Advertises peripherals as extended resources, and prepares them for ResourceClaims."""
+    """Advertises the board's hardware peripherals as extended resources.
+
+    It also prepares the peripherals that pods request through ResourceClaims.
+    """
 
     def __init__(self, files: SystemFiles) -> None:
         self._files = files

@@ -110,7 +110,7 @@ class DeviceManager:
         self._prepare_claimed = prepare_claimed
 
     def offer(self, resource: str, offer: DeviceOffer) -> None:
-        """Replace the devices of an extended resource."""
+        """Replace the list of devices that the node advertises for an extended resource."""
         old = self._offers.get(resource)
         self._offers[resource] = offer
         if resource not in self._resources:
@@ -118,22 +118,23 @@ class DeviceManager:
             try:
                 write_changed(self._file, "\n".join(sorted(self._resources)).encode())
             except OSError as error:
-                log.warning("cannot record device resource %s: %s", resource, error)
+                log.warning("cannot save the name of device resource %s to disk: %s", resource, error)
         if old is None or (old.healthy, old.unhealthy) != (offer.healthy, offer.unhealthy):
             self._changed()
 
     def capacity(self) -> dict[str, str]:
-        """Return the total number of devices of each resource."""
+        """Return the total number of devices of each extended resource."""
         return self._count(lambda offer: len(offer.healthy) + len(offer.unhealthy))
 
     def allocatable(self) -> dict[str, str]:
-        """Return the number of healthy devices of each resource."""
+        """Return the number of healthy devices of each extended resource."""
         return self._count(lambda offer: len(offer.healthy))
 
     def health_of(self, ids: set[str], resources: Iterable[str]) -> str:
-        """Return "Healthy" if any of `resources` lists one of `ids` as healthy.
+        """Return the health of the devices `ids` among the given extended resources.
 
-        Return "Unknown" if none of the resources is advertised yet, and "Unhealthy" otherwise.
+        The result is "Healthy" if any of the resources lists one of the devices as healthy. It is "Unknown"
+        if none of the resources is advertised yet, and "Unhealthy" otherwise.
         """
         offers = [self._offers[name] for name in resources if name in self._offers]
         if not offers:

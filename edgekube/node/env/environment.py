@@ -25,7 +25,7 @@ class ConfigError(EdgekubeError):
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """The data sources from which environment variables get their values."""
+    """The data sources from which a container's environment variables get their values."""
 
     config_map: Callable[[Key], core_v1.ConfigMap | None]
     secret: Callable[[Key], core_v1.Secret | None]
@@ -63,10 +63,14 @@ def environment(pod: core_v1.Pod, container: core_v1.Container, sources: Sources
 
 
 def _add_size(size: int, *values: str) -> int:
-    """Add the lengths of `values` to `size`, and raise TooLong if the total exceeds the limit."""
+    """Return `size` plus the lengths of `values`.
+
+    Raises:
+        TooLong: The total exceeds the size limit for a container's environment.
+    """
     size += sum(map(len, values))
     if size > MAX_TOTAL_BYTES:
-        raise TooLong(f"the environment has more than {MAX_TOTAL_BYTES >> 20} MiB")
+        raise TooLong(f"the container's environment has more than {MAX_TOTAL_BYTES >> 20} MiB")
     return size
 
 

@@ -46,9 +46,9 @@ def expand(text: str, variables: Mapping[str, str]) -> str:
 
 
 def _end(text: str) -> int:
-    """Return the position after the last ")", beyond which no reference can end.
+    """Return the position after the last ")" in `text`. No $(VAR) reference can end later.
 
-    Without this bound, the pattern would scan the rest of the text for every unclosed "$(".
+    Without this bound, the regular expression would scan the rest of the text for every unclosed "$(".
     """
     return text.rfind(")") + 1
 
@@ -65,5 +65,5 @@ def expand_all(arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[
         expanded.append(expand(argument, variables))
         size += len(expanded[-1])
         if size > MAX_TOTAL_BYTES:
-            raise TooLong(f"the arguments expand to more than {MAX_TOTAL_BYTES >> 20} MiB")
+            raise TooLong(f"the container's arguments expand to more than {MAX_TOTAL_BYTES >> 20} MiB")
     return tuple(expanded)

@@ -63,7 +63,10 @@ def in_use(images: Iterable[ImageInfo], ids: set[str], names: set[str]) -> set[s
 
 
 def bytes_to_free(disk: Observation, settings: ImageGcSettings) -> int:
-    """Return the number of bytes to free, or 0 if disk usage is below the high threshold."""
+    """Return the bytes of images to delete, or 0 if disk usage is below the high threshold.
+
+    The high threshold corresponds to the kubelet's imageGCHighThresholdPercent.
+    """
     if disk.capacity <= 0 or settings.high >= 100:
         return 0
     used = 100 - disk.available * 100 // disk.capacity
@@ -155,7 +158,7 @@ class ImageGc:
                 await self.collect()
                 self._failed = False
             except EdgekubeError as error:
-                log.warning("image garbage collection: %s", error)
+                log.warning("image garbage collection failed: %s", error)
                 if self._failed:
                     self._events.node_event("ImageGCFailed", str(error), warning=True)
                 self._failed = True
@@ -177,7 +180,11 @@ class ImageGc:
             target_bytes = bytes_to_free(image_disk(self._board.stats(sensors=False)), self._settings)
             if target_bytes <= 0:
                 return
-            log.warning("disk usage is over %d %%: freeing %d bytes", self._settings.high, target_bytes)
+            log.warning(
+                "disk usage is over %d %%: freeing %d bytes by removing unused images",
+                self._settings.high,
+                target_bytes,
+            )
             freed = await self._free([image for image in found if image not in old], target_bytes)
         if freed < target_bytes:
             text = (

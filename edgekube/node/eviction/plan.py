@@ -40,16 +40,16 @@ class EvictionState:
 
     @property
     def conditions(self) -> frozenset[str]:
-        """The pressure conditions that are currently true."""
+        """The node pressure conditions, such as MemoryPressure, that are currently true."""
         return frozenset(self.pressures)
 
 
 def is_met(threshold: Threshold, observations: Observations, *, reclaiming: bool = False) -> bool:
-    """Return whether the available amount is below a threshold.
+    """Return whether the available amount of a resource is below an eviction threshold.
 
     Args:
-        observations: The current observations, by eviction signal.
-        reclaiming: Whether to add the minimum reclaim amount to the threshold.
+        observations: The current measurements, by eviction signal.
+        reclaiming: Whether to add the minimum reclaim amount (evictionMinimumReclaim) to the threshold.
     """
     observation = observations.get(threshold.signal)
     if observation is None or observation.capacity <= 0:

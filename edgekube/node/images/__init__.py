@@ -1,6 +1,6 @@
 """Provide the container images that a node's pods need.
 
 Start with `manager`, which pod workers call before they create a container. It prefers images that were
-imported from archives (`imported`). Otherwise it checks the pod's access to a local image (`pulled`) or pulls
-the image (`pull_queue`). `commands` and `protocol` implement the agent's side of `edgekube image`.
+imported from archives (`imported`). Otherwise it checks the pod's access to a local image (`pull_records`) or
+pulls the image (`pull_queue`). `commands` and `protocol` implement the agent's side of `edgekube image`.
 """

@@ -37,7 +37,7 @@ LISTEN_RETRY_SECONDS = 60.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImageUse:
-    """A pod's reference to an image."""
+    """A record that a pod uses a container image."""
 
     pod: str
     """The pod, as NAMESPACE/NAME."""
@@ -82,7 +82,9 @@ def list_images(
 
 
 def plan_removal(listed: Sequence[ListedImage], request: RemoveImage) -> list[ListedImage]:
-    """Return the entries to remove: one for a name, or all names of an image for an ID.
+    """Return the image list entries that a removal request selects.
+
+    A request by name selects that name only. A request by ID selects all names of the image.
 
     Raises:
         ImageCommandError: No image matches, several images match, or pods use the image.
@@ -128,7 +130,7 @@ class ImageCommands:
         self._on_removed = on_removed
 
     async def serve(self, agent_dir: Path) -> None:
-        """Listen on the socket in the agent's data directory until cancelled."""
+        """Serve `edgekube image` requests on a Unix socket in `agent_dir` until canceled."""
         while True:
             try:
                 listener = _listen(agent_dir)
@@ -183,7 +185,7 @@ class ImageCommands:
         is_used = any(image.pods for image in (*removed, *rest))
         if not is_used and all(not image.name or "@" in image.name for image in rest):
             await self._runtime.remove(image_id)
-        log.info("removed the image %s on request", ", ".join(names) or image_id)
+        log.info("removed the image %s, as requested by `edgekube image rm`", ", ".join(names) or image_id)
         self._on_removed()
         return Response(images=tuple(removed))
 

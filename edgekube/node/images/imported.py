@@ -33,7 +33,7 @@ FileVersion = tuple[int, int]
 
 
 class LoadedArchive(msgspec.Struct, frozen=True):
-    """A catalog entry that records which images were loaded from an archive file."""
+    """A record of the images that were imported from one archive file."""
 
     file: str
     version: FileVersion
@@ -52,9 +52,9 @@ The order does not depend on the clock, which may be wrong on a board.
 
 
 def without_names(catalog: Catalog, names: Collection[str]) -> Catalog:
-    """Return the catalog without the given image names.
+    """Return the catalog of imported image archives without the given image names.
 
-    Entries that become empty are kept, so that their files are not loaded again.
+    An archive with no names left stays in the catalog, so that its file is not loaded again.
     """
     return tuple(
         LoadedArchive(
@@ -67,7 +67,10 @@ def without_names(catalog: Catalog, names: Collection[str]) -> Catalog:
 
 
 def with_archive(catalog: Catalog, newest: LoadedArchive) -> Catalog:
-    """Return the catalog with a new archive, whose image names override those of earlier archives."""
+    """Return the catalog of imported image archives with `newest` added.
+
+    If an earlier archive has an image of the same name, the image in `newest` takes precedence.
+    """
     others = tuple(archive for archive in catalog if archive.file != newest.file)
     return (*without_names(others, newest.images), newest)
 
@@ -95,7 +98,7 @@ class ImportedImages:
         return {name: image_id for archive in self._catalog for name, image_id in archive.images.items()}
 
     def name_for(self, image: str) -> str | None:
-        """Return the imported name that matches a pod's image reference, or None if there is none.
+        """Return the name of the imported image that matches a pod's image reference, or None.
 
         If two names match, the more recent import is used.
         """
@@ -126,16 +129,16 @@ class ImportedImages:
         await self._loaded.until(lambda: self.name_for(image) is not None)
 
     async def run(self) -> None:
-        """Load archives as they appear in the folder, until cancelled."""
+        """Load image archives as they appear in the import directory, until canceled."""
         while True:
             await self.scan()
             await asyncio.sleep(SCAN_PERIOD_SECONDS)
 
     async def scan(self, *, restore: bool = False) -> None:
-        """Load the archives that are new or changed. Failures to load are logged and retried.
+        """Load the image archives that are new or changed. Failures are logged and retried.
 
         Args:
-            restore: Also load archives again whose images are missing from the runtime.
+            restore: Whether to also reload unchanged archives if their images are missing from the runtime.
         """
         async with self._lock:
             files = await asyncio.to_thread(_list_archives, self._folder)
@@ -157,19 +160,24 @@ class ImportedImages:
                 try:
                     await self._save(self._catalog)
                 except OSError as error:
-                    log.warning("cannot write %s: %s", self._catalog_file, error.strerror)
+                    log.warning(
+                        "cannot write the list of imported images to %s: %s",
+                        self._catalog_file,
+                        error.strerror,
+                    )
 
     async def add(self, staged: str, file: str) -> Mapping[str, str]:
-        """Import the archive named `staged` in the folder, and rename it to `file` if the runtime accepts it.
+        """Import an uploaded image archive, and rename it from `staged` to `file` on success.
 
-        A rejected archive therefore never replaces one that worked.
+        Both are file names in the archive directory. An archive that the runtime rejects therefore never
+        replaces a working archive.
 
         Returns:
             The IDs of the archive's images by full name.
 
         Raises:
             ContainerRuntimeError: The runtime rejected the archive.
-            OSError: The archive or the catalog cannot be written.
+            OSError: The archive or the list of imported images cannot be written.
         """
         await self.scan()
         async with self._lock:
@@ -181,10 +189,10 @@ class ImportedImages:
         return images
 
     async def forget(self, names: Collection[str]) -> None:
-        """Remove image names from the catalog, and delete archives that have no names left.
+        """Remove names from the list of imported images, and delete archives with no names left.
 
         Raises:
-            OSError: An archive cannot be deleted, or the catalog cannot be written.
+            OSError: An archive cannot be deleted, or the list cannot be written.
         """
         async with self._lock:
             catalog = without_names(self._catalog, names)
@@ -232,7 +240,11 @@ class ImportedImages:
         return {name: (await self._runtime.inspect(name)).id for name in names}
 
     async def _keep_only(self, loaded: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
-        """Untag the removed names that reappeared when an archive was loaded again."""
+        """Untag the previously removed image names that reappeared when their archive was loaded again.
+
+        Returns:
+            The IDs of the loaded images whose names are in `names`, by name.
+        """
         for name in loaded.keys() - self.ids.keys():
             await self._runtime.untag(name)
         return {name: image_id for name, image_id in loaded.items() if name in names}
@@ -265,7 +277,10 @@ def _read_catalog(path: Path) -> Catalog:
 
 
 def _list_archives(folder: Path) -> dict[str, FileVersion]:
-    """Return the versions of the archives by file name, oldest first."""
+    """Return the image archives in `folder`, oldest first.
+
+    The result maps each file name to a `FileVersion`, which is used to detect changes to the file.
+    """
     found: list[tuple[FileVersion, str]] = []
     for pattern in ARCHIVE_PATTERNS:
         for path in folder.glob(pattern):

@@ -207,14 +207,14 @@ class NodeImages:
         return info
 
     def defer_large_pulls(self, reason: str) -> None:
-        """Defer large pulls for the given reason. Pass "" to allow them again."""
+        """Postpone large image pulls for the given reason. Pass "" to allow them again."""
         self._deferral_reason = reason
         self._too_large.clear()
 
     async def warm(self, container: core_v1.Container) -> None:
-        """Inspect an image ahead of `ensure` to shorten the pod's start.
+        """Inspect a container's image in advance, so that the pod starts sooner.
 
-        Errors are left for `ensure` to report.
+        Errors are ignored here, because the image is checked again before the container is created.
         """
         if invalid_reference_reason(container.image):
             return
@@ -234,7 +234,10 @@ class NodeImages:
         return found if await self._pulled.may_use(image, found.id, logins) else None
 
     async def _find_local(self, image: str) -> ImageInfo | None:
-        """Return the local image, or None if it is missing. A recently prefetched result is reused."""
+        """Return an image that is stored on this node, or None if it is missing.
+
+        If the image was recently inspected in advance of a pod's start, that result is reused.
+        """
         inspected_at, prefetched = self._prefetched.pop(image, (0.0, None))
         if prefetched is not None and asyncio.get_running_loop().time() - inspected_at < PREFETCH_TTL_SECONDS:
             return prefetched

@@ -1,8 +1,8 @@
 """The messages between `edgekube image` and the agent on the same machine.
 
 The command connects to a Unix socket in the agent's data directory, which only root can enter. That directory
-is visible from the host even if the agent runs in a sandbox or a lab. Each connection carries one line of
-JSON in each direction.
+is visible from the host even if the agent runs in its own Linux namespaces, as in a local test cluster. Each
+connection carries one line of JSON in each direction.
 """
 
 import contextlib
@@ -25,11 +25,11 @@ Loading a large archive from an SD card takes many minutes, and other archives m
 
 
 class AgentNotRunning(EdgekubeError):
-    """No agent listens on the socket."""
+    """No agent listens on the Unix socket that `edgekube image` connects to."""
 
 
 class ImageCommandError(EdgekubeError):
-    """The agent could not do what was requested."""
+    """The agent could not complete an `edgekube image` command."""
 
 
 class ListImages(msgspec.Struct, frozen=True, tag=True):
@@ -37,7 +37,10 @@ class ListImages(msgspec.Struct, frozen=True, tag=True):
 
 
 class ImportArchive(msgspec.Struct, frozen=True, tag=True):
-    """Requests that the archive `staged` in the `images` folder is loaded and then renamed to `file`."""
+    """Requests the import of an image archive from the agent's `images` folder.
+
+    The agent loads the file named `staged`, and then renames it to `file`.
+    """
 
     staged: str
     file: str
@@ -46,7 +49,7 @@ class ImportArchive(msgspec.Struct, frozen=True, tag=True):
 class RemoveImage(msgspec.Struct, frozen=True, tag=True):
     """Requests the removal of an image by name or ID.
 
-    With `force`, the name is removed even if pods use it.
+    With `force`, the image name is removed even if pods use the image.
     """
 
     image: str
@@ -78,7 +81,9 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
 
 @contextlib.contextmanager
 def socket_path(agent_dir: Path) -> Iterator[str]:
-    """Yield a path to the socket that fits into the 107 bytes of a socket address (unix(7)).
+    """Yield a path to the agent's Unix socket for `edgekube image`.
+
+    The path fits into the 107 bytes of a socket address (unix(7)).
 
     Raises:
         OSError: The agent's data directory cannot be opened.
@@ -103,7 +108,7 @@ def send_request(agent_dir: Path, request: Request) -> Response:
             with socket_path(agent_dir) as path:
                 connection.connect(path)
         except (FileNotFoundError, ConnectionRefusedError) as error:
-            raise AgentNotRunning(f"the agent of {agent_dir} is not running") from error
+            raise AgentNotRunning(f"the agent is not running (its data directory is {agent_dir})") from error
         line = b""
         with contextlib.suppress(OSError), connection.makefile("rb") as reader:
             connection.sendall(msgspec.json.encode(request) + b"\n")

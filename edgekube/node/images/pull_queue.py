@@ -1,7 +1,7 @@
-"""Queue image pulls, so that a small board normally runs only one at a time.
+"""Queue image pulls, so that a node normally pulls only one image at a time.
 
-If a pull is slow, the next namespace may start its pull anyway. One namespace's registry therefore cannot
-block the others.
+If a pull is slow, a pull for a pod in another namespace may start before it finishes. A slow registry in one
+namespace therefore cannot block other namespaces.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ class PullQueue:
 
     @contextlib.asynccontextmanager
     async def slot(self, namespace: str, repository: str) -> AsyncIterator[None]:
-        """Wait until a pull may start, and hold its slot until the context exits."""
+        """Wait until an image pull may start. The pull counts as running until the context exits."""
         async with self._lock(namespace), self._lock(repository):
             await self._node.acquire()
             with contextlib.ExitStack() as held:

@@ -42,7 +42,7 @@ class PullLogin:
 
 
 class RepositoryAccess(msgspec.Struct, frozen=True):
-    """The access rights to an image under one repository name."""
+    """Records which credentials may use a pulled image under one repository name."""
 
     anyone: bool = False
     """Whether the image was pulled without pod credentials, so that every pod may use it."""
@@ -56,14 +56,17 @@ class RepositoryAccess(msgspec.Struct, frozen=True):
 
 
 class PulledImage(msgspec.Struct, frozen=True):
-    """The time of an image's first pull (Unix seconds), and its access rights by repository."""
+    """The record of a pulled image, with the time of its first pull in Unix seconds.
+
+    `access` maps each repository name to the credentials that may use the image.
+    """
 
     time: float
     access: dict[str, RepositoryAccess] = {}
 
 
 class _Records(msgspec.Struct):
-    """The contents of the records file."""
+    """The contents of the file that records image pulls."""
 
     salt: str
     images: dict[str, PulledImage] = {}
@@ -77,9 +80,9 @@ class _Records(msgspec.Struct):
 
 
 class PulledImages:
-    """The pull records of one node.
+    """Records which images this node has pulled, and with which credentials.
 
-    If the records file is unreadable, access to every image is verified with its registry again.
+    If the file with these records is unreadable, access to every image is verified with its registry again.
     """
 
     def __init__(self, path: Path, clock: Clock) -> None:
@@ -172,7 +175,7 @@ class PulledImages:
             await self._try_write()
 
     async def keep(self, images: Iterable[ImageInfo]) -> None:
-        """Delete the records of all images except the given ones."""
+        """Delete the pull records of all images except the given images."""
         images = tuple(images)
         present_ids = {image.id for image in images}
         names = {parse_reference(name).exact for image in images for name in (*image.names, *image.digests)}
@@ -190,7 +193,11 @@ class PulledImages:
             await self._try_write()
 
     def _is_preloaded(self, image: ImageInfo, name: str) -> bool:
-        """Distinguish a preloaded image from an unrecorded pull of another name with the same digest."""
+        """Return whether a local image was added to the node by other means than a pull by the agent.
+
+        A missing pull record does not prove that. The agent may have pulled an image with the same digest
+        under another name without recording the result.
+        """
         tags, digests = (
             {parse_reference(reference).exact for reference in references}
             for references in (image.names, image.digests)

@@ -1,4 +1,4 @@
-"""Validate image references against the grammar of the distribution project."""
+"""Validate image references against the grammar of the CNCF Distribution (registry) project."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Publishes this node's messages to the hub, and tracks whether the agent is connected to a broker."""
+"""Publishes this node's messages to the server, and tracks the MQTT connection state."""
 
 import asyncio
 import logging
@@ -13,12 +13,12 @@ DISCONNECT_TIMEOUT_SECONDS = 2.0
 
 
 class HubConnection:
-    """The sending side of the agent's connection.
+    """Sends the agent's messages to the server through an MQTT broker.
 
     Args:
         transport: The connection to the broker.
-        topic: The topic on which the hub receives this node's messages.
-        epoch: A value that is unique to this run of the agent.
+        topic: The topic on which the server receives this node's messages.
+        epoch: An ID that is unique to this run of the agent.
     """
 
     def __init__(self, transport: Transport, topic: str, *, epoch: str) -> None:
@@ -30,13 +30,16 @@ class HubConnection:
         """Set while the agent is connected to a broker. The hub may still be unreachable."""
 
     async def publish(self, *payloads: bytes) -> None:
-        """Publish encoded messages in order. Failures are only logged, because callers repeat messages."""
+        """Publish encoded MQTT messages in order.
+
+        Failures are only logged, because the callers resend their messages.
+        """
         # Even a single message gets a task. Otherwise, it could overtake messages with lower sequence
         # numbers whose tasks have not started yet, and the hub would drop those as duplicates.
         await asyncio.gather(*map(self._publish_one, payloads))
 
     async def announce_shutdown(self) -> None:
-        """Send DISCONNECT if possible, so that the hub can distinguish a shutdown from a failure."""
+        """Send a DISCONNECT message if possible, so that the server can tell a shutdown from a crash."""
         if not self.connected.is_set():
             return
         payload = self.sequence.encode(MessageKind.DISCONNECT)

@@ -1,7 +1,7 @@
-"""Holds the desired state of this node, which is the set of objects that the hub has sent to it.
+"""Holds the desired state of this node, which is the set of objects that the server sent to it.
 
-This module applies the hub's changes to the cluster cache. It also maintains the digest, which maps the key
-of each object to its version.
+This module applies the server's changes to the agent's object cache. It also maintains a map from the key of
+each object to its version, which is called the digest.
 """
 
 import logging
@@ -59,7 +59,7 @@ ORDER = {path: number for number, path in enumerate(KINDS)}
 
 @dataclass(slots=True)
 class DesiredState:
-    """The objects that this node has received, and a digest with the version of each."""
+    """The objects that this node has received from the server, and the version of each object."""
 
     cache: ClusterCache = field(default_factory=ClusterCache)
     digest: dict[str, str] = field(default_factory=dict)
@@ -70,7 +70,10 @@ class DesiredState:
     """
 
     def apply(self, deltas: Iterable[ObjectDelta]) -> tuple[ObjectDelta, ...]:
-        """Apply changes to the cache and the digest, and return those that had an effect."""
+        """Apply object changes from the server to the cache, and record the objects' versions.
+
+        Return the changes that had an effect.
+        """
         changes = [delta for delta in deltas if self._is_change(delta)]
         for delta in sorted(changes, key=lambda d: ORDER.get(d.path, -1)):
             if delta.raw:
@@ -81,13 +84,19 @@ class DesiredState:
         return tuple(changes)
 
     def missing(self, digest: dict[str, str]) -> bool:
-        """Return True if an object in the hub's digest is missing here or has another version."""
+        """Return True if the node lacks an object that the server lists, or has another version.
+
+        `digest` is the server's list of the objects that this node should have, with their versions.
+        """
         return any(self.digest.get(key) != version for key, version in digest.items())
 
     def surplus(self, digest: dict[str, str], equal_buckets: bytes) -> tuple[ObjectDelta, ...]:
-        """Return deletions for the local objects that are not in the hub's digest.
+        """Return deletions for the cached objects that the server no longer lists for this node.
 
-        Objects in `equal_buckets` are kept, because the digest omits the buckets whose checksums matched.
+        Args:
+            digest: The server's list of the objects that this node should have.
+            equal_buckets: The groups of objects whose checksums match on the node and the server. `digest`
+                omits these objects, so they are kept.
         """
         omitted_buckets = set(equal_buckets)
         return tuple(
@@ -97,7 +106,7 @@ class DesiredState:
         )
 
     def mark_synced(self) -> None:
-        """Signal to the readers of the cache that it is complete."""
+        """Signal that the agent's object cache now contains all objects that this node needs."""
         for attribute, _ in KINDS.values():
             self._cache_for(attribute).synced.set()
 

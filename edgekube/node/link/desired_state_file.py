@@ -1,13 +1,12 @@
-"""Stores the node's desired state in an append-only file, so that a change costs one small write.
+"""Stores the objects that the server has sent to this node in an append-only file.
 
-Each record consists of a length, a CRC-32 and a msgpack body. It counts as stored only after fsync(2). A
-power cut can leave at most one partial record at the end. That record was never acknowledged, and it is
-truncated at the next start.
+A change therefore costs one small write. Each record consists of a length, a CRC-32 and a msgpack body. It
+counts as stored only after fsync(2). A power cut can leave at most one partial record at the end. That record
+was never acknowledged, and it is truncated at the next start.
 
 Damage anywhere else means that changes may be missing. In that case, the file is moved aside, the readable
-records are kept, and the state counts as incomplete until the next resync.
-
-The file is compacted when most of it is outdated.
+records are kept, and the state counts as incomplete until the agent next synchronizes with the server. The
+file is compacted when most of it is outdated.
 """
 
 import contextlib
@@ -36,7 +35,7 @@ COMPACTION_SLACK_BYTES = 256 << 10
 
 
 class Record(msgspec.Struct, array_like=True, frozen=True):
-    """One record of the file, which contains a batch of object changes."""
+    """One batch of changes to Kubernetes objects, as the node stores it on disk."""
 
     deltas: tuple[ObjectDelta, ...] = ()
     complete: bool | None = None
@@ -45,14 +44,14 @@ class Record(msgspec.Struct, array_like=True, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class StoredState:
-    """The objects that were read from disk, and whether they form a complete snapshot."""
+    """The Kubernetes objects read from the node's disk, and whether that set is complete."""
 
     deltas: tuple[ObjectDelta, ...] = ()
     complete: bool = False
 
 
 class DesiredStateFile:
-    """Reads and writes the desired state on disk.
+    """Reads and writes the file that stores the objects that the server has sent to this node.
 
     The methods block, so call `append` in a thread. They must not be called concurrently.
     """
@@ -66,7 +65,7 @@ class DesiredStateFile:
         """The state that was recovered from a damaged file, if it could not be written back yet."""
 
     def load(self) -> StoredState:
-        """Read the stored objects, and repair the files if they are damaged."""
+        """Read the node's Kubernetes objects from disk, and repair their files if damaged."""
         stored = self._load()
         return StoredState((*self._secrets.load(), *stored.deltas), stored.complete)
 
@@ -90,10 +89,12 @@ class DesiredStateFile:
         return stored
 
     def append(self, record: Record) -> None:
-        """Store one record so that it survives a power cut. Storing it twice is harmless.
+        """Append one batch of object changes to the file, so that it survives a power cut.
+
+        Storing the same batch twice is harmless.
 
         Raises:
-            OSError: The record could not be written.
+            OSError: The batch could not be written.
         """
         changed = [delta for delta in record.deltas if delta.path == SECRETS]
         for delta in changed:
@@ -191,7 +192,10 @@ def _size(delta: ObjectDelta) -> int:
 
 
 def _read(data: bytes) -> Iterator[tuple[Record, int]]:
-    """Yield each valid record with its end offset, and stop at the first invalid one."""
+    """Yield each valid batch of object changes in the file contents, with its end offset.
+
+    Reading stops at the first invalid batch.
+    """
     start = len(HEADER)
     while start + FRAME.size <= len(data):
         length, check = FRAME.unpack_from(data, start)
@@ -208,9 +212,10 @@ def _read(data: bytes) -> Iterator[tuple[Record, int]]:
 
 
 def _is_partial_record(data: bytes, start: int) -> bool:
-    """Return True if the data from `start` on is one partially written record.
+    """Return True if the file contents from `start` on are one partially written record.
 
-    Such a record extends to the end of the file or consists only of zeros.
+    A record is one stored batch of object changes. A partial record extends to the end of the file or
+    consists only of zeros.
     """
     rest = data[start:]
     if len(rest) < FRAME.size or not rest.strip(b"\0"):

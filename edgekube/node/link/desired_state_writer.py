@@ -1,4 +1,7 @@
-"""Writes the hub's changes to disk in the background, and acknowledges them once they are stored."""
+"""Saves the Kubernetes object changes from the server on disk, in the background.
+
+Each change is acknowledged to the server once it is stored.
+"""
 
 import asyncio
 import logging
@@ -15,13 +18,15 @@ RETRY_SECONDS = 30.0
 
 
 class DesiredStateWriter:
-    """Combines the changes that arrive during one write into the next write.
+    """Saves the Kubernetes object changes from the server on disk, in batches.
+
+    Changes that arrive during a write are combined into the next batch.
 
     Args:
         file: The file to append to.
-        sequences: The source of the sequence numbers to acknowledge.
-        is_complete: Whether the file already contains a complete snapshot.
-        send_ack: Queues an acknowledgment for the hub.
+        sequences: The source of the message sequence numbers to acknowledge.
+        is_complete: Whether the file already contains all objects that this node needs.
+        send_ack: Queues an acknowledgment for the server.
     """
 
     def __init__(
@@ -41,7 +46,10 @@ class DesiredStateWriter:
         self._wakeup = asyncio.Event()
 
     def add(self, record: Record) -> None:
-        """Add a record to the next write. A record that changes nothing is skipped to spare the SD card."""
+        """Queue a batch of object changes for the next write to disk.
+
+        A batch that changes nothing is skipped to reduce wear on the SD card.
+        """
         completeness_changed = record.complete is not None and record.complete != self._is_complete
         if completeness_changed:
             self._is_complete = bool(record.complete)
@@ -49,12 +57,15 @@ class DesiredStateWriter:
             self._unsaved.append(record)
 
     def write_soon(self, *, acknowledge: bool) -> None:
-        """Start writing the added records. If `acknowledge` is true, send an ACK once they are on disk."""
+        """Start writing the queued object changes to disk.
+
+        If `acknowledge` is true, the changes are acknowledged to the server once they are stored.
+        """
         self._is_ack_due = self._is_ack_due or acknowledge
         self._wakeup.set()
 
     async def run(self) -> None:
-        """Write and acknowledge changes until canceled."""
+        """Write object changes to disk and acknowledge them to the server, until canceled."""
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()

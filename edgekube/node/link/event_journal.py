@@ -1,4 +1,4 @@
-"""Keeps the node's recent events, and those that the hub has not confirmed yet.
+"""Keeps the node's recent Kubernetes events, and all that the server has not yet stored.
 
 The total size is limited, so that a long outage cannot exhaust the memory. The code in this module does no
 I/O.
@@ -33,9 +33,10 @@ def stays_on_node(event: NodeEvent) -> bool:
 
 
 class EventJournal:
-    """Stores the node's events and queues them in the outbox.
+    """Stores the node's Kubernetes events and queues them for sending to the server.
 
-    When they exceed `MAX_BYTES`, the oldest are dropped. One EventsDropped event records the gap.
+    When the events exceed `MAX_BYTES` in total, the oldest are dropped. A single EventsDropped event reports
+    the loss.
     """
 
     def __init__(self, outbox: Outbox, node: str) -> None:
@@ -51,7 +52,7 @@ class EventJournal:
         yield from (report for report, _ in self._events.values())
 
     def add(self, report: EventReport, *, due: float | None = 0.0) -> None:
-        """Store an event, and queue it for sending.
+        """Store a Kubernetes event, and queue it for sending to the server.
 
         Args:
             report: The event.
@@ -75,7 +76,7 @@ class EventJournal:
             self._drop(next(iter(self._events)))
 
     def unconfirmed(self) -> list[EventReport]:
-        """Return the events that the hub has not confirmed yet."""
+        """Return the Kubernetes events that the server has not confirmed yet."""
         return [report for report in self if self._outbox.get(_slot(report))]
 
     def _remove(self, slot: Hashable) -> None:

@@ -35,7 +35,10 @@ class _EventHistory:
 
 @dataclass(slots=True)
 class EventRateLimit:
-    """Counts repeated events and limits the rate of new ones. It does no I/O except reading `clock`."""
+    """Counts repeated Kubernetes events and limits the rate of new events.
+
+    It does no I/O except reading `clock`.
+    """
 
     clock: Callable[[], float]
     dropped: int = 0
@@ -45,11 +48,11 @@ class EventRateLimit:
     )
 
     def count_event(self, event: NodeEvent) -> tuple[EventReport, float] | None:
-        """Count one occurrence of an event.
+        """Count one occurrence of a Kubernetes event.
 
         Returns:
-            The report and the delay in seconds before it may be sent, or None if the event exceeds the rate
-            limit.
+            The event report for the server and the delay in seconds before it may be sent. None if the event
+            exceeds the rate limit.
         """
         now = self.clock()
         known = self._known.get(event)

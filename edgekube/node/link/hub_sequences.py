@@ -1,4 +1,8 @@
-"""Tracks the epochs and sequence numbers of the hub's messages. `resync_state` contains the rules."""
+"""Tracks the sequence numbers of the server's messages to detect loss and duplicates.
+
+It also tracks the ID of the sender's connection to the MQTT broker, which is called the epoch. The module
+`resync_state` decides how the agent reacts to a lost message or a new epoch.
+"""
 
 import msgspec
 
@@ -8,7 +12,10 @@ from edgekube.transport.wire import Ack, Envelope
 
 
 class HubSequences:
-    """The agent's position in two sequences: the messages for this node, and the broadcasts to all nodes."""
+    """Tracks the sequence numbers of the messages that the agent has received from the server.
+
+    Messages for this node and broadcasts to all nodes are numbered separately.
+    """
 
     def __init__(self) -> None:
         self._direct = SequenceReceiver()
@@ -18,7 +25,11 @@ class HubSequences:
         self._newest_by_topic: dict[str, MessagePosition] = {}
 
     def receive(self, topic: str, envelope: Envelope, *, is_broadcast: bool) -> MessagePlan | None:
-        """Record a message and return how to react to it. Return None if it is stale or a duplicate."""
+        """Record the sequence number of a server message, and return how the agent must react.
+
+        The agent may have to resynchronize its objects or resend its status reports. The result is None if
+        the message is outdated or a duplicate.
+        """
         position = position_of(envelope)
         if is_stale(position, self._newest_by_topic.get(topic)):
             return None
@@ -33,12 +44,15 @@ class HubSequences:
         return plan
 
     def accept_snapshot(self, envelope: Envelope, broadcast_seq: int) -> bool:
-        """Continue the broadcast sequence after `broadcast_seq`, the last broadcast that a snapshot includes.
+        """Set the expected broadcast sequence number after a snapshot of the node's objects arrives.
 
-        The next broadcast then shows whether one was lost, and it is not mistaken for the start of an epoch.
+        `broadcast_seq` is the number of the last server broadcast that the snapshot includes. The agent can
+        then detect from the next broadcast whether any were lost, instead of treating it as the start of a
+        new sequence.
 
         Returns:
-            False if a later broadcast has already arrived. The snapshot would undo it and must not be used.
+            False if a later broadcast has already arrived. The snapshot would undo that broadcast and must
+            not be used.
         """
         if self._broadcast.epoch == envelope.epoch and self._broadcast.seq > broadcast_seq:
             return False
@@ -46,16 +60,19 @@ class HubSequences:
         return True
 
     def acknowledgment(self) -> Ack:
-        """Return the ACK for all messages that have arrived so far."""
+        """Return an acknowledgment for all messages received from the server so far."""
         epoch = self._direct.epoch
         broadcast_seq = self._broadcast.seq if self._broadcast.epoch == epoch else 0
         return Ack(epoch, self._direct.seq, broadcast_seq)
 
     def restart(self) -> None:
-        """Treat the next message on each topic as the start of its sequence. A resync must follow."""
+        """Treat the server's next message on each MQTT topic as the start of a new sequence.
+
+        The agent must then resynchronize its objects with the server.
+        """
         self._direct.reset()
         self._broadcast.reset()
 
     def accept_stale(self) -> None:
-        """Accept the next message on each topic even if it seems to be stale."""
+        """Accept the server's next message on each MQTT topic, even if it appears to be outdated."""
         self._newest_by_topic.clear()

@@ -1,4 +1,7 @@
-"""Receives the hub's messages, applies them to the cluster cache, and detects when a resync is needed."""
+"""Applies the server's messages to the agent's object cache.
+
+It also detects lost messages, after which the agent must resynchronize the cache with the server.
+"""
 
 import logging
 from collections.abc import Callable
@@ -19,9 +22,11 @@ ACKNOWLEDGED_KINDS = (MessageKind.OBJECTS, MessageKind.SNAPSHOT_END)
 
 
 class Inbound:
-    """Handles OBJECTS, SNAPSHOT_END and HELLO, and passes all other messages to the handlers of `dispatcher`.
+    """Applies the server's object updates to the agent's cache, and dispatches other messages.
 
-    It calls `repeat_reports` when the hub has changed, before it handles the first message of the new hub.
+    It handles the message kinds OBJECTS, SNAPSHOT_END and HELLO itself. When the agent starts to receive from
+    a server that is new, has restarted or has reconnected to the MQTT broker, it first calls `repeat_reports`
+    to resend the node's status reports.
     """
 
     def __init__(
@@ -44,7 +49,7 @@ class Inbound:
         dispatcher.register(MessageKind.SNAPSHOT_END, SnapshotEnd, self._finish_snapshot)
 
     def receive(self, message: Message, *, is_broadcast: bool) -> None:
-        """Handle a message from this node's topic or from the broadcast topic."""
+        """Handle a server message from this node's MQTT topic or from the topic for all nodes."""
         envelope = self._dispatcher.decode(message.payload)
         if envelope is None:
             return
@@ -63,7 +68,10 @@ class Inbound:
         self._writer.add(Record(self._desired.apply(objects.deltas)))
 
     def _finish_snapshot(self, envelope: Envelope, end: SnapshotEnd) -> None:
-        """Delete the objects that are not in the hub's digest, and check that all others have arrived."""
+        """Complete a resync with the server's list of the objects that this node should have.
+
+        Delete the cached objects that are not listed, and check that all listed objects have arrived.
+        """
         if not self._sequences.accept_snapshot(envelope, end.broadcast_seq):
             self._request_resync("a newer broadcast arrived before the end of the server's snapshot")
             return
@@ -77,5 +85,5 @@ class Inbound:
         self._resync.handle(ResyncEvent.SNAPSHOT_COMPLETE)
 
     def _request_resync(self, reason: str) -> None:
-        log.info("requesting a resync: %s", reason)
+        log.info("requesting a resync of the node's objects from the server: %s", reason)
         self._resync.handle(ResyncEvent.RESYNC_NEEDED)

@@ -1,4 +1,7 @@
-"""Composes and runs the parts of the agent's connection to the hub. See the package docstring."""
+"""Creates and runs the components of the agent's connection to the server.
+
+The package docstring describes how they work together.
+"""
 
 import asyncio
 import secrets
@@ -42,14 +45,15 @@ DUPLICATE_AGENT_MESSAGE = (
 
 
 class NodeLink:
-    """The agent's connection to the hub.
+    """The agent's connection to the hub, the server component that talks to agents over MQTT.
 
     Args:
-        transport: The connection to the broker, which `run` runs. Its MQTT will message should be an empty
-            message on `Topics(cluster).node_will(node)`.
+        transport: The connection to the broker. The `run` method starts it. Its MQTT will message should be
+            an empty message on `Topics(cluster).node_will(node)`.
         cluster: The name of the cluster.
         node: The name of this node.
-        directory: The directory of the desired state. The constructor loads it into `cache`.
+        directory: The directory that stores the objects received from the hub. The constructor loads them
+            into `cache`.
         clock: Returns the Unix time in seconds.
 
     Attributes:
@@ -125,25 +129,25 @@ class NodeLink:
 
     @property
     def connected(self) -> bool:
-        """Whether the agent is connected to a broker."""
+        """Whether the agent is connected to an MQTT broker."""
         return self._connection.connected.is_set()
 
     @property
     def in_sync(self) -> bool:
-        """Whether the agent is connected to a broker, and the hub has completed the last resync."""
+        """Whether the agent is connected and has finished synchronizing its objects with the server."""
         return self.connected and self._resync.state is ResyncState.IN_SYNC
 
     @property
     def unconfirmed(self) -> int:
-        """The number of reports that the hub has not confirmed."""
+        """The number of queued status reports whose storage the server has not confirmed yet."""
         return len(self._outbox)
 
     async def wait_connected(self) -> None:
-        """Wait until the agent is connected to a broker."""
+        """Wait until the agent is connected to an MQTT broker."""
         await self._connection.connected.wait()
 
     async def run(self, stream_handler: StreamHandler | None = None) -> None:
-        """Exchange messages with the hub until canceled, and then announce the shutdown.
+        """Exchange messages with the server until canceled, and then announce the agent's shutdown.
 
         Args:
             stream_handler: Serves logs, exec, attach and port-forward. If it is None, no streams are served.

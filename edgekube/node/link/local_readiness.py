@@ -19,7 +19,8 @@ CONTROLLER = "endpointslice-controller.k8s.io"
 class LocalReadiness:
     """Overrides the readiness of this node's endpoints in the cached EndpointSlices.
 
-    Only the cache changes. The file on disk and the digest keep the version that the hub sent.
+    Only the in-memory cache changes. The copy on disk and the recorded object versions stay as the server
+    sent them.
     """
 
     def __init__(self, cache: ClusterCache, node: str) -> None:
@@ -33,7 +34,7 @@ class LocalReadiness:
         cache.endpoint_slices.subscribe(self._slice_changed)
 
     def observe(self, uid: str, status: core_v1.PodStatus) -> None:
-        """Record whether a pod is ready, and schedule an update of the slices if that has changed."""
+        """Record whether a pod is ready. If that changed, schedule an update of the EndpointSlices."""
         ready = has_condition(status.conditions, "Ready")
         if self._ready.get(uid) != ready:
             self._ready[uid] = ready

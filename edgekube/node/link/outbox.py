@@ -1,8 +1,8 @@
-"""Holds the reports that the hub has not confirmed yet, keeping only the newest for each subject.
+"""Holds the reports that the server has not confirmed yet, only the newest for each subject.
 
-Each subject, such as one pod's status or one event, has a slot. A new report replaces the previous one in its
-slot. A report is repeated until the hub confirms it with WRITTEN. Some confirmed reports are retained, so
-that they can be sent again after the hub restarts.
+Each subject, such as one pod's status or one event, has a key that is called its slot. A new report replaces
+the previous report with the same slot. A report is resent until the server confirms that it has stored the
+report. Some confirmed reports are retained, so that they can be sent again after the server restarts.
 
 The code in this module does no I/O. The caller supplies the time.
 """
@@ -29,7 +29,7 @@ MAX_SLOTS = 4096
 
 @dataclass(slots=True)
 class Item:
-    """A report in the outbox, together with its delivery state."""
+    """A message, such as a pod status, that is queued for the server, with its delivery state."""
 
     kind: MessageKind
     body: object
@@ -45,13 +45,20 @@ class Item:
 
     @property
     def deadline(self) -> float:
-        """The time at which the report is sent even if no other report is due."""
+        """The latest time at which this queued message is sent to the server.
+
+        An event may wait briefly, so that it can be sent together with other messages.
+        """
         return self.due + EVENT_BATCH_SECONDS if self.due and self.kind is MessageKind.EVENT else self.due
 
 
 @dataclass(slots=True)
 class Outbox:
-    """The node's outgoing reports by slot, in the order in which the slots were first filled."""
+    """The queue of reports for the server, such as pod statuses and events.
+
+    It keeps only the newest report for each subject, such as one pod. Subjects stay in the order in which
+    they were first queued.
+    """
 
     _items: OrderedDict[Hashable, Item] = field(default_factory=OrderedDict)
 
@@ -68,14 +75,15 @@ class Outbox:
         needs_confirmation: bool = True,
         due: float = 0.0,
     ) -> None:
-        """Queue a report, replacing the previous one in its slot.
+        """Queue a report for the server, replacing any earlier report about the same subject.
 
         Args:
             slot: The subject of the report, such as `("pod", uid)`.
             kind: The kind of message.
-            body: The message body. Nothing happens if it equals the body that is already in the slot.
-            retain: Whether to keep the report after its confirmation, to send it again to a restarted hub.
-            needs_confirmation: Whether the hub confirms the report. If not, it is sent only once.
+            body: The message body. Nothing happens if it equals the body that is already queued for this
+                subject.
+            retain: Whether to keep the report after its confirmation, to send it again to a restarted server.
+            needs_confirmation: Whether the server confirms the report. If not, it is sent only once.
             due: The earliest time to send it, on the event loop's clock.
         """
         old = self._items.get(slot)
@@ -89,30 +97,36 @@ class Outbox:
             self._items.popitem(last=False)
 
     def drop(self, slots: Iterable[Hashable]) -> None:
-        """Remove these slots, and ignore those that do not exist."""
+        """Remove messages from the queue for the server, given their queue keys.
+
+        Unknown keys are ignored.
+        """
         for slot in slots:
             self._items.pop(slot, None)
 
     def due(self, now: float) -> tuple[Hashable, ...]:
-        """Return the slots that must be sent now. Events and metrics come last."""
+        """Return the keys of the queued messages that must be sent to the server now.
+
+        Events and metrics come last.
+        """
         if (deadline := self.next_due()) is None or deadline > now:
             return ()
         slots = (slot for slot, item in self._items.items() if not item.done and item.due <= now)
         return tuple(sorted(slots, key=lambda slot: self._items[slot].kind in TELEMETRY))
 
     def next_due(self) -> float | None:
-        """Return the time at which the next report must be sent, or None if none is waiting."""
+        """Return when the next queued message must be sent to the server, or None if none waits."""
         return min((item.deadline for item in self._items.values() if not item.done), default=None)
 
     def get(self, slot: Hashable) -> Item | None:
-        """Return the report in a slot, or None if the slot is empty."""
+        """Return the message that is queued for the server under the key `slot`, or None."""
         return self._items.get(slot)
 
     def sent(self, slot: Hashable, seq: int, now: float) -> None:
-        """Record that a report was sent, and schedule its repetition.
+        """Record that a report was sent to the server, and schedule the next retry.
 
         Args:
-            slot: The slot of the report.
+            slot: The key that identifies the report's subject, such as `("pod", uid)`.
             seq: The sequence number of the message.
             now: The time on the event loop's clock, in seconds.
         """
@@ -124,9 +138,9 @@ class Outbox:
             self._finish(slot, item)
 
     def confirm(self, seqs: Iterable[int]) -> None:
-        """Mark the reports with these sequence numbers as confirmed.
+        """Mark the queued status reports with these sequence numbers as confirmed by the server.
 
-        A report that was replaced after it was sent remains due.
+        If a report was replaced after it was sent, its replacement still has to be sent.
         """
         confirmed_seqs = set(seqs) - {0}
         for slot, item in tuple(self._items.items()):
@@ -134,9 +148,10 @@ class Outbox:
                 self._finish(slot, item)
 
     def resend(self, *, everything: bool) -> None:
-        """Make all unconfirmed reports due now.
+        """Schedule all queued reports that the server has not confirmed to be resent now.
 
-        If `everything` is true, the retained reports become due too. Use this after the hub has restarted.
+        If `everything` is true, the confirmed reports that are still in the queue are sent too. Use that
+        option after the server has restarted.
         """
         for item in self._items.values():
             if everything or not item.done:
@@ -145,7 +160,10 @@ class Outbox:
                 item.delay = FIRST_RETRY_SECONDS
 
     def repeat(self, slots: Iterable[Hashable]) -> None:
-        """Make these slots due now, even if the hub has confirmed them. Empty slots are ignored."""
+        """Schedule the reports with these queue keys to be resent to the server now.
+
+        They are sent even if the server has already confirmed them. Keys without a report are ignored.
+        """
         for item in filter(None, map(self._items.get, slots)):
             item.done = False
             item.due = 0.0

@@ -1,4 +1,7 @@
-"""Sends the contents of the outbox to the hub, and handles the hub's responses to them."""
+"""Sends the node's queued status reports, events and metrics to the server.
+
+It also handles the server's responses.
+"""
 
 import asyncio
 from collections.abc import Hashable, Iterable
@@ -19,7 +22,10 @@ STATS_SLOT = "stats"
 
 
 class ReportSender:
-    """Sends each report when it is due, and repeats it until the hub confirms it."""
+    """Sends the node's queued status reports, events and metrics to the server.
+
+    Each is sent at its scheduled time. Status reports and events are resent until the server confirms them.
+    """
 
     def __init__(self, connection: HubConnection, outbox: Outbox, *, node: str) -> None:
         self._connection = connection
@@ -29,7 +35,7 @@ class ReportSender:
         self._last_summary = b""
 
     async def run(self) -> None:
-        """Send reports while the agent is connected, until canceled."""
+        """Send queued status reports to the server whenever the agent is connected, until canceled."""
         loop = asyncio.get_running_loop()
         while True:
             await self._connection.connected.wait()
@@ -43,7 +49,10 @@ class ReportSender:
                     await self._wakeup.wait()
 
     def wake(self) -> None:
-        """Check the outbox again. Call this after you have changed the outbox directly."""
+        """Wake the task that sends queued status reports to the server.
+
+        Call this after you have changed the queue directly.
+        """
         self._wakeup.set()
 
     def send(
@@ -55,48 +64,58 @@ class ReportSender:
         retain: bool = False,
         needs_confirmation: bool = True,
     ) -> None:
-        """Queue a message.
+        """Queue a message for the server.
 
         Args:
-            slot: The subject of the message. It replaces an earlier message with the same subject.
+            slot: A key for the subject of the message. The message replaces a queued message with the same
+                key.
             kind: The kind of the message.
             body: The body, as a struct from `edgekube.transport.wire`.
-            retain: Whether to keep the message after its confirmation, and send it again to a new hub.
-            needs_confirmation: Whether the hub confirms this kind of message. If not, it is sent only once.
+            retain: Whether to keep the message after its confirmation, and resend it if the server restarts
+                or changes.
+            needs_confirmation: Whether the server confirms this kind of message. If not, it is sent only
+                once.
         """
         self._outbox.put(slot, kind, body, retain=retain, needs_confirmation=needs_confirmation)
         self.wake()
 
     def send_ack(self, ack: Ack) -> None:
-        """Queue an acknowledgment of the hub's messages."""
+        """Queue an acknowledgment of the messages that the agent has received from the server."""
         self.send("ack", MessageKind.ACK, body=ack, needs_confirmation=False)
 
     def send_request(self, request: Request) -> None:
-        """Queue a request. Raise Disconnected if the agent is not connected to a broker."""
+        """Queue a request for the server. Raise Disconnected if no MQTT broker is connected."""
         if not self._connection.connected.is_set():
             raise Disconnected(self._node)
         self.send(("request", request.id), MessageKind.REQUEST, body=request, needs_confirmation=False)
 
     def confirm(self, written: Written) -> None:
-        """Stop repeating the reports that the hub has written. Confirmations for other epochs are ignored."""
+        """Stop resending the status reports that the server confirms it has stored.
+
+        Confirmations for an agent process other than the current one are ignored.
+        """
         if written.epoch == self._connection.sequence.epoch:
             self._outbox.confirm(written.seqs)
 
     def repeat_unconfirmed(self) -> None:
-        """Send all unconfirmed reports now."""
+        """Resend all status reports whose storage the server has not confirmed yet."""
         self._outbox.resend(everything=False)
         self.wake()
 
     def repeat_all(self) -> None:
-        """Send all reports again, including those that the hub has confirmed.
+        """Resend all status reports, including those that the server has already confirmed.
 
-        The server's store may have lost them in a power cut or a restore.
+        The server's datastore may have lost them in a power cut or when a backup was restored.
         """
         self._outbox.resend(everything=True)
         self.wake()
 
     def repeat_full_stats(self) -> None:
-        """Send the whole metrics summary, because the hub lacks the base of the last delta."""
+        """Send the node's complete metrics summary to the server, instead of only its changes.
+
+        Metrics are normally sent as a difference from the previous summary. That fails if the server lacks
+        the previous summary.
+        """
         if item := self._outbox.get(STATS_SLOT):
             self._last_summary = b""
             item.done = False
@@ -104,7 +123,11 @@ class ReportSender:
             self.wake()
 
     def _encode(self, slots: Iterable[Hashable]) -> list[bytes]:
-        """Number and encode the reports in `slots`. A bundle needs fewer bytes and less time on the hub."""
+        """Assign sequence numbers to queued status reports for the server, and encode them.
+
+        `slots` contains the queue keys of the reports. Small reports are combined into one message, which
+        saves bytes and processing time on the server.
+        """
         sequence = self._connection.sequence
         envelopes = []
         for slot in slots:
@@ -119,7 +142,7 @@ class ReportSender:
         ]
 
     def _as_delta(self, kind: MessageKind, body: object) -> tuple[MessageKind, object]:
-        """Replace a metrics summary with its difference from the previous one, if possible."""
+        """Replace a metrics summary with its difference from the previous summary, if possible."""
         if not isinstance(body, StatsReport):
             return kind, body
         delta = encode_delta(self._last_summary, body.summary)

@@ -1,4 +1,4 @@
-"""Implements the interfaces through which the kubelet, the proxy and DNS report to the hub."""
+"""Implements the interfaces through which the kubelet, proxy and DNS report to the server."""
 
 import asyncio
 from collections.abc import Collection, Iterable
@@ -35,9 +35,10 @@ from edgekube.transport.wire import (
 
 
 class NodeReporter:
-    """Turns the calls of `edgekube.node_state.reporter.Reporter` into messages in the outbox.
+    """Implements `edgekube.node_state.reporter.Reporter` by queuing messages for the server.
 
-    Reports return immediately and do not need a connection. They wait in the outbox until the hub responds.
+    The reporting methods return immediately and do not need a connection. Each message stays queued until the
+    server confirms it. Metrics are an exception, because the server does not confirm them.
     """
 
     def __init__(
@@ -68,7 +69,7 @@ class NodeReporter:
         return item.body.raw if item and isinstance(item.body, NodeStatusReport) else b""
 
     def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
-        """Report a pod's status. It replaces an earlier status of the pod that is still in the outbox.
+        """Report a pod's status to the server, replacing any earlier status that is still queued.
 
         Args:
             key: The namespace and name of the pod.
@@ -82,7 +83,7 @@ class NodeReporter:
         self._sender.send(("pod", uid), MessageKind.POD_STATUS, body=report, retain=True)
 
     def repeat_pod_status(self, uids: Iterable[str]) -> None:
-        """Send the last status of these pods again, even if the hub has confirmed it."""
+        """Resend the last status of these pods, even if the server has already confirmed it."""
         self._outbox.repeat(("pod", uid) for uid in uids)
         self._sender.wake()
 
@@ -133,15 +134,15 @@ class NodeReporter:
             pod: The pod to which the token is bound.
 
         Raises:
-            Disconnected: No token is cached, and the hub is unreachable or refuses the request.
+            Disconnected: No token is cached, and the server is unreachable or refuses the request.
         """
         return await self._tokens.get(key, audience, seconds, pod)
 
     async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """Return the certificate for a pod's key.
+        """Request a certificate for a pod's key from the server, and return it.
 
         Raises:
-            Disconnected: The hub is unreachable, or the certificate has not been issued yet.
+            Disconnected: The server is unreachable, or the certificate has not been issued yet.
         """
         return await self._requests.pod_certificate(order)
 
@@ -154,7 +155,10 @@ class NodeReporter:
 
 
 class UsedServicesReporter:
-    """Reports the Services whose endpoints this node needs. It implements the proxy's `UsageReporter`."""
+    """Reports to the server which Services this node needs endpoints for.
+
+    It implements the proxy's `UsageReporter`.
+    """
 
     def __init__(self, connection: HubConnection, sender: ReportSender) -> None:
         self._connection = connection
@@ -164,11 +168,14 @@ class UsedServicesReporter:
 
     @property
     def connected(self) -> bool:
-        """Whether the agent is connected to a broker."""
+        """Whether the agent is connected to an MQTT broker."""
         return self._connection.connected.is_set()
 
     def used_services(self, services: Collection[Key] | None) -> None:
-        """Report the Services that this node uses. None, or too long a list, requests all endpoints."""
+        """Report to the server which Services this node needs endpoints for.
+
+        If `services` is None or lists too many Services, the node requests the endpoints of all Services.
+        """
         if services is None or len(services) > MAX_USED_SERVICES:
             self.current = UsedServices(None)
         else:

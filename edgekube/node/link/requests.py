@@ -1,4 +1,4 @@
-"""Sends requests from the node to the hub, and matches each reply to its request by ID."""
+"""Sends requests from the node to the server, and matches each reply to its request by ID."""
 
 import asyncio
 from collections.abc import Callable, Collection
@@ -27,10 +27,10 @@ TIMEOUT_SECONDS = 10.0
 
 
 class Requests:
-    """Sends requests to the hub and waits for the replies.
+    """Sends the agent's requests to the server and waits for the replies.
 
     Args:
-        send: Publishes a request. It raises Disconnected if there is no connection to a broker.
+        send: Publishes a request. It raises Disconnected if there is no connection to an MQTT broker.
     """
 
     def __init__(self, send: Callable[[Request], None]) -> None:
@@ -39,10 +39,10 @@ class Requests:
         self._last_id = 0
 
     async def request(self, subject: str, body: bytes) -> bytes:
-        """Send a request to the hub, and return the body of the reply.
+        """Send a request to the server, and return the body of the reply.
 
         Raises:
-            Disconnected: The hub is unreachable, does not reply in time, or rejects the request.
+            Disconnected: The server is unreachable, does not reply in time, or rejects the request.
         """
         self._last_id += 1
         number = self._last_id
@@ -53,7 +53,9 @@ class Requests:
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 reply = await answer
         except TimeoutError as error:
-            raise Disconnected(f"the server did not answer within {TIMEOUT_SECONDS:g}s") from error
+            raise Disconnected(
+                f"the {subject} request failed: the server did not answer within {TIMEOUT_SECONDS:g}s"
+            ) from error
         finally:
             del self._pending[number]
         if reply.error:
@@ -61,7 +63,7 @@ class Requests:
         return reply.body
 
     def answer(self, reply: Reply) -> None:
-        """Pass the hub's reply to the waiting request. A reply that arrives too late is ignored."""
+        """Pass a reply from the server to the request that waits for it. Late replies are ignored."""
         waiting = self._pending.get(reply.id)
         if waiting is not None and not waiting.done():
             waiting.set_result(reply)
@@ -70,7 +72,7 @@ class Requests:
         """Return a new certificate for this node, given a PEM certificate signing request.
 
         Raises:
-            Disconnected: The hub is unreachable or rejects the request.
+            Disconnected: The server is unreachable or rejects the request.
         """
         return await self.request(CERTIFICATE_REQUEST, request)
 
@@ -78,7 +80,7 @@ class Requests:
         """Request the server's current time.
 
         Raises:
-            Disconnected: The hub is unreachable or sends a malformed reply.
+            Disconnected: The server is unreachable or sends a malformed reply.
         """
         try:
             return decode_msgpack(await self.request(TIME_REQUEST, b""), ServerTime)
@@ -86,10 +88,15 @@ class Requests:
             raise Disconnected(f"the server's reply to a time request is malformed: {error}") from error
 
     async def renew_pod_leases(self) -> Collection[str]:
-        """Return the UIDs of the pods with `when-cut-off: stop` that may keep running.
+        """Ask the server to renew the leases of this node's pods with `when-cut-off: stop`.
+
+        A lease is a time-limited permission for such a pod to keep running.
+
+        Returns:
+            The UIDs of the pods that may keep running.
 
         Raises:
-            Disconnected: The hub is unreachable, refuses the request, or sends a malformed reply.
+            Disconnected: The server is unreachable, refuses the request, or sends a malformed reply.
         """
         try:
             return decode_msgpack(await self.request(POD_LEASE_REQUEST, b""), frozenset[str])
@@ -97,7 +104,7 @@ class Requests:
             raise Disconnected(f"the server's reply to a pod lease renewal is malformed: {error}") from error
 
     async def deliver(self, subject: str, body: bytes = b"") -> bool:
-        """Send a request, and return whether the hub answered it without an error."""
+        """Send a request to the server, and return whether it replied without an error."""
         try:
             await self.request(subject, body)
         except Disconnected:
@@ -105,18 +112,18 @@ class Requests:
         return True
 
     async def tunnel(self, request: TunnelRequest) -> TunnelGrant:
-        """Request access to the tunnel between sites, and the public keys of this node's peers.
+        """Request access to the WireGuard tunnel, and the public keys of this node's peers.
 
         Raises:
-            Disconnected: The hub is unreachable, rejects the request, or sends a malformed reply.
+            Disconnected: The server is unreachable, rejects the request, or sends a malformed reply.
         """
         return await self._typed_request(TUNNEL_REQUEST, request, reply_type=TunnelGrant)
 
     async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """Request the certificate for a pod's key.
+        """Request the certificate for a pod's key from the server.
 
         Raises:
-            Disconnected: The hub is unreachable, or the certificate has not been issued yet.
+            Disconnected: The server is unreachable, or the certificate has not been issued yet.
         """
         return await self._typed_request(POD_CERTIFICATE_REQUEST, order, reply_type=PodCertificate)
 
@@ -124,4 +131,6 @@ class Requests:
         try:
             return decode_msgpack(await self.request(subject, msgspec.msgpack.encode(body)), reply_type)
         except MalformedData as error:
-            raise Disconnected(f"the server's answer is malformed: {error}") from error
+            raise Disconnected(
+                f"the {subject} request failed: the server's answer is malformed: {error}"
+            ) from error

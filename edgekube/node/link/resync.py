@@ -1,4 +1,8 @@
-"""Runs the agent's resync state machine: sends the requests and keeps the timers. See `resync_state`."""
+"""Resynchronizes the agent's cached objects with the server when messages may have been lost.
+
+This module sends the resync requests and runs the timers. The module `resync_state` defines the state
+machine.
+"""
 
 import asyncio
 
@@ -21,7 +25,7 @@ MIN_INTERVAL_SECONDS = 0.5
 
 
 class ResyncLoop:
-    """Sends RESYNC until a complete snapshot has arrived."""
+    """Sends RESYNC requests until the server has sent a complete snapshot of the node's objects."""
 
     def __init__(
         self,
@@ -39,12 +43,15 @@ class ResyncLoop:
         self.state = ResyncState.REQUEST_DUE
 
     def handle(self, event: ResyncEvent) -> None:
-        """Apply an event to the state machine, and wake up the loop."""
+        """Apply an event to the resync state machine, and wake the loop that sends resync requests."""
         self.state = transition(self.state, event)
         self._wakeup.set()
 
     async def run(self) -> None:
-        """Send requests whenever they are due, until canceled."""
+        """Request a resynchronization of the agent's cached objects whenever one is needed.
+
+        The requests go to the server. This runs until it is canceled.
+        """
         timeout_seconds = FIRST_TIMEOUT_SECONDS
         while True:
             await self._connection.connected.wait()

@@ -35,7 +35,7 @@ MAX_TIMEOUT_SECONDS = 60.0
 
 
 class ResyncState(Enum):
-    """The progress of the agent in synchronizing its objects with the hub."""
+    """The progress of the agent in synchronizing its cached objects with the server."""
 
     IN_SYNC = auto()
     """The last snapshot was complete, and there is no sign that a message was lost since then."""
@@ -46,7 +46,7 @@ class ResyncState(Enum):
 
 
 class ResyncEvent(Enum):
-    """The inputs of the state machine."""
+    """The inputs of the state machine that resynchronizes the agent's objects with the server."""
 
     RESYNC_NEEDED = auto()
     REQUEST_SENT = auto()
@@ -55,10 +55,11 @@ class ResyncEvent(Enum):
 
 
 def transition(state: ResyncState, event: ResyncEvent) -> ResyncState:
-    """Return the state that follows `event`.
+    """Return the resync state that follows `event`.
 
-    A complete snapshot does not end REQUEST_DUE. It answers an earlier request, so it may not contain the
-    change that made the new request necessary.
+    If a new resync request is waiting to be sent (REQUEST_DUE), a complete snapshot does not change the
+    state. That snapshot answers an earlier request, so it may lack the change that made the new request
+    necessary.
     """
     match state, event:
         case (_, ResyncEvent.RESYNC_NEEDED) | (ResyncState.AWAITING_SNAPSHOT, ResyncEvent.TIMED_OUT):
@@ -73,7 +74,10 @@ def transition(state: ResyncState, event: ResyncEvent) -> ResyncState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPlan:
-    """The settings for repeating a resync request that the hub did not answer."""
+    """The settings for repeating the agent's request to resynchronize its cached objects.
+
+    They apply when the server did not answer the previous request.
+    """
 
     timeout_seconds: float
     accept_stale: bool
@@ -81,14 +85,20 @@ class RetryPlan:
 
 
 def plan_retry(timeout_seconds: float) -> RetryPlan:
-    """Decide how to repeat a request for which no snapshot arrived within `timeout_seconds`."""
+    """Decide how to repeat the agent's request to resynchronize its cached objects.
+
+    The previous request timed out after `timeout_seconds`.
+    """
     doubled = min(2 * timeout_seconds, MAX_TIMEOUT_SECONDS)
     return RetryPlan(timeout_seconds=doubled, accept_stale=doubled == MAX_TIMEOUT_SECONDS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessagePlan:
-    """The actions that a message's epoch and sequence number require before its body is handled."""
+    """The actions that the agent must take before it handles a message from the server.
+
+    They depend on whether earlier messages were lost, and on whether the sender has restarted or reconnected.
+    """
 
     needs_resync: bool
     repeat_reports: bool
@@ -96,13 +106,17 @@ class MessagePlan:
 
 
 def plan_message(envelope: Envelope, result: ReceiveResult, *, is_first: bool, hub_epoch: str) -> MessagePlan:
-    """Decide how to react to a message that is not a duplicate.
+    """Decide how the agent must react to the sequence number and sender of a server message.
+
+    The agent may have to resynchronize its cached objects or resend its status reports. The message must not
+    be a duplicate.
 
     Args:
         envelope: The message.
-        result: How the message relates to the previous one on its topic.
+        result: How the message relates to the previous message on its MQTT topic.
         is_first: Whether it is the first message on its topic since the agent connected or timed out.
-        hub_epoch: The epoch of the previous message on any topic and connection, or "" if there was none.
+        hub_epoch: The ID of the sender's broker connection in the previous message on any topic, or "" if
+            there was no previous message.
     """
     # The first message always has a new epoch, and the resync that the agent has already requested covers
     # everything before it. HELLO is an exception, because a hub that has just connected may have missed
@@ -118,7 +132,7 @@ def plan_message(envelope: Envelope, result: ReceiveResult, *, is_first: bool, h
 
 @dataclass(frozen=True, slots=True)
 class MessagePosition:
-    """The position of a message among all messages that one hub has sent on a topic."""
+    """The position of a message among all messages that one server has sent on an MQTT topic."""
 
     hub: str
     connection: int
@@ -126,15 +140,20 @@ class MessagePosition:
 
 
 def position_of(envelope: Envelope) -> MessagePosition:
-    """Return the position of a message. The epoch of a hub has the form "HUB.CONNECTION_NUMBER"."""
+    """Return the sender, connection number and sequence number of a message from the server.
+
+    The first two come from the message's `epoch` field, which has the form "SENDER.CONNECTION_NUMBER". It
+    identifies one connection of the sender to the MQTT broker.
+    """
     hub, _, connection = envelope.epoch.partition(".")
     return MessagePosition(hub, int(connection) if connection.isdecimal() else 0, envelope.seq)
 
 
 def is_stale(position: MessagePosition, newest: MessagePosition | None) -> bool:
-    """Return whether this message or a later one of the same hub has already arrived.
+    """Return whether a server message is a duplicate, or older than one already received.
 
-    The agent must drop a stale message, because it could delete current pods or restore deleted ones.
+    Only messages from the same sender are compared. The agent must drop a stale message, because it could
+    delete current pods or restore deleted pods.
     """
     if newest is None or newest.hub != position.hub:
         return False

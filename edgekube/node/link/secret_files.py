@@ -1,7 +1,7 @@
-"""Stores each Secret of the desired state in its own file, so that old values can be erased.
+"""Stores each Secret that the node receives in its own file, so that old values can be erased.
 
-When a Secret changes or is deleted, its old file is overwritten in place. The append-only file of the other
-objects would keep old values, which anyone with the SD card could read.
+When a Secret changes or is deleted, its old file is overwritten in place. All other objects are stored in one
+append-only file. That file would keep old Secret values, which anyone with the SD card could read.
 """
 
 import logging
@@ -28,9 +28,10 @@ class SecretFiles:
         self._folder = folder
 
     def load(self) -> Iterator[ObjectDelta]:
-        """Yield the stored Secrets.
+        """Yield the Secrets that are stored on the node's disk.
 
-        A damaged file is erased and skipped. The next resync requests that Secret again.
+        A damaged file is erased and skipped. The agent receives that Secret again when it next synchronizes
+        with the server.
         """
         if not self._folder.exists():
             return

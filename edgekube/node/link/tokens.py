@@ -1,4 +1,4 @@
-"""Requests ServiceAccount tokens from the hub, and caches them for most of their lifetime."""
+"""Requests ServiceAccount tokens from the server, and caches them for most of their lifetime."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -28,7 +28,8 @@ class Tokens:
     """A cache of the ServiceAccount tokens of this node's pods.
 
     Args:
-        send_request: Sends a subject and a body to the hub and returns the reply, or raises Disconnected.
+        send_request: Sends a request type and a body to the server and returns the reply, or raises
+            Disconnected.
         clock: Returns the Unix time in seconds.
     """
 
@@ -40,7 +41,7 @@ class Tokens:
         self._cache: dict[TokenRequest, _CachedToken] = {}
 
     async def get(self, key: Key, audience: str, seconds: int, pod: core_v1.Pod) -> tuple[str, str]:
-        """Return a token and its expiry in RFC 3339 format, from the cache if possible.
+        """Return a ServiceAccount token and its expiry in RFC 3339 format, from the cache if possible.
 
         Args:
             key: The namespace and name of the ServiceAccount.
@@ -49,7 +50,7 @@ class Tokens:
             pod: The pod to which the token is bound.
 
         Raises:
-            Disconnected: No fresh token is cached, and the request to the hub failed.
+            Disconnected: No fresh token is cached, and the request to the server failed.
         """
         meta = pod.metadata
         request = TokenRequest(key.namespace, key.name, audience, seconds, meta.name, meta.uid)
@@ -67,7 +68,7 @@ class Tokens:
         return cached.token.token, cached.token.expiration_timestamp
 
     def forget(self, uid: str) -> None:
-        """Drop the cached tokens of a deleted pod."""
+        """Drop the cached ServiceAccount tokens of a deleted pod."""
         self._cache = {request: cached for request, cached in self._cache.items() if request.uid != uid}
 
     async def _fetch(self, request: TokenRequest) -> Token:

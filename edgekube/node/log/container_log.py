@@ -13,9 +13,10 @@ POLL_SECONDS = 0.2
 async def read_log(
     path: Path, options: LogOptions, ended: Callable[[], bool], *, turns: asyncio.Semaphore | None = None
 ) -> AsyncGenerator[tuple[int, bytes], None]:
-    """Yield a container's log as (channel, data) chunks, including its rotated files.
+    """Yield a container's log, including its rotated files, as (channel, data) chunks.
 
-    The files are read in threads, one chunk at a time, and only as fast as the caller consumes them.
+    The channel number identifies stdout or stderr. The files are read in threads, one chunk at a time, and
+    only as fast as the caller consumes them.
 
     Args:
         path: The current log file.

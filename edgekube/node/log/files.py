@@ -21,7 +21,7 @@ LARGE_LOG_BYTES = 64 << 20
 
 
 def generations(path: Path) -> list[Path]:
-    """Return the existing files of a log, from the oldest rotated file to the current file."""
+    """Return a container log's files, from the oldest rotated file to the current file."""
     rotated = sorted(path.parent.glob(f"{path.name}.*")) if path.parent.is_dir() else []
     return [*rotated, *((path,) if path.exists() else ())]
 
@@ -76,7 +76,7 @@ class Rotation:
                 try:
                     await self._rotate(info, path, now)
                 except (ContainerRuntimeError, OSError) as error:
-                    log.warning("cannot rotate %s: %s", path, error)
+                    log.warning("cannot rotate the container log %s: %s", path, error)
 
     async def _rotate(self, container: ContainerInfo, path: Path, now: float) -> None:
         stamp = datetime.fromtimestamp(now, UTC).strftime("%Y%m%d-%H%M%S.%f")

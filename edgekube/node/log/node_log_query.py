@@ -25,7 +25,10 @@ class InvalidLogQuery(EdgekubeError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogQuery:
-    """A query for the logs of some services or for one file. The other fields filter the journal."""
+    """A query for node logs, which selects either system services or one log file.
+
+    The remaining fields filter the entries of the systemd journal.
+    """
 
     services: Sequence[str] = ()
     files: Sequence[str] = ()
@@ -37,13 +40,16 @@ class LogQuery:
 
     @property
     def has_filters(self) -> bool:
-        """Whether the query has filters, which work only with the journal."""
+        """Whether the node log query filters by pattern, time, line count or boot.
+
+        These filters work only with the systemd journal.
+        """
         return bool(self.pattern) or any(
             value is not None for value in (self.since, self.until, self.tail, self.boot)
         )
 
     def check(self, path: str) -> None:
-        """Validate the query together with the request's URL path, which must be empty.
+        """Validate the node log query, and check that the URL path after `/logs/` is empty.
 
         Raises:
             InvalidLogQuery: The query is invalid. The message lists all problems.
@@ -90,7 +96,7 @@ class LogQuery:
         return [text for failed, text in checks if failed]
 
     def journal(self, services: Sequence[str]) -> list[str]:
-        """Return the journalctl arguments that run this query for the given services."""
+        """Return the journalctl arguments that run this log query for the given systemd services."""
         arguments = ["--utc", "--no-pager", "--output=short-precise"]
         for name, timestamp in (("since", self.since), ("until", self.until)):
             if timestamp is not None:

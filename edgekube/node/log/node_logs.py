@@ -64,9 +64,9 @@ def _text_response(code: int, text: str, kind: str = TEXT, **headers: str) -> Lo
 
 
 def _file(root: Path, path: str) -> LogResponse:
-    """Return a directory listing or a file.
+    """Return the directory listing or the log file at `path` below `root`.
 
-    The path cannot escape `root`, even if it is modified concurrently.
+    The lookup cannot escape `root`, even if the directories are modified concurrently.
     """
     try:
         descriptor = open_beneath(root, path)

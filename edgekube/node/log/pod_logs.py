@@ -1,7 +1,8 @@
-"""Store pod logs where log collectors expect them (Kubernetes documentation, "Logging Architecture").
+"""Store pod logs where log collectors expect them.
 
 The files are in /var/log/pods/<namespace>_<pod>_<uid>/<container>/, because a collector mounts only /var/log.
-The pod's own directory, which contains its Secrets, and /var/log/containers have symlinks to these files.
+Symlinks to these files exist in /var/log/containers and in the pod's own directory, which also contains the
+pod's Secrets. See "Logging Architecture" in the Kubernetes documentation.
 """
 
 import logging
@@ -51,7 +52,11 @@ def link_container_log(logs: Path, pod: core_v1.Pod, *, container_id: str, file:
                 old.unlink(missing_ok=True)
         link.symlink_to(target)
     except OSError as error:
-        log.warning("log collectors will not find %s: %s", file, error)
+        log.warning(
+            "log collectors will not find %s, because the symbolic link to it cannot be created: %s",
+            file,
+            error,
+        )
 
 
 def remove_pod_logs(logs: Path, folder: PodFolder) -> None:

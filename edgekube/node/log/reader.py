@@ -24,7 +24,10 @@ OPEN_ATTEMPTS = 5
 
 
 class LogLine(NamedTuple):
-    """One record of a log. `text` ends with a newline unless the record is partial."""
+    """One line of a container log file, in the CRI format.
+
+    `text` ends with a newline unless it is only a part of a longer line of output.
+    """
 
     time: bytes
     channel: int
@@ -61,9 +64,9 @@ def parse_line(raw: bytes) -> LogLine | None:
 
 
 class LogReader:
-    """Reads a log in chunks, across rotated files. All methods block.
+    """Reads a container log in chunks, across rotated files.
 
-    Exhaust the iterator from `seek` first, then call `read` repeatedly.
+    All methods block. Exhaust the iterator from `seek` first, then call `read` repeatedly.
     """
 
     def __init__(self, path: Path, options: LogOptions, *, reach: int = 0) -> None:
@@ -84,11 +87,11 @@ class LogReader:
 
     @property
     def full(self) -> bool:
-        """Whether `limit_bytes` has been reached."""
+        """Whether the reader has returned the `limit_bytes` that the log request allows."""
         return self._remaining_bytes == 0
 
     def seek(self) -> Iterator[int]:
-        """Move to the first record to read. Yield the offset of each block that was searched."""
+        """Move to the first log record to return. Yield the offset of each block that was searched."""
         files = _open_all(self._path)
         try:
             if not files:
@@ -113,7 +116,11 @@ class LogReader:
                 file.close()
 
     def read(self) -> Sequence[tuple[int, bytes]]:
-        """Return about one block of output as (channel, data) chunks, or nothing at the current end."""
+        """Read about one block of a container log, and return it as (channel, data) chunks.
+
+        The channel number identifies stdout or stderr. The result is empty if the reader has reached the
+        current end of the log.
+        """
         while not self.full:
             records = self._records()
             if not records and (newer := self._newer()) is not None:
@@ -127,7 +134,7 @@ class LogReader:
         return ()
 
     def has_grown(self) -> bool:
-        """Cheaply check whether `read` may return more output."""
+        """Return whether `read` may return more log output. This check is cheap."""
         try:
             file_stat = self._path.stat()
         except OSError:
@@ -135,7 +142,7 @@ class LogReader:
         return (file_stat.st_ino, file_stat.st_size) != (self._inode, self._offset)
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the container log file that is currently open."""
         if self._file is not None:
             self._file.close()
 
@@ -154,7 +161,7 @@ class LogReader:
             return
 
     def _records(self) -> list[bytes]:
-        """Return the next complete records of the open file."""
+        """Return the next complete lines of the container log file that is currently open."""
         records: list[bytes] = []
         size = 0
         limit = BLOCK_BYTES
@@ -171,7 +178,10 @@ class LogReader:
         return records
 
     def _newer(self) -> Path | None:
-        """Return the next newer file, or None if there is none or it is outside the requested range."""
+        """Return the container log file that follows the open file, or None if there is none.
+
+        Unless the log is being followed, files that were created after reading began are ignored.
+        """
         files = {_inode(path): path for path in generations(self._path)}
         inodes = list(files)
         if not self._options.follow and (self._inode == self._end[0] or self._end[0] not in inodes):
@@ -201,7 +211,7 @@ class LogReader:
 
 
 class _Search:
-    """Finds the first record to read, given the blocks of a log in reverse order."""
+    """Searches a container log backward, block by block, for the first line to return."""
 
     def __init__(self, options: LogOptions, reach: int) -> None:
         self._since = options.since
@@ -212,9 +222,9 @@ class _Search:
         self.done = False
 
     def start_in(self, data: bytes) -> int | None:
-        """Return the offset in `data` at which to start reading, or None to search further back.
+        """Return the offset at which to start reading in a block of a container log.
 
-        `data` must consist of complete records.
+        Return None if the start is in an earlier block. `data` must consist of complete log lines.
         """
         found = self._find_tail_start(data) if self._lines is not None else None
         self._seen += len(data)
@@ -244,7 +254,10 @@ class _Search:
 
 
 def _blocks_before_end(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
-    """Yield (offset, complete records) for each block of a file, from the last to the first."""
+    """Read a container log file backward in blocks.
+
+    For each block, yield its offset and the complete log lines in it.
+    """
     end = file.seek(0, os.SEEK_END)
     rest = b""
     while end:
@@ -263,7 +276,10 @@ def _blocks_before_end(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
 
 
 def _open_all(path: Path) -> list[BinaryIO]:
-    """Open a consistent snapshot of a log's files, oldest first."""
+    """Open a container log's current and rotated files, oldest first.
+
+    The files are opened again if the log is rotated in the meantime.
+    """
     for retries_left in reversed(range(OPEN_ATTEMPTS)):
         files = [file for each in generations(path) if (file := _open_if_exists(each)) is not None]
         opened = [os.fstat(file.fileno()).st_ino for file in files]

@@ -1,4 +1,7 @@
-"""Composes the features that keep a node working while it is offline: the backlog and pinned CronJobs."""
+"""Combines the features that keep a node working while it is offline.
+
+The node stores events and metrics for later delivery, and runs the CronJobs that are pinned to it.
+"""
 
 import asyncio
 from collections.abc import Mapping
@@ -21,10 +24,11 @@ if TYPE_CHECKING:
 
 
 class Autonomy:
-    """Keeps the backlog and runs pinned CronJobs while the node is offline.
+    """Stores events and metrics, and runs this node's CronJobs, while the node is offline.
 
-    Create it before the link and the kubelet run. The kubelet gets `offline_run` and the backlog's `record_*`
-    methods as hooks. Few nodes have pinned CronJobs, so the code for them is imported on first use.
+    Create this object before the server connection and the kubelet start. The kubelet receives `offline_run`
+    and the `record_*` methods of `backlog` as hooks. Few nodes have CronJobs that are pinned to them, so the
+    CronJob code is imported on first use.
     """
 
     def __init__(self, link: NodeLink, config: KubeletConfig, *, facts: BoardFacts, clock: Clock) -> None:
@@ -39,15 +43,18 @@ class Autonomy:
         self._runs = self._load_runs() if self._runs_file.exists() else None
 
     def offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Return the pod that did the work of a Job's pod while the node was offline, if any."""
+        """Return the local pod that started this Job pod's work while the node was offline.
+
+        Return None if there is no such pod.
+        """
         return None if self._runs is None else self._runs.run_shown_by(pod)
 
     async def run(self, workers: Mapping[str, PodWorker], budget: BudgetMeter) -> None:
-        """Run until canceled.
+        """Store events and metrics while offline and run this node's CronJobs, until canceled.
 
         Args:
             workers: A live view of the kubelet's pod workers, keyed by pod UID.
-            budget: The kubelet's budget meter.
+            budget: Tracks the node's daily limits for network data and SD card writes.
         """
         async with asyncio.TaskGroup() as group:
             group.create_task(keep_running(partial(self.backlog.run, budget), "backlog"), name="backlog")

@@ -43,7 +43,11 @@ IDLE_SAVE_SECONDS = 3600.0
 
 
 class UsageSample(msgspec.Struct, array_like=True, frozen=True):
-    """A resource usage sample, with its Unix time and its time on the monotonic clock of one boot."""
+    """A sample of the node's resource usage.
+
+    It has both a Unix timestamp and a monotonic timestamp. The monotonic timestamp is valid only for the boot
+    that `boot_id` identifies.
+    """
 
     time: int
     boot_id: str
@@ -52,7 +56,7 @@ class UsageSample(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StoredBacklog(msgspec.Struct, array_like=True, frozen=True):
-    """The contents of the backlog file, which is stored compressed."""
+    """The events and metrics that an offline node has stored on disk. The file is compressed."""
 
     time: float = 0.0
     is_complete: bool = True
@@ -64,7 +68,8 @@ class StoredBacklog(msgspec.Struct, array_like=True, frozen=True):
 class Backlog:
     """Stores a node's events and usage samples while it is offline, and forwards them later.
 
-    The constructor loads the records of the previous agent, so create this object before the link runs.
+    The constructor loads the records that the agent stored before its last restart, so create this object
+    before the connection to the server starts.
     """
 
     def __init__(
@@ -95,9 +100,10 @@ class Backlog:
             )
 
     async def run(self, budget: BudgetMeter) -> None:
-        """Store records while offline and forward them while online, until canceled.
+        """Store events and metrics while offline and send them while online, until canceled.
 
-        The file is written less often while the node is over `budget`.
+        They are written to disk less often while the node exceeds the daily usage limits that `budget`
+        tracks.
         """
         try:
             while True:
@@ -113,7 +119,7 @@ class Backlog:
                 self._write(last)
 
     def record_usage(self, node: Mapping[str, Any]) -> None:
-        """Record a usage sample if the node is offline and a sample is due.
+        """Record a resource usage sample if the node is offline and the sampling interval has passed.
 
         `node` is the "node" section of a kubelet stats summary.
         """
@@ -180,7 +186,7 @@ class Backlog:
         try:
             write_atomic(self._file, zlib.compress(msgspec.msgpack.encode(backlog)))
         except OSError as error:
-            log.warning("cannot write %s: %s", self._file, error.strerror)
+            log.warning("cannot write the buffered events and metrics to %s: %s", self._file, error.strerror)
 
     def _load(self) -> StoredBacklog:
         try:

@@ -1,7 +1,7 @@
 """Starts a node's pods in order of priority after a reboot.
 
-Pods first wait until Services are set up. Then those with the highest priority start first, which is the
-reverse of the order at shutdown.
+The pods that the reboot interrupted wait until Service networking is set up. Those with the highest priority
+then start first. At shutdown, pods stop in the opposite order.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ def start_in_order(
 
 
 async def _resume(groups: Sequence[Sequence[PodWorker]], services: asyncio.Event | None) -> None:
-    """Resume each priority group when the previous group is ready."""
+    """Resume pods in groups of equal priority, each group when the previous group is ready."""
     now = asyncio.get_running_loop().time
     deadline = now() + TOTAL_SECONDS
     for previous, group in pairwise([(), *groups]):

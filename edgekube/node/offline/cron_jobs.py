@@ -56,7 +56,7 @@ BACKOFF_LIMIT_EXCEEDED = TerminationReason(
 
 
 class OfflineRuns:
-    """The runs that this node started without the server, as they are stored in `file`.
+    """The CronJob runs that this node started while offline. They are stored in `file`.
 
     If the file exists, create this object before the kubelet runs. Otherwise, the kubelet would remove the
     containers of the runs as orphans.
@@ -81,7 +81,7 @@ class OfflineRuns:
         pods.subscribe(self._pod_changed)
 
     async def save(self) -> None:
-        """Write the records to the file if they have changed. Raise OSError if the write fails."""
+        """Write the CronJob run records to disk if they have changed. Raise OSError on failure."""
         if (state := msgspec.json.encode(self.records)) != self._saved:
             await asyncio.to_thread(write_atomic, self._file, state)
             self._saved = state
@@ -90,7 +90,10 @@ class OfflineRuns:
         return (run for record in self.records.values() for run in record.runs)
 
     def update_cache(self) -> None:
-        """Add the pods of new runs to the cluster cache, and remove the pods of deleted runs."""
+        """Add the pods of new offline CronJob runs to the agent's pod cache.
+
+        The pods of deleted runs are removed from it.
+        """
         desired = {key_of(run.pod): run.pod for run in self._runs()}
         for pod in self._pods:
             if is_offline_run(pod) and key_of(pod) not in desired:
@@ -100,9 +103,10 @@ class OfflineRuns:
                 self._pods.set(pod)
 
     def run_shown_by(self, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Return the pod of the offline run that a pod from the server represents, or None.
+        """Return the pod with which this node started a CronJob's Job offline, or None.
 
-        Only the first pod of the matching Job represents the run. A later pod of that Job is a retry.
+        `pod` is the pod that the server later created for that Job. Only the Job's first pod matches the
+        offline run. Any later pod is a retry.
         """
         uid = pod.metadata.uid
         for run in () if is_offline_run(pod) else self._runs():
@@ -121,7 +125,10 @@ class OfflineRuns:
 
 
 class OfflineCronJobs:
-    """Starts the runs that are due, and reports their results when the server is reachable again."""
+    """Starts scheduled CronJob runs on this node while the server is unreachable.
+
+    The results of the runs are reported when the server is reachable again.
+    """
 
     def __init__(
         self,
@@ -147,7 +154,11 @@ class OfflineCronJobs:
         """The monotonic time at which a run of each CronJob last ended."""
 
     async def run(self) -> None:
-        """Start and track runs until canceled. Raise OSError if the records cannot be saved."""
+        """Start and track offline CronJob runs until canceled.
+
+        Raises:
+            OSError: The records of the runs cannot be saved.
+        """
         while True:
             for template in self._link.cache.cron_pods:
                 self._seen[template.metadata.uid] = self._now()
@@ -184,7 +195,7 @@ class OfflineCronJobs:
             record.runs.append(new_run(template, due, now=now))
 
     def _apply_concurrency_policy(self, template: core_v1.Pod, policy: str) -> bool:
-        """Apply the concurrency policy, and return True if another run may start."""
+        """Apply a CronJob's concurrencyPolicy, and return True if another run may start."""
         active = [
             each for each in self._workers.values() if each.active and scheduled_time(template, each.pod)
         ]
@@ -193,7 +204,7 @@ class OfflineCronJobs:
         return len(active) < (MAX_ACTIVE if policy == "Allow" else 1)
 
     def _retry(self, template: core_v1.Pod, record: CronRecord) -> None:
-        """Replace a failed pod, as the Job controller would."""
+        """Replace the failed pod of an offline CronJob run, as the Job controller would."""
         if not record.is_alone or self._link.in_sync:
             return
         run = record.runs[-1]
@@ -207,7 +218,11 @@ class OfflineCronJobs:
             record.runs[-1] = new_run(template, run.due, now=self._clock(), attempt=run.attempt + 1)
 
     def _update_runs(self, uid: str, record: CronRecord) -> None:
-        """Record the results of runs, report them for the server's pods, and delete obsolete runs."""
+        """Update the offline runs of one CronJob, and delete the runs that are no longer needed.
+
+        The result of each run is recorded. If the server has created a pod for the same scheduled time, the
+        result is also reported as that pod's status.
+        """
         is_orphan = self._now() - self._seen.get(uid, self._started) > ORPHAN_SECONDS
         obsolete = [run for run in record.runs if not run.shown_by] if is_orphan else surplus_runs(record)
         for run in record.runs:
@@ -223,7 +238,7 @@ class OfflineCronJobs:
             self._ended.pop(uid, None)
 
     def _observe(self, run: OfflineRun, worker: PodWorker) -> bool:
-        """Update a run from its pod worker, and return True if the run has just finished."""
+        """Update an offline CronJob run from its pod worker. Return True if it has just finished."""
         status = worker.state.status
         if status is None:
             return False
@@ -242,7 +257,10 @@ class OfflineCronJobs:
         return run.is_over
 
     def _report(self, run: OfflineRun, worker: PodWorker | None) -> bool:
-        """Report a run's status for the server's pod that represents it. Return False if that pod is gone."""
+        """Report the status of an offline CronJob run as the status of the server's matching pod.
+
+        Return False if that pod no longer exists.
+        """
         server_pod = next((pod for pod in self._pods if pod.metadata.uid == run.shown_by), None)
         if server_pod is None:
             return False

@@ -56,12 +56,12 @@ class CronRecord(msgspec.Struct):
 
     @property
     def is_alone(self) -> bool:
-        """Whether the node started the last run by itself, and the server has no pod for it."""
+        """Whether the node started the CronJob's last run offline, and the server has no pod for it."""
         return bool(self.runs) and self.runs[-1].due == self.last and not self.runs[-1].shown_by
 
 
 def schedule_of(template: core_v1.Pod) -> CronSchedule:
-    """Return the CronJob schedule that the hub stored in an annotation of the template pod."""
+    """Return the CronJob's schedule, which the server stores in a pod template's annotation."""
     return msgspec.json.decode(template.metadata.annotations[SCHEDULE_ANNOTATION], type=CronSchedule)
 
 
@@ -84,17 +84,22 @@ def due_time(spec: CronSchedule, last: float, *, now: float) -> float | None:
 
 
 def scheduled_time(template: core_v1.Pod, pod: core_v1.Pod) -> float | None:
-    """Return the scheduled time of a pod, or None if it does not belong to the template's CronJob."""
+    """Return the time for which a CronJob scheduled `pod`, in seconds since the Unix epoch.
+
+    Return None if the pod does not belong to the CronJob whose pod template is `template`.
+    """
     name, _, minutes = pod.metadata.labels.get(JOB_NAME_LABELS[0], "").rpartition("-")
     is_own = (pod.metadata.namespace, name) == (template.metadata.namespace, template.metadata.name)
     return int(minutes) * 60 if is_own and minutes.isdecimal() else None
 
 
 def new_run(template: core_v1.Pod, due: float, *, now: float, attempt: int = 0) -> OfflineRun:
-    """Create an offline run from a template pod. It uses images that are already on the node.
+    """Create the pod with which an offline node runs a CronJob by itself.
+
+    The pod uses images that are already on the node.
 
     Args:
-        template: The pod that the hub prepared for the CronJob.
+        template: The template pod that the server prepared for the CronJob.
         due: The scheduled time of the run.
         now: The current time, for the pod's creation timestamp.
         attempt: The number of earlier attempts for this scheduled time.
@@ -126,7 +131,7 @@ def _prefer_local_image(container: core_v1.Container) -> core_v1.Container:
 
 
 def surplus_runs(record: CronRecord) -> list[OfflineRun]:
-    """Return the finished runs that can be deleted."""
+    """Return the finished offline CronJob runs that can be deleted."""
     finished = [run for run in record.runs if run.is_over and not run.shown_by]
     if not record.is_alone and finished and record.last - finished[-1].due > RETENTION_SECONDS:
         return finished

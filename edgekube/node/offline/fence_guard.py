@@ -27,7 +27,11 @@ The runtime may have been starting a container.
 
 
 def read_deadlines(folder: Path) -> dict[str, float]:
-    """Return the deadlines that must still be enforced, by pod UID."""
+    """Return the time at which each pod must be killed, by pod UID.
+
+    Only the deadlines that must still be enforced are included. A deadline is shortly before the end of the
+    server's permission for the pod to run, which leaves time for a watchdog reboot.
+    """
     deadlines = {}
     with suppress(OSError):
         for file in folder.iterdir():
@@ -41,8 +45,9 @@ def read_deadlines(folder: Path) -> dict[str, float]:
 def kill_pod(uid: str, proc: Path = Path("/proc")) -> bool:
     """Kill the processes in a pod's containers, and return True if they are stuck in the kernel.
 
-    The conmon monitors are not killed. A process that only waits for CPU time to exit does not count as
-    stuck. Otherwise, any user could cause a reboot with a CPU limit of 1m.
+    The conmon monitors are not killed. A stuck pod causes a watchdog reboot of the node. A process that only
+    waits for CPU time to exit does not count as stuck, because any user could otherwise cause a reboot with a
+    CPU limit of 1m.
     """
     states = set()
     cgroup_pattern = re.compile(f"/pod{re.escape(uid)}/(?!conmon)".encode())
@@ -64,7 +69,13 @@ def feed_watchdog() -> None:
 
 
 def guard(folder: Path) -> None:
-    """Enforce the deadlines in the folder until none is left."""
+    """Kill each pod when its lease expires, and return when no lease is left.
+
+    A lease is the server's time-limited permission for a pod to keep running.
+
+    Args:
+        folder: The directory that contains one file with the lease deadline for each pod.
+    """
     lock = os.open(folder, os.O_RDONLY)
     # Check again after releasing the lock, because the agent does not start another guard while it is held.
     while read_deadlines(folder):

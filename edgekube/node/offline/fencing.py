@@ -1,8 +1,9 @@
-"""Stops pods with `edgekube.io/when-cut-off: stop` when the server no longer renews their lease.
+"""Stops pods with `edgekube.io/when-cut-off: stop` when their lease expires.
 
-This is called self-fencing. The agent stops these pods gracefully. As a fallback, the separate `fence_guard`
-process kills them, even if the agent has failed. Both use deadlines on the monotonic clock, which are stored
-in files that disappear at a reboot.
+A lease is a time-limited permission to run, which the agent renews with the server. Stopping the pods is
+called self-fencing. The agent stops them gracefully. As a fallback, the separate `fence_guard` process kills
+them, even if the agent has failed. Both use deadlines on the monotonic clock, which are stored in files that
+disappear at a reboot.
 """
 
 import asyncio
@@ -30,11 +31,17 @@ WATCHDOG_SECONDS = 20.0
 At most a quarter of the lease is reserved.
 """
 RETRY_SECONDS = 2.0
-LEASE_EXPIRED_MESSAGE = f"The server has not renewed the lease of the pod, which has {WHEN_CUT_OFF}: {STOP}"
+LEASE_EXPIRED_MESSAGE = (
+    "The server has not renewed the lease of the pod. The pod must stop because it is marked "
+    f"{WHEN_CUT_OFF}: {STOP}"
+)
 
 
 class FenceDependencies(NamedTuple):
-    """The functions outside the kubelet that pod fencing depends on."""
+    """The callbacks that are needed to stop pods when their lease expires.
+
+    A lease is the server's time-limited permission for a pod to run.
+    """
 
     renew: Callable[[], Awaitable[Collection[str]]]
     """Renews the leases and returns the UIDs of the pods that may run. It raises Disconnected on failure."""
@@ -43,9 +50,10 @@ class FenceDependencies(NamedTuple):
 
 
 class PodFence:
-    """Renews the leases of fenced pods, and suspends the pods whose lease has expired.
+    """Stops the pods that must not run on an offline node when their lease expires.
 
-    The deadline of each pod is stored as a file in `folder`.
+    A lease is the server's time-limited permission for a pod to run, and this class also renews it. The
+    deadline of each pod is stored as a file in `folder`.
     """
 
     def __init__(
@@ -67,9 +75,10 @@ class PodFence:
         self._now = asyncio.get_running_loop().time
 
     def add(self, worker: PodWorker) -> None:
-        """Start fencing a pod, and restore its lease from the previous run of the agent.
+        """Start enforcing a pod's lease, which is the server's time-limited permission to run.
 
-        Call this method before the pod's worker runs.
+        The pod stops if the server does not renew the lease. A lease that the previous agent process stored
+        is restored. Call this method before the pod's worker runs.
         """
         try:
             self._deadlines[worker] = float(self._file(worker).read_text())
@@ -81,7 +90,10 @@ class PodFence:
         self._renewed.set()
 
     async def run(self) -> None:
-        """Renew and enforce the leases until canceled."""
+        """Renew this node's pod leases and stop pods whose lease expires, until canceled.
+
+        A lease is the server's time-limited permission for a pod to keep running.
+        """
         await race(self._keep_renewing(), self._keep_enforcing())
 
     async def _keep_renewing(self) -> None:
@@ -125,7 +137,13 @@ class PodFence:
             await _wait(self._renewed, [self._enforce(worker) for worker in tuple(self._deadlines)])
 
     def _enforce(self, worker: PodWorker) -> float:
-        """Suspend or resume a pod according to its lease. Return the seconds until the next check."""
+        """Suspend a pod whose lease has expired, or resume it if its lease is valid.
+
+        A lease is the server's time-limited permission for the pod to run.
+
+        Returns:
+            The seconds until the next check.
+        """
         pod = worker.pod
         quarter = lease_seconds(worker.pod) / 4
         grace = min(grace_of(pod), quarter)

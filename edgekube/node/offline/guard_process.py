@@ -1,8 +1,10 @@
-"""Starts `fence_guard` as a process that is independent of the agent.
+"""Starts the separate process `fence_guard`, which kills pods whose lease has expired.
 
-If the agent runs as a systemd service, the guard does too, and systemd reboots the board when the guard
-fails. The hardware watchdog supports only one user, which is systemd (RuntimeWatchdogSec). It resets the
-board if systemd or the kernel hangs.
+A lease is the server's time-limited permission for a pod to run. If the agent runs as a systemd service, so
+does `fence_guard`, and systemd reboots the node when that service fails.
+
+Only one process can use the hardware watchdog, and that process is systemd (RuntimeWatchdogSec). The hardware
+watchdog resets the node if systemd or the kernel hangs.
 """
 
 import asyncio
@@ -32,15 +34,21 @@ POLL_SECONDS = 0.05
 
 
 def fencing_kind() -> str:
-    """Return the value of the Node's fencing label, which is "watchdog" or "process"."""
+    """Return the Node label value that describes how this node fences pods.
+
+    Fencing stops a pod when the server no longer renews its permission to run. The value is "watchdog" if the
+    node can reboot itself when a pod cannot be killed, and "process" otherwise.
+    """
     return "watchdog" if reboot_command() else "process"
 
 
 async def start_guard(folder: Path) -> None:
-    """Start a guard for the folder unless one is running, and wait until it is active.
+    """Start the `fence_guard` process unless it is running, and wait until it is active.
+
+    The process kills pods whose lease deadline in `folder` has passed.
 
     Raises:
-        OSError: The guard cannot be started.
+        OSError: The process cannot be started.
     """
     if _is_guarded(folder):
         return

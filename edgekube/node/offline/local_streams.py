@@ -1,6 +1,7 @@
-"""Implements the agent's side of the local API, which works on the node without a server.
+"""Implements the agent's side of the node-local API, which works without a server.
 
-It streams the node's current objects, restarts pods, and passes all other streams to the kubelet.
+The module streams the node's current objects and restarts pods. It passes other stream requests, such as logs
+and exec, to the kubelet.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ HOLDER = "restart"
 
 
 class LocalStreams:
-    """Serves the streams that the local API process opens to the agent."""
+    """Serves streams from the agent to the process that provides the node's local API."""
 
     def __init__(
         self,
@@ -48,7 +49,11 @@ class LocalStreams:
         self._cache = link.cache
 
     async def serve(self, request: StreamRequest, stream: Stream) -> None:
-        """Serve one stream. If the request is rejected, raise StreamClosed with the reason."""
+        """Serve one stream request from the node-local API, such as a pod restart or a log request.
+
+        Raises:
+            StreamClosed: The request was rejected. The error contains the reason.
+        """
         if request.kind == NODE_OBJECTS:
             await self._send_objects(stream)
         elif request.kind == RESTART:
@@ -57,7 +62,10 @@ class LocalStreams:
             await self._kubelet_streams(request, stream)
 
     async def _send_objects(self, stream: Stream) -> None:
-        """Send one line of JSON after each change, with all objects of the resources that changed."""
+        """Stream updates of the node's cached objects as one line of JSON per change.
+
+        Each line contains all objects of the resource types that changed.
+        """
         sent: dict[str, list[object]] = {}
         while True:
             current: dict[str, list[object]] = {

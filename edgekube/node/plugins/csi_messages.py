@@ -25,19 +25,19 @@ class NodeGetInfoResponse(Message, frozen=True):
 
 
 class RPC(Message, frozen=True):
-    """An optional feature of a driver, identified by its enum value."""
+    """An optional capability of a CSI driver's Node service, identified by its enum value."""
 
     type: Annotated[int, 1] = 0
 
 
 class NodeServiceCapability(Message, frozen=True):
-    """One capability of a driver."""
+    """One capability of a CSI driver's Node service."""
 
     rpc: Annotated[RPC | None, 1] = None
 
 
 class NodeGetCapabilitiesResponse(Message, frozen=True):
-    """All capabilities of a driver."""
+    """All capabilities of a CSI driver's Node service."""
 
     capabilities: Annotated[tuple[NodeServiceCapability, ...], 1] = ()
 

@@ -22,7 +22,7 @@ class DevicePluginOptions(Message, frozen=True):
 
 
 class Device(Message, frozen=True):
-    """A device and its health, which is "Healthy" or "Unhealthy"."""
+    """A device that a device plugin reports, and its health ("Healthy" or "Unhealthy")."""
 
     id: Annotated[str, 1] = ""
     health: Annotated[str, 2] = ""

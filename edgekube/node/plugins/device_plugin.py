@@ -89,7 +89,9 @@ async def follow_devices(socket: Path, resource: str, *, devices: DeviceManager)
         except grpc.RpcError as error:
             if last_error != str(error):
                 last_error = str(error)
-                log.warning("device plugin %s: %s", resource, last_error)
+                log.warning(
+                    "cannot watch the devices of device plugin %s, retrying: %s", resource, last_error
+                )
         devices.offer(resource, DeviceOffer(healthy=(), unhealthy=tuple(health_by_id), allocate=allocate))
         await asyncio.sleep(RETRY_SECONDS)
         if not await asyncio.to_thread(socket.exists):

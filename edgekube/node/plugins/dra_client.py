@@ -30,7 +30,10 @@ class ClaimsRequest(Message, frozen=True):
 
 
 class Device(Message, frozen=True):
-    """A prepared device. If `request_names` is empty, it applies to all requests of the claim."""
+    """A device that a DRA driver has prepared for a ResourceClaim.
+
+    If `request_names` is empty, the device applies to all device requests of the claim.
+    """
 
     request_names: Annotated[tuple[str, ...], 1] = ()
     cdi_device_ids: Annotated[tuple[str, ...], 4] = ()

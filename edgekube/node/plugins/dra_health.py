@@ -40,10 +40,10 @@ class _WatchResponse(Message, frozen=True):
 
 
 async def follow_health(client: DraClient, report: Callable[[HealthReport], None]) -> None:
-    """Forward a driver's health reports to `report` until the task is canceled.
+    """Pass a DRA driver's device health reports to the callback `report` until canceled.
 
-    An empty report is sent when the stream ends. The function returns if the driver does not support health
-    reports.
+    The callback gets an empty report when the driver's gRPC stream ends. The function returns if the driver
+    does not support health reports.
     """
     method = f"/{client.health_service}/NodeWatchResources"
     while client.health_service:

@@ -33,7 +33,7 @@ clock.
 
 
 class PreparedClaim(msgspec.Struct, kw_only=True):
-    """The state of the part of a ResourceClaim that one driver handles."""
+    """The state of the devices that one DRA driver prepares for a ResourceClaim."""
 
     claim: meta_v1.ObjectMeta
     devices: tuple[str, ...]
@@ -70,7 +70,7 @@ class DraManager:
         self._saving = asyncio.Lock()
 
     async def register(self, socket: Path, client: "DraClient") -> None:
-        """Register an instance of a driver."""
+        """Register the instance of a DRA driver that listens on `socket`."""
         self._clients[socket] = client
         self._claims[client.driver] = self._claims.pop(client.driver, {})
         for name in list(self._claims)[:-MAX_DRIVERS]:
@@ -82,7 +82,10 @@ class DraManager:
             await self._save()
 
     def keep_only(self, sockets: Collection[Path]) -> None:
-        """Remove the driver instances whose sockets are not listed. Call this every few seconds."""
+        """Forget the DRA driver instances whose sockets are not in `sockets`.
+
+        Call this every few seconds.
+        """
         now = asyncio.get_running_loop().time()
         self._clients = {socket: client for socket, client in self._clients.items() if socket in sockets}
         running = {client.driver for client in self._clients.values()}
@@ -98,7 +101,7 @@ class DraManager:
         self._update_health()
 
     def report_health(self, socket: Path, report: HealthReport) -> None:
-        """Replace the device health report of a driver instance."""
+        """Replace the stored device health of the DRA driver instance that listens on `socket`."""
         self._reports[socket] = report
         self._update_health()
 
@@ -120,7 +123,7 @@ class DraManager:
             self._changed()
 
     def annotations(self) -> dict[str, str]:
-        """Return the Node annotation that lists the drivers that are no longer running."""
+        """Return the Node annotation that lists the DRA drivers that are no longer running."""
         return {GONE_DRIVERS_ANNOTATION: self._gone} if self._claims else {}
 
     async def prepare(self, pod: str, claims: Iterable[ClaimedDevices], *, boot_id: str) -> None:
@@ -182,7 +185,7 @@ class DraManager:
                 )
 
     def pods(self) -> set[str]:
-        """Return the UIDs of the pods that have prepared claims."""
+        """Return the UIDs of the pods whose ResourceClaims DRA drivers have prepared."""
         return {
             pod for claims in self._claims.values() for prepared in claims.values() for pod in prepared.pods
         }
@@ -231,4 +234,4 @@ class DraManager:
                     write_changed, self._file, msgspec.json.encode(self._claims, order="sorted")
                 )
         except OSError as error:
-            raise DeviceError(f"cannot record prepared claims: {error}") from error
+            raise DeviceError(f"cannot record prepared claims (ResourceClaims) on disk: {error}") from error

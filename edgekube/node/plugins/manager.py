@@ -26,7 +26,10 @@ MAX_PLUGINS = 256
 
 
 class PluginManager:
-    """Tracks the plugins of this node. It calls `changed` when the set of drivers changes."""
+    """Tracks the CSI drivers, DRA drivers and device plugins of this node.
+
+    It calls `changed` when the set of drivers changes.
+    """
 
     def __init__(self, config: KubeletConfig, devices: DeviceManager, *, changed: Callable[[], None]) -> None:
         self._root = config.root_dir
@@ -147,7 +150,10 @@ class PluginManager:
 
 
 async def _load() -> None:
-    """Import the gRPC modules in a thread. Few nodes need them, and they take a second to load."""
+    """Import the gRPC modules in a thread.
+
+    They are imported on demand, because few nodes need them and the import takes a second.
+    """
     await asyncio.to_thread(importlib.import_module, "edgekube.node.plugins.registration")
 
 

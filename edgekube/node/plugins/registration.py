@@ -38,7 +38,7 @@ class PluginInfo(Message, frozen=True):
 
 
 class RegistrationStatus(Message, frozen=True):
-    """The result of a registration, which is sent to the plugin."""
+    """The result of a plugin's registration with the kubelet, which is sent to the plugin."""
 
     plugin_registered: Annotated[bool, 1] = False
     error: Annotated[str, 2] = ""
@@ -92,7 +92,7 @@ def _dra_client(info: PluginInfo, endpoint: str) -> DraClient:
     for service in SERVICES:
         if service in info.supported_versions:
             return DraClient(info.name, Path(endpoint), service, health)
-    raise PluginRefused(f"driver {info.name} supports none of {', '.join(SERVICES)}")
+    raise PluginRefused(f"DRA driver {info.name} supports none of the API versions {', '.join(SERVICES)}")
 
 
 async def _driver(info: PluginInfo, socket: Path, *, endpoint: str) -> RegisteredDriver:

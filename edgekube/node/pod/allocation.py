@@ -55,7 +55,8 @@ def effective_resources(
 ) -> core_v1.ResourceRequirements:
     """Return a container's resources, with missing limits filled in from the pod-level limits.
 
-    The container needs these limits because programs size themselves according to their own cgroup.
+    Programs read the limits of their own cgroup to decide how much memory and CPU to use, so the limits must
+    also be set on the container.
     """
     own = own or NO_RESOURCES
     return own if shared is None else msgspec.structs.replace(own, limits=shared.limits | own.limits)
@@ -64,7 +65,10 @@ def effective_resources(
 def with_granted_resources(
     pod: core_v1.Pod, grant: Mapping[str, core_v1.ResourceRequirements]
 ) -> core_v1.Pod:
-    """Return the pod with the resources in its spec replaced by the granted resources."""
+    """Return the pod with the resources in its spec replaced by those allocated on the node.
+
+    The two differ while an in-place resize is pending.
+    """
     if not grant or grant == requested_resources(pod):
         return pod
 
@@ -99,7 +103,7 @@ def resources_at_creation(info: ContainerInfo) -> core_v1.ResourceRequirements |
 
 
 class Allocations:
-    """Stores the resources granted to each pod on this node."""
+    """Stores the CPU and memory that this node has allocated to each pod, for in-place resize."""
 
     def __init__(self, pods_dir: Path) -> None:
         self._pods_dir = pods_dir
@@ -108,7 +112,10 @@ class Allocations:
         """The UIDs of the pods that are waiting for a resize, oldest first."""
 
     def load(self, pod: core_v1.Pod, infos: Iterable[ContainerInfo]) -> GrantedResources:
-        """Load the resources granted to a pod. Without a record, use the resources in its spec."""
+        """Load the CPU and memory that the node has allocated to a pod.
+
+        If no allocation was recorded, the resources in the pod's spec are used.
+        """
         newest = sorted(infos, key=lambda info: container_labels.attempt_of(info.labels))
         known = {
             info.labels.get(container_labels.CONTAINER_NAME, ""): resources_at_creation(info)
@@ -124,7 +131,7 @@ class Allocations:
         return grant
 
     def save(self, pod: core_v1.Pod, grant: GrantedResources) -> None:
-        """Store the resources granted to a pod in memory and on disk.
+        """Store the CPU and memory that the node has allocated to a pod, in memory and on disk.
 
         Raises:
             OSError: The file cannot be written.
@@ -133,7 +140,7 @@ class Allocations:
         self._known[pod.metadata.uid] = grant
 
     def forget(self, uid: str) -> None:
-        """Remove the in-memory record of a deleted pod."""
+        """Remove the in-memory record of the resources that were allocated to a deleted pod."""
         self._known.pop(uid, None)
 
     def free_resources(

@@ -44,7 +44,7 @@ class CgroupResources:
     memory: int | None = None
 
     def max_with(self, other: "CgroupResources") -> "CgroupResources":
-        """Return settings that use the larger value of each field."""
+        """Return cgroup settings in which each field is the larger of this value and `other`'s."""
         return CgroupResources(
             max(self.shares, other.shares),
             _larger_limit(self.quota, other.quota),

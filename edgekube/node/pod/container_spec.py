@@ -182,7 +182,11 @@ class ContainerSpecBuilder:
         )
 
     def _handler(self, pod: core_v1.Pod) -> str:
-        """Return the OCI runtime handler of the pod's RuntimeClass, or raise ConfigError if it is missing."""
+        """Return the OCI runtime handler of the pod's RuntimeClass, or "" if the pod names none.
+
+        Raises:
+            ConfigError: The RuntimeClass does not exist.
+        """
         name = pod.spec.runtime_class_name
         if not name:
             return ""

@@ -40,7 +40,10 @@ class ContainerStopper:
         """Set when the grace period of a stop that is in progress has been shortened."""
 
     async def stop(self, pod: core_v1.Pod, step: StopContainers) -> bool:
-        """Stop the step's containers in order. Stop them immediately if `grace_shortened` is set."""
+        """Stop the containers that `step` lists, in order.
+
+        If the pod's grace period is shortened in the meantime, they are stopped immediately.
+        """
         self.grace_shortened.clear()
         _, finished = await run_until_event(self.grace_shortened, self._stop_all(pod, step))
         if not finished:
@@ -115,6 +118,6 @@ class ContainerStopper:
             self._events.pod_event(pod, "FailedPreStopHook", text, warning=True, container=container.name)
 
     def target(self, container: core_v1.Container, container_id: str) -> ProbeTarget:
-        """Return the target for a container's probes and lifecycle hooks."""
+        """Return the object against which a container's probes and lifecycle hooks run."""
         address = self._network.pod_address(self._worker_state.attachment)
         return ProbeTarget(container=container, id=container_id, address=address)

@@ -1,4 +1,4 @@
-"""Combines each container's spec with its runtime state, as input for a pod's plan."""
+"""Combines each container's spec with its runtime state, to decide a pod's next steps."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -30,7 +30,7 @@ class ContainerRole(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerView:
-    """One container's spec, its two newest attempts, and the worker's state for it."""
+    """One container's spec, its two most recent runs, and the pod worker's state for it."""
 
     container: core_v1.Container
     role: ContainerRole
@@ -50,7 +50,7 @@ class ContainerView:
 
     @property
     def superseded(self) -> bool:
-        """Whether the newest attempt was created before the last restart of the whole pod."""
+        """Whether the container's most recent run was created before the whole pod last restarted."""
         if not self.pod_restarts or self.current is None:
             return False
         return container_labels.pod_restarts_of(self.current.labels) < self.pod_restarts
@@ -83,7 +83,7 @@ class ContainerView:
 
     @property
     def exited(self) -> bool:
-        """Whether the newest attempt has exited."""
+        """Whether the container's most recent run has exited."""
         return self.current is not None and self.current.phase is ContainerPhase.EXITED
 
     @property
@@ -102,7 +102,7 @@ class ContainerView:
 
     @property
     def succeeded(self) -> bool:
-        """Whether the newest attempt exited with code 0."""
+        """Whether the container's most recent run exited with code 0."""
         return self.current is not None and self.exited and self.current.exit_code == 0
 
     @property
@@ -119,7 +119,10 @@ class ContainerView:
 def container_views(
     pod: core_v1.Pod, observed: ObservedPod, worker_state: WorkerState
 ) -> tuple[ContainerView, ...]:
-    """Return a view of each init, regular and ephemeral container, in the order of the pod spec."""
+    """Return the spec and runtime state of each container of a pod, in spec order.
+
+    Init, regular and ephemeral containers are included.
+    """
     by_name: dict[str, list[ContainerInfo]] = {}
     for info in observed.containers:
         by_name.setdefault(info.labels.get(container_labels.CONTAINER_NAME, ""), []).append(info)
@@ -149,7 +152,10 @@ def container_views(
 
 
 def _pod_restarts(views: Sequence[ContainerView], worker_state: WorkerState) -> int:
-    """Count whole-pod restarts from container labels, so that a restarted agent can complete one."""
+    """Return how many times the whole pod has restarted, based on its container labels.
+
+    The labels let the agent finish a pod restart that was interrupted by the agent's own restart.
+    """
     counts = {
         view.name: container_labels.pod_restarts_of(view.current.labels) for view in views if view.current
     }
@@ -237,7 +243,10 @@ def _last_seen(reported: core_v1.ContainerStatus | None) -> float:
 
 
 def _as_exited(info: ContainerInfo) -> ContainerInfo:
-    """Mark an attempt as exited. An attempt with a successor has exited, whatever the runtime reports."""
+    """Mark an earlier run of a container as exited.
+
+    If a newer run exists, the earlier run must have exited, whatever the runtime reports.
+    """
     return (
         info
         if info.phase is ContainerPhase.EXITED
@@ -247,7 +256,7 @@ def _as_exited(info: ContainerInfo) -> ContainerInfo:
 
 @dataclass(frozen=True, slots=True)
 class PodSnapshot:
-    """All inputs of a plan for one pod."""
+    """All inputs that are needed to decide the next steps for one pod."""
 
     pod: core_v1.Pod
     views: tuple[ContainerView, ...]
@@ -267,7 +276,10 @@ class PodSnapshot:
         return self.pod.spec.restart_policy or "Always"
 
     def of(self, *roles: ContainerRole) -> list[ContainerView]:
-        """Return the containers that have one of the given roles, in spec order."""
+        """Return the pod's containers that have one of the given roles, in spec order.
+
+        The roles are init, sidecar, main and ephemeral.
+        """
         return [view for view in self.views if view.role in roles]
 
     def restarts(self, view: ContainerView) -> bool:
@@ -291,7 +303,7 @@ class PodSnapshot:
 def pod_snapshot(
     pod: core_v1.Pod, observed: ObservedPod, worker_state: WorkerState, now: float
 ) -> PodSnapshot:
-    """Collect the inputs for planning one pod.
+    """Collect the inputs that are needed to decide the next steps for one pod.
 
     Args:
         now: The current time, in seconds since the epoch.

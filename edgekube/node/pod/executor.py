@@ -1,6 +1,7 @@
-"""Performs the steps of a pod's plan, one at a time.
+"""Performs the steps that bring a pod to its desired state, such as starting a container.
 
-Every step is safe to repeat. Each step returns whether the remaining steps of the plan should run.
+The steps run one at a time, and every step is safe to repeat. Each step returns whether the remaining steps
+should run.
 """
 
 import asyncio
@@ -74,7 +75,10 @@ class ContainerFailures:
         self._clock = clock
 
     def report(self, pod: core_v1.Pod, name: str, *, reason: str, message: str, delay: float) -> None:
-        """Store a failure as `store` does, and also record it as an event."""
+        """Store why a container cannot be created, and record a Warning event for the pod.
+
+        The next attempt is in `delay` seconds.
+        """
         self.store(name, reason=reason, message=message, delay=delay)
         text = f"Error: {reason if reason.startswith(IMAGE_REASONS) else message}"
         self._events.pod_event(pod, "Failed", text, warning=True, container=name)
@@ -178,10 +182,13 @@ class PodImages:
         return True
 
     async def take(self, container: core_v1.Container) -> ImageInfo:
-        """Return the image that `ensure` just found, or look it up in the runtime.
+        """Return information about a container's image.
+
+        The result of the preceding image check or pull is used once. Without one, the container runtime is
+        queried.
 
         Raises:
-            ContainerRuntimeError: The lookup failed.
+            ContainerRuntimeError: The query failed.
         """
         return self._ensured.pop(container.name, None) or await self._runtime.inspect(container.image)
 
@@ -416,7 +423,7 @@ class ContainerRunner:
 
 
 class PodExecutor:
-    """Passes each step of one pod's plan to the object that performs it.
+    """Passes each step for one pod, such as starting a container, to the object that performs it.
 
     Steps that create or start something store their failures in the worker's state, and raise only
     RuntimeUnavailable.
@@ -455,11 +462,14 @@ class PodExecutor:
 
     @property
     def grace_shortened(self) -> asyncio.Event:
-        """An event to set when the grace period of a stop that is in progress has been shortened."""
+        """An event that signals that the grace period of a stopping container has been shortened."""
         return self._stopper.grace_shortened
 
     async def perform(self, pod: core_v1.Pod, step: Step) -> bool:
-        """Perform one step. Return False if the remaining steps of the plan must be skipped."""
+        """Perform one step for a pod, such as creating a container.
+
+        Return False if the remaining steps must be skipped.
+        """
         if not isinstance(step, CreateContainer | RunContainer):
             return await self._handlers[type(step)](pod, step)
         with self._containers.defer_events(pod.metadata.uid):

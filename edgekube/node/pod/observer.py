@@ -1,4 +1,4 @@
-"""Collects the facts about one pod that its plan is based on."""
+"""Collects the current state of one pod, from which its worker decides the next steps."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -52,7 +52,7 @@ class PodObserver:
         return tuple(self._containers.of_pod(pod.metadata.uid))
 
     def observe(self, pod: core_v1.Pod) -> ObservedPod:
-        """Return the observed state of the pod, as input for `plan`.
+        """Return the observed state of the pod, from which the worker decides its next steps.
 
         This also records new termination messages and wall clock changes in the worker's state.
         """
@@ -82,7 +82,10 @@ class PodObserver:
         )
 
     def _resources_for_resize(self, pod: core_v1.Pod) -> FreeResources | None:
-        """Return the resources available to the pod, or None if it has no pending resize."""
+        """Return the node resources that are available for resizing the pod.
+
+        Return None if the pod has no pending resize.
+        """
         if requested_resources(pod) == self._worker_state.granted:
             return None
         return self._free_resources(pod.metadata.uid)

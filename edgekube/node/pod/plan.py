@@ -3,8 +3,8 @@
 The order is the same as the kubelet's. The network comes first, then the volumes, then the init containers
 one at a time, and then the regular containers in spec order.
 
-Each plan is derived from the observed state. A crash between two steps therefore needs no repair, because the
-next plan continues from the state that it finds. The functions in this module do no I/O.
+The steps are always derived from the observed state. A crash between two steps therefore needs no repair,
+because the next decision starts from the state that actually exists. The functions in this module do no I/O.
 """
 
 import math
@@ -50,7 +50,10 @@ DEADLINE_EXCEEDED = PodOutcome(
 
 @dataclass(slots=True)
 class _Draft:
-    """A plan under construction. `due` collects the times at which to plan again."""
+    """The steps for one pod while they are being decided.
+
+    `due` collects the times at which the pod must be checked again.
+    """
 
     pod_snapshot: PodSnapshot
     steps: list[Step] = field(default_factory=list)
@@ -73,7 +76,7 @@ class _Draft:
 
 
 def plan(pod: core_v1.Pod, observed: ObservedPod, worker_state: WorkerState, now: float) -> Plan:
-    """Return a pod's next steps, the status to report, and the delay before the next plan.
+    """Return a pod's next steps, the status to report, and the delay before the next check.
 
     Args:
         observed: The current state of the pod's containers and of the node.
@@ -156,7 +159,7 @@ def _sync(draft: _Draft) -> None:
 
 
 def _plan_sandbox(draft: _Draft) -> bool:
-    """Plan the pod's network and volumes. Return True if both are ready."""
+    """Add the steps that set up the pod's network and volumes. Return True if both are ready."""
     snapshot = draft.pod_snapshot
     worker_state = draft.pod_snapshot.worker_state
     attached = worker_state.attachment is not None or bool(snapshot.pod.spec.host_network)
@@ -201,7 +204,7 @@ def _stop_for_restart(view: ContainerView, snapshot: PodSnapshot) -> ContainerTo
 
 
 def _plan_resize(draft: _Draft) -> None:
-    """Plan the cgroup updates of the running containers."""
+    """Add the steps that update the cgroups of running containers for an in-place resize."""
     snapshot = draft.pod_snapshot
     error = draft.pod_snapshot.worker_state.resize
     changes = [
@@ -225,7 +228,7 @@ def _probe_grace(view: ContainerView, grace: float) -> float:
 
 
 def _plan_init_containers(draft: _Draft) -> bool:
-    """Plan the first unfinished init container. Return True if all of them have finished."""
+    """Add the steps for the first unfinished init container. Return True if all have finished."""
     for view in draft.pod_snapshot.of(ContainerRole.INIT, ContainerRole.SIDECAR):
         if not view.initialized or (view.exited and draft.pod_snapshot.restarts(view)):
             _plan_start(draft, view)
@@ -234,7 +237,7 @@ def _plan_init_containers(draft: _Draft) -> bool:
 
 
 def _plan_start(draft: _Draft, view: ContainerView) -> bool:
-    """Plan the start of one container. Return True if any steps were added."""
+    """Add the steps that start one container. Return True if any steps were added."""
     current = view.current
     if view.running or (view.exited and not draft.pod_snapshot.restarts(view)):
         return False
@@ -306,7 +309,10 @@ def _plan_terminated(draft: _Draft, outcome: PodOutcome) -> Plan:
 
 
 def _with_termination_reason(snapshot: PodSnapshot, status: core_v1.PodStatus) -> core_v1.PodStatus:
-    """Add the termination reason to the status early, for users and for a restarted agent."""
+    """Add the termination reason to the pod's status before the pod has terminated.
+
+    Users can then see the reason, and the agent can recover it after a restart.
+    """
     termination = snapshot.worker_state.termination
     if termination is None:
         return status

@@ -32,7 +32,7 @@ RESIZABLE = ("cpu", "memory")
 
 @dataclass(frozen=True, slots=True)
 class PendingResize:
-    """A resize that has not been granted.
+    """An in-place pod resize that the node has not accepted.
 
     The reason is Infeasible if the resize can never fit on this node, and Deferred if it may fit later.
     """
@@ -42,7 +42,7 @@ class PendingResize:
 
 
 def is_resize_requested(snapshot: PodSnapshot) -> bool:
-    """Return whether the resources in the pod spec differ from the granted resources."""
+    """Return whether a pod's spec requests other resources than the node has allocated to it."""
     return (
         snapshot.observed.free_resources is not None
         and requested_resources(snapshot.pod) != snapshot.worker_state.granted
@@ -50,7 +50,10 @@ def is_resize_requested(snapshot: PodSnapshot) -> bool:
 
 
 def pending_resize(snapshot: PodSnapshot) -> PendingResize | None:
-    """Return why a resize cannot be granted, or None if it can be or none is requested."""
+    """Return why the node cannot accept a pod's in-place resize.
+
+    Return None if the resize fits on the node, or if no resize is requested.
+    """
     free = snapshot.observed.free_resources
     if not is_resize_requested(snapshot) or free is None:
         return None
@@ -73,19 +76,22 @@ def pending_resize(snapshot: PodSnapshot) -> PendingResize | None:
 
 
 def actual_resources(view: ContainerView, snapshot: PodSnapshot) -> core_v1.ResourceRequirements:
-    """Return the resources that are currently applied to an existing container."""
+    """Return the CPU and memory settings that currently apply to an existing container."""
     assert view.current is not None
     applied = snapshot.worker_state.applied.get(view.current.id) or resources_at_creation(view.current)
     return applied or granted_resources(view.name, snapshot.worker_state.granted)
 
 
 def granted_resources(name: str, grant: GrantedResources) -> core_v1.ResourceRequirements:
-    """Return the resources that a container's cgroup should have."""
+    """Return the resources that a container's cgroup should have.
+
+    `grant` contains the resources that the node has allocated to the pod, by container name.
+    """
     return effective_resources(grant.get(name), grant.get(WHOLE_POD))
 
 
 def is_outdated(view: ContainerView, snapshot: PodSnapshot) -> bool:
-    """Return whether the container's image or resources have changed since its newest attempt.
+    """Return whether the container's image or resources have changed since its most recent run.
 
     Such a container restarts without a back-off delay.
     """
@@ -97,7 +103,7 @@ def is_outdated(view: ContainerView, snapshot: PodSnapshot) -> bool:
 
 
 def containers_to_resize(snapshot: PodSnapshot) -> list[ContainerView]:
-    """Return the running containers whose applied resources differ from their granted resources."""
+    """Return the running containers whose cgroups do not yet reflect an accepted resize."""
     return [
         view
         for view in snapshot.of(ContainerRole.INIT, ContainerRole.SIDECAR, ContainerRole.MAIN)
@@ -107,7 +113,7 @@ def containers_to_resize(snapshot: PodSnapshot) -> list[ContainerView]:
 
 
 def is_pod_to_resize(snapshot: PodSnapshot) -> bool:
-    """Return whether the pod-level resources on the pod's cgroup differ from the granted ones."""
+    """Return whether the pod's cgroup does not yet reflect an accepted pod-level resize."""
     granted = snapshot.worker_state.granted.get(WHOLE_POD)
     return snapshot.worker_state.applied.get(WHOLE_POD, granted) != granted
 
@@ -147,7 +153,7 @@ def pending_event(pod: core_v1.Pod, pending: PendingResize) -> EventOnce:
 
 
 def resize_message(pod: core_v1.Pod, *, error: str = "") -> str:
-    """Return the JSON description of a resize that resize events contain."""
+    """Return a pod's requested resources as JSON, for the message of a resize event."""
     init, main = (
         [
             {"name": container.name, "resources": container.resources or NO_RESOURCES}

@@ -53,10 +53,10 @@ class Resizer:
         self._backoff = Backoff[str](first=10.0, limit=300.0)
 
     async def grant(self, pod: core_v1.Pod, _step: GrantResources) -> bool:
-        """Grant the pod the resources in its spec.
+        """Accept an in-place resize by allocating the resources in the pod's spec to the pod.
 
         Raises:
-            OSError: The granted resources cannot be saved to disk.
+            OSError: The allocation cannot be saved to disk.
         """
         grant = requested_resources(pod)
         self._allocations.save(pod, grant)
@@ -102,7 +102,7 @@ class Resizer:
         return True
 
     def update_pod_cgroup(self, pod: core_v1.Pod) -> None:
-        """Size the pod's cgroup to fit both the current and the granted resources of its containers."""
+        """Size the pod's cgroup to fit its containers both before and after an in-place resize."""
         worker_state = self._worker_state
         current = dict(self._worker_state.granted)
         for info in self._containers.of_pod(pod.metadata.uid):

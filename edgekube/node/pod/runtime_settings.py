@@ -146,7 +146,10 @@ def _user(user: int | None, group: int | None, image: ImageInfo) -> str:
 
 
 def _group_of(image: ImageInfo) -> int:
-    """Return the image's numeric group ID, or 0, which a user unknown to the image also gets."""
+    """Return the numeric group ID that the image specifies, or 0 if there is none.
+
+    The fallback is 0 because a user that the image does not define also runs with group 0.
+    """
     text = image.user.partition(":")[2]
     return int(text) if re.fullmatch(r"[0-9]{1,10}", text) else 0
 

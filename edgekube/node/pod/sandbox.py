@@ -59,7 +59,10 @@ class SandboxFailures:
         self._backoff = Backoff[str](first=1.0, limit=120.0)
 
     def record(self, pod: core_v1.Pod, reason: str, *, message: str) -> Failure:
-        """Store a failure in the worker's state, record it as an event, and return it."""
+        """Store and return a failure to set up a pod's network or volumes.
+
+        The failure is also recorded as a Warning event.
+        """
         now = self._clock()
         failure = Failure(
             reason=reason, message=message, at=now, retry_at=now + self._backoff.next("sandbox")
@@ -69,7 +72,7 @@ class SandboxFailures:
         return failure
 
     def clear(self) -> None:
-        """Remove the stored failure and reset the backoff."""
+        """Clear the pod's last network or volume setup failure, and reset the retry backoff."""
         self._worker_state.sandbox = None
         self._backoff.forget("sandbox")
 
@@ -82,7 +85,10 @@ class PodTokens:
         self._prefetched: dict[tuple[str, int], tuple[str, str]] = {}
 
     async def prefetch(self, pod: core_v1.Pod) -> None:
-        """Request all of the pod's tokens ahead of time. Errors are ignored, because `get` retries."""
+        """Request the pod's ServiceAccount tokens before its volumes need them.
+
+        Errors are ignored, because `get` retries the request.
+        """
 
         async def fetch(source: core_v1.ServiceAccountTokenProjection) -> None:
             seconds = source.expiration_seconds or DEFAULT_EXPIRATION_SECONDS
@@ -177,8 +183,9 @@ class SandboxNetwork:
     async def _start_attaching(self, network: PodNetwork, pod: core_v1.Pod) -> Attachment:
         """Attach the pod to the network, in the background if possible.
 
-        A new pod gets its interface while its first container is created, unless it has sysctls or bandwidth
-        limits, which the kernel could reject.
+        A new pod's interface is normally set up while its first container is being created. If the pod has
+        sysctls or bandwidth limits, the interface is set up first, because the kernel could reject those
+        settings.
         """
         security = pod.spec.security_context
         uid = pod.metadata.uid
@@ -226,7 +233,7 @@ class SandboxNetwork:
             await cancel_and_wait(self._attaching)
 
     async def _prefetch(self, pod: core_v1.Pod) -> None:
-        """Fetch what the next steps need: the first container's image and the pod's tokens."""
+        """Prefetch the first container's image information and the pod's ServiceAccount tokens."""
         first = (*pod.spec.init_containers, *pod.spec.containers)[0]
         await asyncio.gather(self._images.warm(first), self._tokens.prefetch(pod))
 
@@ -353,7 +360,10 @@ class PodCleanup:
         return True
 
     async def finish(self, pod: core_v1.Pod, _step: FinishWorker) -> bool:
-        """Report that the pod is gone, unless the server has already removed it."""
+        """Report to the server that the node has finished cleaning up after a pod.
+
+        Nothing is reported if the Pod object has already been deleted from the API.
+        """
         if not self._worker_state.removed:
             self._reporter.pod_gone(key_of(pod), pod.metadata.uid)
         return True

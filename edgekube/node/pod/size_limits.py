@@ -9,7 +9,11 @@ from edgekube.node.common.pod_spec import every_container
 
 
 def check_pod_size(pod: core_v1.Pod) -> str:
-    """Return a message about the first item count that exceeds its limit, or "" if none does."""
+    """Check the number of containers, volumes and similar items in a pod against fixed limits.
+
+    Returns:
+        A message about the first limit that is exceeded, or "" if the pod is within all limits.
+    """
     containers = tuple(every_container(pod))
     volumes = pod.spec.volumes
     sources = [source for volume in volumes if volume.projected for source in volume.projected.sources]

@@ -1,4 +1,4 @@
-"""Defines the data types of a pod worker: observed state, in-memory state, plans and their steps."""
+"""Defines a pod worker's data types: observed state, in-memory state, and steps to perform."""
 
 import math
 from dataclasses import dataclass, field, replace
@@ -133,7 +133,7 @@ class AttachNetwork:
 
 @dataclass(frozen=True, slots=True)
 class MakeVolumes:
-    """A step that creates or refreshes the pod's volumes and the files that every pod gets."""
+    """A step that creates or refreshes a pod's volumes and standard files, such as /etc/hosts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +145,7 @@ class EnsureImage:
 
 @dataclass(frozen=True, slots=True)
 class CreateContainer:
-    """A step that creates a container with the given attempt number."""
+    """A step that creates a container. `attempt` is 0 at first and increases with each restart."""
 
     container: str
     attempt: int
@@ -194,12 +194,12 @@ class RemoveContainer:
 
 @dataclass(frozen=True, slots=True)
 class GrantResources:
-    """A step that grants the pod the resources that its spec currently requests."""
+    """A step that allocates to the pod the resources that its spec currently requests."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResizeContainer:
-    """A step that applies the granted resources to a running container's cgroup."""
+    """A step that applies a running container's allocated resources to its cgroup."""
 
     container: str
     id: str
@@ -243,7 +243,7 @@ Step = (
 
 @dataclass(frozen=True, slots=True)
 class EventOnce:
-    """An event that is recorded only once for each value of `dedup_key`."""
+    """A Kubernetes event that is recorded only once for each value of `dedup_key`."""
 
     type: str
     reason: str
@@ -254,9 +254,9 @@ class EventOnce:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The steps to perform now, in order, and the pod status to report.
+    """The steps that a pod worker performs next, in order, and the pod status to report.
 
-    The worker plans again when the steps are done, or after `requeue_after` seconds at the latest.
+    The worker computes a new plan when the steps are done, or after `requeue_after` seconds at the latest.
     """
 
     steps: tuple[Step, ...] = ()

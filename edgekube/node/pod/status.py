@@ -89,7 +89,7 @@ def pod_status(snapshot: PodSnapshot, *, outcome: PodOutcome | None = None) -> c
 
 
 def _allocated(snapshot: PodSnapshot) -> dict[str, str]:
-    """Return the total requests that have been granted to the pod."""
+    """Return the total resource requests that the node has allocated to the pod."""
     if not any(resources.requests for resources in snapshot.worker_state.granted.values()):
         return {}
     granted = with_granted_resources(snapshot.pod, snapshot.worker_state.granted)
@@ -300,7 +300,8 @@ def _container(snapshot: PodSnapshot, view: ContainerView, *, is_terminated: boo
 def _resources(snapshot: PodSnapshot, view: ContainerView) -> core_v1.ResourceRequirements | None:
     """Return the resources applied to a running container, excluding pod-level limits.
 
-    For a container that is not running, return its granted resources.
+    For a container that is not running, return the resources allocated to it, or None if it has not been
+    created.
     """
     granted = snapshot.worker_state.granted.get(view.name, NO_RESOURCES)
     if not view.running:
@@ -321,13 +322,16 @@ def _user(info: ContainerInfo | None) -> core_v1.ContainerUser | None:
 
 
 def _restart_count(view: ContainerView) -> int:
-    """Count an attempt only once it has started. Clients expect a higher count to mean that it ran."""
+    """Return a container's restartCount, which includes only restarts that have begun to run.
+
+    Clients assume that the container has run again when the count increases.
+    """
     attempt = container_labels.attempt_of(view.current.labels) if view.current else view.next_attempt
     return attempt if view.running or view.exited else max(attempt - 1, 0)
 
 
 def _is_ready(view: ContainerView) -> bool:
-    """Return the status field `ready`.
+    """Return the `ready` field of a container's status.
 
     An init container is ready when it has completed. An ephemeral container is never ready.
     """

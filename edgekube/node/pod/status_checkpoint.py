@@ -1,7 +1,8 @@
 """Saves each pod's status so that a restarted agent keeps condition times and probe results.
 
 The cluster cache does not have this information, because the server does not send pod status back to the
-node. The files are written without fsync. A power cut therefore loses only start and transition times.
+node. The files are written without fsync. This is acceptable, because a power cut loses only the pods' start
+times and condition transition times.
 """
 
 import logging

@@ -35,9 +35,9 @@ class StatusReports:
         self._checkpoint.forget(self._uid)
 
     def report_unless_replaced(self, status: core_v1.PodStatus) -> None:
-        """Report a status after a short delay, unless a newer status replaces it.
+        """Report a pod status after a short delay, unless a newer status replaces it first.
 
-        This saves writes, because each report causes one on the node and one on the server.
+        Skipping a report saves two disk writes, one on the node and one on the server.
         """
         loop = asyncio.get_running_loop()
         deadline = (
@@ -49,13 +49,13 @@ class StatusReports:
         self._delayed_report = loop.call_at(deadline, self.report, status)
 
     def cancel_delayed_report(self) -> None:
-        """Cancel the delayed status report, if there is one."""
+        """Cancel the pod status report that is waiting to be sent after a delay, if there is one."""
         if self._delayed_report is not None:
             self._delayed_report.cancel()
             self._delayed_report = None
 
     def report(self, status: core_v1.PodStatus) -> None:
-        """Save and send a status if it differs from the previous one."""
+        """Save a pod's status and send it to the server, if it differs from the previous status."""
         self.cancel_delayed_report()
         if status != self._newest:
             self._newest = status

@@ -1,7 +1,8 @@
 """Runs the control loop of one pod.
 
-The worker observes the pod, makes a plan, reports the status, performs the steps, and then waits for a
-change. Its in-memory state is not essential. It only avoids repeated work and duplicate events.
+The worker observes the pod, computes the steps that the pod needs, reports the status, performs the steps,
+and then waits for a change. The worker's in-memory state is not essential. It only avoids repeated work and
+duplicate events.
 """
 
 import asyncio
@@ -152,8 +153,8 @@ class PodWorker:
     def terminate(self, termination: TerminationReason) -> None:
         """Terminate the pod on the node's initiative, for example to evict it.
 
-        This does nothing if the pod has already terminated. If the pod is terminating, it can only shorten
-        the grace period.
+        This does nothing if the pod has already terminated. If the pod is already terminating, this call can
+        only shorten its grace period.
         """
         if not self.active:
             return
@@ -180,7 +181,8 @@ class PodWorker:
     def suspend(self, grace: float, *, holder: str = "shutdown") -> None:
         """Stop the pod's containers within `grace` seconds, and keep them stopped.
 
-        They start again when `resume` is called with the same `holder`, or when the agent restarts.
+        `holder` names the requester, such as "shutdown". The containers start again when `resume` is called
+        with the same `holder`, or when the agent restarts.
         """
         self.suspensions[holder] = grace
         self.state.shutdown_grace = min(self.suspensions.values())
@@ -188,7 +190,10 @@ class PodWorker:
         self.wake()
 
     def resume(self, holder: str) -> None:
-        """End the suspension by `holder`, if any. The pod resumes when no suspension remains."""
+        """Withdraw the request to keep the pod stopped that `holder` made with `suspend`, if any.
+
+        The pod's containers start again when no such request remains.
+        """
         state = self.state
         if self.suspensions.pop(holder, None) is None or self.suspensions:
             return
@@ -260,7 +265,11 @@ class PodWorker:
             self._timer = asyncio.get_running_loop().call_later(seconds, self.wake)
 
     async def _reconcile(self) -> float | None:
-        """Plan and perform steps until none remain. Return the delay before the next run, or None."""
+        """Compute and perform the steps that the pod needs, until none remain.
+
+        Returns:
+            The seconds until the next reconciliation, or None if none needs to be scheduled.
+        """
         for _ in range(MAX_CONSECUTIVE_PLANS):
             observed = self._observer.observe(self.pod)
             next_plan = plan(self.pod, observed, self.state, self._clock())
@@ -284,9 +293,10 @@ class PodWorker:
         raise EdgekubeError(f"pod reconciliation did not converge. The remaining steps are {next_plan.steps}")
 
     async def _perform(self, step: Step) -> bool:
-        """Perform one step, and cancel it if it is slow and the pod starts terminating.
+        """Perform one step of the pod's reconciliation, and return whether the remaining steps should run.
 
-        This applies to image pulls, postStart hooks and stops, because termination has its own grace period.
+        Image pulls, container starts with their postStart hooks, and container stops can be slow. They are
+        canceled if the pod starts terminating, because termination has its own grace period.
         """
         if not isinstance(step, EnsureImage | RunContainer | StopContainers) or self._terminating.is_set():
             return await self._executor.perform(self.pod, step)
@@ -372,5 +382,5 @@ class PodWorker:
 
 
 def _is_resizing(status: core_v1.PodStatus | None) -> bool:
-    """Return whether the status shows a resize in progress."""
+    """Return whether a pod's status shows that an in-place resize is in progress."""
     return status is not None and any(condition.type == IN_PROGRESS for condition in status.conditions)

@@ -112,7 +112,10 @@ async def _tcp(action: core_v1.TCPSocketAction, target: ProbeTarget) -> ProbeRes
 
 
 async def _http(action: core_v1.HTTPGetAction, target: ProbeTarget) -> ProbeResult:
-    """Run an HTTP probe. Redirects are followed on the same host, and others count as success."""
+    """Run an HTTP probe.
+
+    Redirects to the same host are followed. A redirect to another host counts as success.
+    """
     url, _ = _url(action, target)
     for _ in range(MAX_REDIRECTS):
         response = await _get(action, url)

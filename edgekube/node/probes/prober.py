@@ -56,7 +56,7 @@ class Prober:
         self._group: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
-        """Host the probe tasks until this task is canceled."""
+        """Run the task group in which probes execute, until this task is canceled."""
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group

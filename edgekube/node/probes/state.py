@@ -40,7 +40,8 @@ UNKNOWN = Health()
 class ProbeHistory:
     """A probe's last result, how often in a row it occurred (`run`), and the current verdict.
 
-    The verdict is None until a threshold is reached for the first time.
+    The verdict is whether the probe counts as passing. It is None until the success or failure threshold is
+    first reached.
     """
 
     last: bool | None = None

@@ -138,7 +138,10 @@ def _validate(tree: dict[str, Any]) -> None:
 
 
 def _api_references(pod: core_v1.Pod) -> list[str]:
-    """Return the API resources that a pod refers to, which only the server can provide."""
+    """Return the kinds of API resources that a pod refers to, such as "secrets".
+
+    Only the server can provide these resources.
+    """
     sources = projected_sources(pod)
     needs = {
         "serviceaccounts": pod.spec.service_account_name or any(s.service_account_token for s in sources),

@@ -39,8 +39,8 @@ class StaticPods:
 
     Args:
         changed: Called with the old and the new pod when a static pod is added or removed.
-        alive: Takes a pod UID and returns whether that pod has not terminated yet. A replacement with the
-            same name waits until it has.
+        alive: Takes a pod UID and returns whether that pod has not terminated yet. A new pod with the same
+            name starts only after the old pod has terminated.
     """
 
     def __init__(
@@ -81,11 +81,14 @@ class StaticPods:
         return self._running.get(key)
 
     def add_mirror_only_pod(self, pod: core_v1.Pod) -> None:
-        """Maintain a mirror pod for a pod that has no manifest and no containers."""
+        """Maintain a mirror pod for an agent component, which has no manifest and no containers."""
         self._mirror_only[key_of(pod)] = pod
 
     def request_scan(self) -> None:
-        """Schedule a rescan, for example because a pod has terminated or a mirror pod has changed."""
+        """Schedule a scan of the static pod manifest directory.
+
+        This is needed, for example, when a pod has terminated or a mirror pod has changed.
+        """
         self._wake.set()
 
     async def run(self) -> None:
@@ -124,7 +127,7 @@ class StaticPods:
         return found
 
     def _update_files(self, files: dict[Path, FileVersion], contents: dict[Path, bytes]) -> None:
-        """Update the known manifests from the result of a directory scan."""
+        """Update the known static pod manifests from a scan of the manifest directory."""
         pods = {path: entry for path, entry in self._files.items() if path in files and path not in contents}
         for path, data in contents.items():
             pods[path] = (files[path], self._pod(path, data))
@@ -161,7 +164,10 @@ class StaticPods:
         )
 
     def _apply(self) -> None:
-        """Start new pods and stop removed ones. A changed pod starts after its old version has stopped."""
+        """Start new static pods and stop removed static pods.
+
+        A changed pod starts after its old version has stopped.
+        """
         desired = {
             key_of(pod): pod
             for path, (_, pod) in self._files.items()
@@ -234,7 +240,7 @@ class MirrorReporter:
         cache.pods.subscribe(self._pod_changed)
 
     def adopt(self, pod: core_v1.Pod) -> None:
-        """Register a static pod, so that its status is reported to its mirror pod."""
+        """Register a static pod, so that its status is reported under its mirror pod's UID."""
         self._static[pod.metadata.uid] = (key_of(pod), None)
 
     def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
@@ -248,7 +254,10 @@ class MirrorReporter:
             self._reporter.pod_status(key, mirror.metadata.uid, status)
 
     def pod_gone(self, key: Key, uid: str) -> None:
-        """Report that a pod is gone. Static pods are skipped, because `StaticPods` deletes their mirrors."""
+        """Report that a pod has stopped and its resources are removed, unless it is a static pod.
+
+        Static pods are skipped, because `StaticPods` deletes their mirror pods itself.
+        """
         if uid not in self._static:
             self._reporter.pod_gone(key, uid)
 
@@ -269,7 +278,7 @@ class MirrorReporter:
         self._reporter.event(event)
 
     def stats(self, summary: bytes) -> None:
-        """Report resource usage."""
+        """Report the resource usage of the node and its pods to the server."""
         self._reporter.stats(summary)
 
     async def service_account_token(
@@ -285,7 +294,7 @@ class MirrorReporter:
         return await self._reporter.service_account_token(key, audience, seconds, pod)
 
     async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """Request the certificate for a pod's key.
+        """Request the certificate for a pod's podCertificate volume source from the server.
 
         Raises:
             Disconnected: The server is unreachable, or the certificate has not been issued yet.

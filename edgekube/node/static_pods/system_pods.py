@@ -1,7 +1,8 @@
-"""Shows agent components that are pods in other clusters as mirror pods in kube-system.
+"""Shows the agent's components, such as DNS, as mirror pods in kube-system.
 
-Users expect to find them there, for example with `kubectl -n kube-system logs -l k8s-app=kube-dns`. Each
-mirror pod shows the real state and log of its component.
+In other Kubernetes distributions these components are pods, so users expect to find them, for example with
+`kubectl -n kube-system logs -l k8s-app=kube-dns`. Each mirror pod shows the real state and log of its
+component.
 """
 
 import asyncio
@@ -53,7 +54,7 @@ def system_pod(component: str, node: str) -> core_v1.Pod:
 
 
 class SystemPods:
-    """Runs agent components and reports their status as pods."""
+    """Runs the agent's components, such as DNS, and reports each one's status as a mirror pod."""
 
     def __init__(
         self,
@@ -77,11 +78,14 @@ class SystemPods:
             static.add_mirror_only_pod(pod)
 
     def log_of(self, pod: core_v1.Pod) -> Path | None:
-        """Return the log file of the component that a pod represents, or None for any other pod."""
+        """Return the log file of the agent component, such as DNS, that a mirror pod represents.
+
+        Return None for any other pod.
+        """
         return self._logs.get(key_of(pod)) if CONFIG_HASH_ANNOTATION in pod.metadata.annotations else None
 
     async def run(self, component: str, loop: Loop) -> None:
-        """Run a component until the task is canceled, and restart it whenever it fails."""
+        """Run an agent component until the task is canceled, and restart it whenever it fails."""
         logger = logging.getLogger(LOGGERS[component])
         restarts = 0
         with contextlib.ExitStack() as stack:
@@ -103,7 +107,7 @@ class SystemPods:
                 await asyncio.sleep(RESTART_DELAY_SECONDS)
 
     def report(self) -> None:
-        """Report the status of all components, with the node's current IP address."""
+        """Report the status of each agent component's mirror pod, with the node's current IP address."""
         for component, (restarts, since, failure) in self._states.items():
             pod = self._pods[component]
             status = _status(pod, self._network.node_ip, restarts=restarts, since=since, failure=failure)

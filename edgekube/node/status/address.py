@@ -86,7 +86,10 @@ def choose_secondary_address(addresses: Sequence[NodeAddress], address: str, *, 
 
 
 def _rank(item: NodeAddress) -> tuple[bool, bool, bool]:
-    """Return a sort key that puts the best address first. Ties keep the kernel's order."""
+    """Return a sort key that puts the best candidate for the node's IP address first.
+
+    Addresses with equal keys keep the order in which the kernel lists them.
+    """
     return (
         ip_address(item.address).is_link_local,
         not item.default,
@@ -122,7 +125,7 @@ class NodeAddressLoop:
         self._ipv6 = ipv6
 
     async def run(self) -> None:
-        """Follow address changes until the task is canceled.
+        """Track changes of the node's IP addresses until the task is canceled.
 
         This returns immediately on a single-stack node whose address the user has configured.
         """

@@ -47,7 +47,7 @@ If it returns no counters, all traffic counts toward the budget.
 
 
 class BudgetStatus(NamedTuple):
-    """The restrictions that currently follow from the node's budgets."""
+    """The restrictions that follow from the node's daily traffic and disk write budgets."""
 
     is_over: bool = False
     is_metered: bool = False
@@ -57,9 +57,10 @@ class BudgetStatus(NamedTuple):
 
 
 class Spending(msgspec.Struct, frozen=True):
-    """The bytes used on one day, and the last values of the kernel's counters.
+    """The node's network traffic and disk writes on one day, in bytes.
 
-    `day` is a date ordinal, as returned by `date.toordinal`.
+    It also holds the last values of the kernel's counters. `day` is a date ordinal, as returned by
+    `date.toordinal`.
     """
 
     day: int = 0
@@ -76,9 +77,9 @@ class Spending(msgspec.Struct, frozen=True):
 
 
 def advance(before: Spending, stats: BoardStats, *, day: int, boot_id: str) -> Spending:
-    """Return the day's usage after a new reading of the counters.
+    """Return today's network traffic and disk writes, updated from the kernel's counters.
 
-    If a reboot sets the clock back to yesterday, the usage is not reset.
+    If a reboot sets the clock back to yesterday, the totals are not reset.
 
     Args:
         day: The ordinal of the current local date.
@@ -105,11 +106,14 @@ def _growth(before: int, now: int) -> int:
 
 
 def plan(spent: Spending, budgets: Budgets, *, minute: int, metered: bool) -> BudgetStatus:
-    """Compare the day's usage with the budgets, and return the resulting restrictions.
+    """Compare today's network traffic and disk writes with the node's daily budgets.
 
     Args:
         minute: The current local time, in minutes since midnight.
         metered: Whether the node's connection is metered at all times.
+
+    Returns:
+        The resulting restrictions, such as postponing pulls of large images.
     """
     pairs = {DATA_BUDGET: (spent.data, budgets.data), FLASH_BUDGET: (spent.flash, budgets.flash)}
     over = " and ".join(name for name, (used, limit) in pairs.items() if limit and used >= limit)
@@ -132,9 +136,10 @@ def plan(spent: Spending, budgets: Budgets, *, minute: int, metered: bool) -> Bu
 
 
 class BudgetMeter:
-    """Counts today's usage and keeps `status` up to date.
+    """Counts the node's network traffic and disk writes against its daily budgets.
 
-    It calls `changed` with the old and the new status whenever the status changes.
+    `status` holds the resulting restrictions. When they change, `changed` is called with the old and the new
+    status.
     """
 
     def __init__(
@@ -163,7 +168,10 @@ class BudgetMeter:
         self._saved_at = asyncio.get_running_loop().time()
 
     async def count(self, stats: BoardStats) -> None:
-        """Add a new reading of the counters to today's usage, and update the status."""
+        """Update today's traffic and disk write totals from the kernel's counters.
+
+        This also updates `status`, the restrictions that follow from the daily budgets.
+        """
         if (
             self._beyond_lan
             and len(stats.uplinks) == 1
@@ -199,7 +207,11 @@ class BudgetMeter:
         try:
             await asyncio.to_thread(write_atomic, self._file, msgspec.json.encode(self.spent))
         except OSError as error:
-            log.warning("cannot write %s: %s", self._file, error.strerror)
+            log.warning(
+                "cannot write today's network traffic and disk write totals to %s: %s",
+                self._file,
+                error.strerror,
+            )
 
 
 def _steps(spent: Spending, budgets: Budgets) -> list[int]:

@@ -43,10 +43,13 @@ class HardwareStatus(NamedTuple):
 
 
 class HardwareMonitor:
-    """Calls `report` with each new hardware status, and registers the board's devices with `devices`.
+    """Monitors the board's health and attached devices.
 
-    The constructor runs the first device scan. A node status without the device labels would cause DaemonSets
-    to remove their pods.
+    It calls `report` with each new hardware status, and registers the devices with the device manager
+    `devices`.
+
+    The constructor runs the first device scan, so that the first node status already has the device labels.
+    Otherwise, DaemonSets that select these labels would remove their pods.
     """
 
     def __init__(

@@ -23,10 +23,10 @@ Messages contain no frequently changing values, because each change causes a wri
 
 
 class HealthCheck(NamedTuple):
-    """The definition of one health condition.
+    """The definition of a node condition that reports a hardware health problem.
 
     Attributes:
-        find: Returns the problem in a sample, or None if there is none.
+        find: Returns the problem in a sensor reading, or None if there is none.
         healthy_reason: The reason to report while the condition is false.
         onset_seconds: How long a problem must last before the condition becomes true.
         recovery_seconds: How long a problem must be gone before the condition becomes false.
@@ -39,7 +39,11 @@ class HealthCheck(NamedTuple):
 
 
 class ConditionState(NamedTuple):
-    """The reported state of a condition, and the uptime since which the readings have disagreed with it."""
+    """The reported state of a hardware health condition.
+
+    `differs_since` is the system uptime at which the sensor readings began to contradict that state, or None
+    if they agree with it.
+    """
 
     finding: Finding = None
     differs_since: float | None = None

@@ -49,7 +49,10 @@ class NetworkState:
         self.problem = problem
 
     def pod_address(self, attachment: Attachment | None) -> str:
-        """Return a pod's primary address. A pod without an attachment has the node's address."""
+        """Return a pod's primary IP address.
+
+        A pod that is not attached to the pod network has the node's address.
+        """
         return self.node_ip if attachment is None else attachment.address
 
     def placement(

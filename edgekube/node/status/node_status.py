@@ -69,7 +69,10 @@ Verdict = tuple[bool, str, str]
 
 
 def pressures(active: frozenset[str]) -> dict[str, Verdict]:
-    """Return the (status, reason, message) of each pressure condition, given the ones that are true."""
+    """Return the (status, reason, message) of each node pressure condition, such as DiskPressure.
+
+    `active` holds the pressure conditions that are currently true.
+    """
     return {
         kind: (True, *texts[0]) if kind in active else (False, *texts[1]) for kind, texts in PRESSURES.items()
     }
@@ -198,11 +201,14 @@ class NodeConditions:
 
     @property
     def is_waiting_for_network(self) -> bool:
-        """Whether the pod network is missing, and the node may become ready when it is set up."""
+        """Whether the node is waiting for its pod network to be set up before it can become Ready."""
         return self._network.pod_network is None and not self._not_ready_message
 
     def verdicts(self, runtime: RuntimeInfo | None) -> dict[str, Verdict]:
-        """Return each condition's status, reason and message. `runtime` is None if the runtime is down."""
+        """Return each node condition's status, reason and message.
+
+        `runtime` is None if the container runtime is down.
+        """
         has_network = self._network.pod_network is not None
         return pressures(self._pressure()) | {
             **check_verdicts(self._board.condition_failures()),
@@ -243,7 +249,7 @@ class NodeBuilder:
         return self._facts.boot_id
 
     def own_labels(self) -> dict[str, str]:
-        """Return the labels that come from the hardware and the configuration."""
+        """Return the Node labels that come from the hardware and the agent's configuration."""
         return {**self._hardware().labels, **node_labels(self._facts, self._config)}
 
     def build(
@@ -297,10 +303,10 @@ class NodeBuilder:
 
 
 class NodeStatusLoop:
-    """Reports the Node whenever it changes, and at least every REPEAT_SECONDS.
+    """Reports the Node object whenever it changes, and at least every REPEAT_SECONDS.
 
-    The loop checks for changes every POLL_SECONDS, and immediately when another part of the kubelet sets
-    `changed`.
+    The loop checks for changes every POLL_SECONDS, and immediately when another part of the kubelet sets the
+    asyncio event `changed`.
     """
 
     def __init__(
@@ -333,10 +339,10 @@ class NodeStatusLoop:
         self._reported_at = -float("inf")
 
     def labels(self) -> Mapping[str, str]:
-        """Return the node's labels.
+        """Return the node's labels, combining locally derived labels with those on the Node object.
 
-        Labels on the Node object override locally derived ones, because the scheduler used them to choose
-        this node.
+        The labels on the Node object take precedence, because the scheduler used them to place pods on this
+        node.
         """
         node = self._cached_node()
         return {**self._builder.own_labels(), **(node.metadata.labels if node else {})}

@@ -1,4 +1,4 @@
-"""Derives node conditions and events from the board's preflight checks.
+"""Derives node conditions and events from the checks of the node's prerequisites.
 
 The functions in this module do no I/O.
 """
@@ -17,13 +17,16 @@ HEALTHY = {
 
 
 def message_of(failure: PreflightFailure) -> str:
-    """Describe a failed check and its remedy in one line."""
+    """Describe a failed check of the node's prerequisites, and its remedy, in one line."""
     line = f'; {failure.file} needs the line "{failure.line}"' if failure.line else ""
     return f"{failure.problem}{line}; on the board: {failure.fix}"
 
 
 def check_verdicts(failures: Sequence[PreflightFailure]) -> dict[str, tuple[bool, str, str]]:
-    """Return the (status, reason, message) of each preflight condition, by condition type."""
+    """Return the node conditions that report the checks of the node's prerequisites.
+
+    The result maps each condition type to its (status, reason, message).
+    """
     healthy = {kind: (False, *reason_and_message) for kind, reason_and_message in HEALTHY.items()}
     return healthy | {failure.condition: (True, failure.reason, message_of(failure)) for failure in failures}
 
@@ -31,9 +34,10 @@ def check_verdicts(failures: Sequence[PreflightFailure]) -> dict[str, tuple[bool
 def check_warnings(
     before: Sequence[core_v1.NodeCondition], after: Sequence[core_v1.NodeCondition]
 ) -> Iterator[tuple[str, str]]:
-    """Yield an event's reason and message for each preflight condition that became true.
+    """Yield an event's (reason, message) for each newly failed check of node prerequisites.
 
-    A condition that stays true but has a new reason also produces an event.
+    Each check is reported as a node condition that is true while the check fails. A condition that stays true
+    but has a new reason also produces an event.
     """
     known = {(condition.type, condition.reason) for condition in before}
     for condition in after:

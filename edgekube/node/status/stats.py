@@ -81,7 +81,7 @@ class SummaryBuilder:
         self._hardware = hardware
 
     def node(self, usage: BoardStats, rate: int, now: float) -> dict[str, Any]:
-        """Return the node's part of the summary.
+        """Return the `node` section of the kubelet stats summary.
 
         Args:
             rate: The node's CPU usage, in nanocores.
@@ -118,7 +118,7 @@ class SummaryBuilder:
         *,
         now: float,
     ) -> list[dict[str, Any]]:
-        """Return the pods' part of the summary.
+        """Return the `pods` section of the kubelet stats summary.
 
         Args:
             infos: The containers to include.
@@ -164,7 +164,11 @@ class SummaryBuilder:
 
 
 class StatsLoop:
-    """Measures usage every `stats_period`, and sends a summary after a significant change or a timeout."""
+    """Measures the resource usage of the node and its pods every `stats_period`.
+
+    It sends a summary to the server when the usage has changed significantly, or when the last summary is too
+    old.
+    """
 
     def __init__(
         self,
@@ -260,13 +264,13 @@ def _total(containers: list[dict[str, Any]], resource: str, now: float) -> dict[
 
 
 def is_due(sent: UsageByContainer | None, current: UsageByContainer, *, periods: int, metered: bool) -> bool:
-    """Return whether a new summary should be sent.
+    """Return whether a new summary of resource usage should be sent to the server.
 
     Args:
         sent: The usage in the last summary that was sent. None forces a new summary.
         current: The current usage.
-        periods: The number of periods since the last summary was sent.
-        metered: Whether the node's connection is metered.
+        periods: The number of measurement periods since the last summary was sent.
+        metered: Whether the node's network connection is metered, that is, billed by data volume.
     """
     if (
         sent is None

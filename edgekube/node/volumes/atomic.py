@@ -73,7 +73,10 @@ def _write(new_dir: Path, path: str, content: VolumeFile, *, group: int | None) 
 
 
 def _for_group(content: VolumeFile, group: int | None) -> VolumeFile:
-    """Return the file with the read and execute permissions that the volume's group needs."""
+    """Return the file with group read permission added, if the volume has an fsGroup.
+
+    If the owner may execute the file, the group gets that permission too.
+    """
     mode = content.mode
     return content if group is None else replace(content, mode=mode | 0o040 | (0o010 if mode & 0o100 else 0))
 
@@ -93,7 +96,7 @@ def _read(folder: Path) -> dict[str, VolumeFile]:
 
 
 def _link(folder: Path, names: set[str]) -> None:
-    """Create the missing symlinks from the visible names into `..data`."""
+    """Create any missing symlinks from a volume's visible file names into its `..data` directory."""
     for name in names:
         if not (folder / name).is_symlink():
             (folder / name).symlink_to(f"{DATA}/{name}")

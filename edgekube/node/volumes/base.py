@@ -83,12 +83,12 @@ class FileBudget:
     remaining_bytes: int = MAX_PROJECTED_BYTES
 
     def spend(self, files: Files) -> Files:
-        """Subtract the size of `files` from the budget and return them unchanged.
+        """Subtract the size of `files` from the bytes that the pod's volumes may still use.
 
-        Each path component counts as one extra page.
+        Each path component counts as one extra memory page. The files are returned unchanged.
 
         Raises:
-            VolumeError: The budget is exceeded.
+            VolumeError: The files exceed the remaining bytes.
         """
         self.remaining_bytes -= sum(
             len(file.data) + PAGE_BYTES * (1 + path.count("/")) for path, file in files.items()
@@ -153,7 +153,10 @@ class VolumeContext:
 
     @property
     def user(self) -> int | None:
-        """The runAsUser that all containers share, or None if it differs or is left to the images."""
+        """The runAsUser that all containers of the pod share.
+
+        It is None if the containers have different values, or if their images determine the user.
+        """
         general = self.pod.spec.security_context
         users = set()
         for container in (*self.pod.spec.init_containers, *self.pod.spec.containers):

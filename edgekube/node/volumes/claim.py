@@ -151,7 +151,7 @@ def path_of(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> Pa
 
 
 async def make(context: VolumeContext, volume: core_v1.Volume, folder: Path) -> MountedVolume:
-    """Set up a claim that is bound to a hostPath or local PersistentVolume.
+    """Set up a PersistentVolumeClaim that is bound to a hostPath or local PersistentVolume.
 
     A local volume must already exist. The directory of a volume that edgekube provisioned is created on first
     use.
@@ -182,8 +182,8 @@ async def make(context: VolumeContext, volume: core_v1.Volume, folder: Path) -> 
 def _restrict_storage_dir(volume: Path) -> None:
     """Make the volume's parent directory private, unless it also contains unrelated files.
 
-    Volumes are accessible to all users, and a pod could leave a setuid program in one for another account on
-    the node to run.
+    The volume's own directory is accessible to all users. Without a private parent, a pod could leave a
+    setuid program in the volume, and another account on the node could run that program.
     """
     with contextlib.suppress(OSError):  # Some file systems do not support modes.
         if all(

@@ -31,7 +31,7 @@ async def make(context: VolumeContext, volume: core_v1.Volume, _folder: Path) ->
     try:
         return MountedVolume(await on_disk(context.disks, path, lambda: _prepare_path(path, kind)))
     except OSError as error:
-        raise VolumeError(f"hostPath {source.path}: {error.strerror}") from error
+        raise VolumeError(f"cannot set up hostPath {source.path}: {error.strerror}") from error
 
 
 def _prepare_path(path: Path, kind: str) -> Path:

@@ -344,7 +344,7 @@ class VolumeManager:
                     await asyncio.to_thread(remove_pod_logs, self._config.pod_logs_dir, folder)
                 await asyncio.to_thread(self._remove, folder.uid, target)
         except OSError as error:
-            raise VolumeError(f"cannot remove {folder.root}: {error}") from error
+            raise VolumeError(f"cannot remove the pod's volumes in {folder.root}: {error}") from error
 
     def _remove(self, uid: str, target: Path) -> None:
         self._sub_paths.remove(uid)
@@ -396,7 +396,7 @@ def _read_env_file(folder: Path, path: str) -> Mapping[str, str] | None:
 
 
 def _remove_with_retries(remove: Callable[[], None], target: Path) -> None:
-    """Call `remove` up to three times, because an exiting log writer may still create a file."""
+    """Call `remove` up to three times, because a log writer that is exiting may still create a file."""
     for retries_left in (2, 1, 0):
         if not target.exists():
             return
@@ -420,7 +420,8 @@ def _read(path: Path, *, limit: int = -1) -> str:
 def _open_without_atime(path: str, flags: int) -> int:
     """Open a file without updating its access time.
 
-    Each token rotation reads the pod's files, and a new access time would be a write to the SD card.
+    Each rotation of a ServiceAccount token reads the files in the pod's volume. Updating their access times
+    would cause a write to the SD card.
     """
     try:
         return os.open(path, flags | os.O_NOATIME)

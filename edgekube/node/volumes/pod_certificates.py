@@ -50,18 +50,18 @@ class PodCertificates:
     def __init__(
         self, request_certificate: Callable[[PodCertificateOrder], Awaitable[PodCertificate]]
     ) -> None:
-        """Create an empty set of certificates.
+        """Create an empty set of pod certificates.
 
         Args:
-            request_certificate: Requests a certificate from the server. It raises Disconnected until the
-                certificate is issued.
+            request_certificate: A function that requests a certificate from the server. The function raises
+                Disconnected until the certificate is issued.
         """
         self._request_certificate = request_certificate
         self._pods: dict[str, dict[tuple[str, int], Credential]] = {}
         self._key_generation_lock = asyncio.Lock()
 
     async def get(self, pod: core_v1.Pod, source_id: tuple[str, int], *, key_type: str) -> Credential:
-        """Return the credential of a podCertificate source, and try to renew it if it is due.
+        """Return the key and certificate of a podCertificate source, renewing them when needed.
 
         If the renewal fails, the previous credential is returned with `problem` set.
 
@@ -94,7 +94,7 @@ class PodCertificates:
         return credential
 
     def forget(self, uid: str) -> None:
-        """Discard the keys of a terminated pod."""
+        """Discard the private keys and certificates of a terminated pod."""
         self._pods.pop(uid, None)
 
     async def _new_request(self, key_type: str) -> tuple[str, str]:

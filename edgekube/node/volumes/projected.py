@@ -67,9 +67,9 @@ async def _source(
 
 
 def _credential_permissions(context: VolumeContext, mode: int | None) -> tuple[int, int]:
-    """Return the file mode and owner for a credential.
+    """Return the file mode and owner UID for a projected credential, such as a token.
 
-    If the pod's user or fsGroup is known, only they get access (KEP-2451).
+    If the pod's user or fsGroup is known, only that user or group gets access (KEP-2451).
     """
     restricted = context.fs_group is not None or context.user is not None
     return 0o600 if restricted else DEFAULT_MODE if mode is None else mode, context.user or 0

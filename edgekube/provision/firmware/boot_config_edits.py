@@ -16,9 +16,9 @@ CONTRADICTS = {"cgroup_enable=memory": "cgroup_disable=memory"}
 
 
 def words_of(cmdline: str) -> list[str]:
-    """Split the first line, which is the only one that the firmware reads, into arguments.
+    """Split the first line of cmdline.txt into kernel arguments.
 
-    Spaces inside double quotes do not split an argument.
+    The firmware ignores all other lines. Spaces inside double quotes do not split an argument.
     """
     return re.findall(r'(?:[^ \t"]|"[^"]*"?)+', _first_line(cmdline))
 
@@ -38,7 +38,7 @@ def replace_words(cmdline: str, words: Sequence[str]) -> str:
 
 
 def with_words(cmdline: str, required: Sequence[str]) -> str:
-    """Add the required arguments to a kernel command line, and remove those that conflict with them."""
+    """Add the required arguments to a kernel command line, and remove conflicting arguments."""
     keys = {word.partition("=")[0] for word in required} - REPEATABLE
     conflicting = {CONTRADICTS.get(word) for word in required}
     words = words_of(cmdline)

@@ -1,4 +1,4 @@
-"""Plan the changes to the kernel command line and to edgekube's block in config.txt."""
+"""Compute the changes to the kernel command line and to edgekube's block in config.txt."""
 
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
@@ -30,7 +30,8 @@ FIRST_BOOT_WORDS = (
 def undo_log(boot: Path) -> UndoLog:
     """Return the undo log for config.txt and the kernel command line files.
 
-    It is stored on the boot partition, so that both the workstation and the board can use it.
+    The log is stored on the boot partition. It is therefore available both on the board and on a workstation
+    into which the SD card is inserted.
     """
     return UndoLog(boot / catalog.OWN_FOLDER / "undo.json", boot)
 
@@ -41,12 +42,15 @@ def text_of(path: Path) -> str:
 
 
 def plan_edit(path: Path, edit: Callable[[str], str]) -> list[Step]:
-    """Return the step that replaces a file's text with the result of `edit`, if that differs."""
+    """Return the step that rewrites a file with `edit(text)`, or [] if nothing would change."""
     return plan_file(path, edit(text_of(path)).encode(ENCODING))
 
 
 def needed_words() -> tuple[str, ...]:
-    """Return the kernel arguments of all models, because a card can be moved to any model."""
+    """Return the kernel arguments that edgekube needs on any Raspberry Pi model.
+
+    The arguments of all models are included, because an SD card can be moved to another model.
+    """
     return tuple(word for model in catalog.models().values() for word in model.cmdline)
 
 
@@ -74,7 +78,7 @@ def checked_cmdline_files(boot: Path) -> tuple[Path, ...]:
 def config_block(boot: Path, features: Collection[str] | None) -> list[str]:
     """Return the lines of edgekube's block in config.txt.
 
-    If `features` is None, the features that are currently enabled are kept.
+    `features` names the hardware features to enable. If it is None, the currently enabled ones are kept.
     """
     present = block_of(text_of(boot / "config.txt"), OWNER)
     if features is None:
@@ -116,10 +120,10 @@ def plan_boot_files(boot: Path, features: Collection[str] | None, *, words: Sequ
 
 
 def plan_undo(boot: Path) -> list[Step]:
-    """Return the steps that restore the boot files, while keeping later changes by other programs.
+    """Return the steps that revert edgekube's edits of the boot files and keep all other edits.
 
-    For example, the first boot changes the root partition's PARTUUID, so the original kernel command line
-    would no longer boot.
+    Restoring the original files would not be safe. For example, the first boot changes the root partition's
+    PARTUUID, so the board would no longer boot with the original kernel command line.
     """
     steps: list[Step] = []
     for step in undo_log(boot).plan_undo():
@@ -134,9 +138,10 @@ def plan_undo(boot: Path) -> list[Step]:
 
 
 def restored_cmdline(current: str, original: str) -> str:
-    """Return the `current` kernel command line with edgekube's parameters reset to `original`.
+    """Return the `current` kernel command line with edgekube's changes reverted.
 
-    If no other parameter has changed, the result is exactly `original`.
+    The parameters that edgekube manages get their values from `original`. If no other parameter has changed,
+    the result is exactly `original`.
     """
     keys = {word.partition("=")[0] for word in (*needed_words(), *CONTRADICTS.values(), COUNTRY)}
     current_words = words_of(current)

@@ -24,7 +24,7 @@ IMAGER_HOOK = 'sh "$(dirname "$0")/edgekube/first-boot.sh"\n'
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CardSettings:
-    """The configuration that a board applies at its first boot.
+    """The settings that are written to an SD card and that the board applies at first boot.
 
     The fields correspond to the options of `edgekube board prepare`.
     """
@@ -44,20 +44,24 @@ class CardSettings:
 
 
 def name_on(boot: Path) -> str:
-    """Return the name that a card was prepared with, or "" if it has none or has already booted."""
+    """Return the host name that `edgekube board prepare` wrote to an SD card.
+
+    Return "" if the SD card has no such name or has already booted.
+    """
     match = re.search(r"^NAME=([\w.-]+)$", text_of(boot / catalog.OWN_FOLDER / SETTINGS), re.MULTILINE)
     return match[1] if match else ""
 
 
 def plan_card(boot: Path, settings: CardSettings, *, now: int) -> Preparation:
-    """Return the plan that prepares a card for its first boot.
+    """Return the steps and user notes that prepare an SD card for its first boot.
 
     Args:
         boot: The mount point of the boot partition.
         now: The current time in Unix seconds. The board uses it as the earliest plausible time.
 
     Raises:
-        ProvisionError: The card is unsupported or full, or earlier options would be lost.
+        ProvisionError: The SD card is unsupported or full, or it was prepared before with options that
+            `settings` omits.
     """
     layout = catalog.layout_of(boot)
     if layout.refusal:
@@ -84,7 +88,7 @@ def plan_card(boot: Path, settings: CardSettings, *, now: int) -> Preparation:
 
 
 def plan_card_undo(boot: Path) -> Preparation:
-    """Return the plan that removes all of edgekube's changes from a card.
+    """Return the steps that remove all of edgekube's changes from an SD card.
 
     Raises:
         ProvisionError: `boot` is not a valid boot partition, or an undo log is damaged.
@@ -109,7 +113,10 @@ def _own_folder(boot: Path) -> Path:
 
 
 def _flags_left_out(edgekube_dir: Path, settings: CardSettings) -> list[str]:
-    """Return the flags of an earlier, not yet booted preparation that `settings` omits."""
+    """Return the CLI flags that the SD card was last prepared with but that `settings` omits.
+
+    This applies only if no board has booted from the SD card since it was prepared.
+    """
     previous = dict(re.findall(r"^(\w+)=(?!''$)(.+)$", text_of(edgekube_dir / SETTINGS), re.MULTILINE))
     lost = {
         "--role": previous.get("ROLE", "agent") != "agent" and settings.role in {"", "agent"},
@@ -180,7 +187,10 @@ def _plan_own_files(boot: Path, settings: CardSettings) -> list[Step]:
 
 
 def _bundle_files(boot: Path, settings: CardSettings) -> dict[str, Path | bytes]:
-    """Return the bundle's files for the card's architecture. The full bundle would not fit."""
+    """Return the files of the offline installation bundle for the SD card's architecture.
+
+    The files for all architectures would not fit on the boot partition.
+    """
     assert settings.bundle is not None
     is_32_bit = any(boot.glob("kernel7*.img")) or any(boot.glob("vmlinuz-*-armmp*"))
     architecture = settings.architecture or ("armhf" if is_32_bit else "arm64")
@@ -192,8 +202,8 @@ def _bundle_files(boot: Path, settings: CardSettings) -> dict[str, Path | bytes]
             checksum_lines[name] = line
     if not any(name.startswith("edgekube_") for name in checksum_lines):
         raise ProvisionError(
-            f"--bundle {settings.bundle} has no package for {architecture}; add one, or specify "
-            "the card's --arch"
+            f"--bundle {settings.bundle} has no package for {architecture}; add a package to the "
+            "bundle, or specify the SD card's architecture with --arch"
         )
     return {
         **{name: settings.bundle / name for name in checksum_lines},

@@ -17,9 +17,9 @@ OWN_FOLDER = "edgekube"
 
 
 class Model(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The boot settings for the boards that match one config.txt filter.
+    """The boot settings for the boards that match one conditional filter in config.txt.
 
-    firmware_config/README.md explains the fields.
+    An example of a filter is `[pi4]`. firmware_config/README.md explains the fields.
     """
 
     names: tuple[str, ...] = ()
@@ -61,7 +61,10 @@ def data_folder() -> Path:
 
 
 def models() -> dict[str, Model]:
-    """Return the board models, keyed by their config.txt filter, with `all` first."""
+    """Return the board models, keyed by their conditional filter in config.txt, such as `pi4`.
+
+    The entry `all`, which applies to every model, comes first.
+    """
     files = sorted(data_folder().glob("models/*.toml"))
     return {file.stem: msgspec.toml.decode(file.read_bytes(), type=Model) for file in files}
 
@@ -92,7 +95,7 @@ def layout_of(boot: Path) -> Layout:
     """
     if not boot.is_dir():
         raise ProvisionError(
-            f"{boot} is not a directory; insert the card, and specify where its boot partition is mounted"
+            f"{boot} is not a directory; insert the SD card, and specify where its boot partition is mounted"
         )
     if not is_boot_folder(boot):
         inner = [each for each in (boot / "firmware", boot / "boot/firmware") if is_boot_folder(each)]
@@ -100,7 +103,7 @@ def layout_of(boot: Path) -> Layout:
             raise ProvisionError(
                 f"{boot} is not the directory that the firmware boots from; specify {inner[0]}"
             )
-        advice = "specify the card's small FAT partition, which contains config.txt"
+        advice = "specify the SD card's small FAT partition, which contains config.txt"
         if loader := describe_loader(boot):
             advice = (
                 f"{loader}. Install the package on the running machine, then: sudo edgekube board prepare"
@@ -115,7 +118,7 @@ def layout_of(boot: Path) -> Layout:
 
 
 def describe_loader(folder: Path) -> str:
-    """Describe the third-party boot loader in `folder` or its boot/, or return "" if there is none."""
+    """Describe the third-party boot loader in `folder` or `folder`/boot, or return "" if none."""
     for loader in _layouts().loader:
         if any(any(folder.glob(below + name)) for name in loader.files for below in ("", "boot/")):
             return f"the boot loader is {loader.name}, whose kernel command line is {loader.cmdline}"

@@ -20,7 +20,10 @@ Part = TypeVar("Part", list[Any], dict[str, Any])
 
 
 class _UserDataChange(FileChange):
-    """A change to user-data whose diff shows only edgekube's lines, because others contain secrets."""
+    """A change to cloud-init's user-data file, whose diff shows only edgekube's lines.
+
+    The other lines are hidden, because they can contain secrets.
+    """
 
     def diff(self) -> str:
         before, after = (_own_part(self.path, each or b"") for each in (self.before, self.after))
@@ -28,7 +31,7 @@ class _UserDataChange(FileChange):
 
 
 def plan_user_data(boot: Path, name: str) -> list[Step]:
-    """Return the step that makes cloud-init set the hostname and run first-boot.sh.
+    """Return the step that makes cloud-init set the hostname and run edgekube's first-boot.sh.
 
     Raises:
         ProvisionError: The existing user-data file cannot be extended.
@@ -84,7 +87,10 @@ def _tree(path: Path, content: bytes) -> dict[str, Any]:
 
 
 def _part(path: Path, tree: dict[str, Any], *, key: str, default: Part) -> Part:
-    """Return the list or mapping under `key`, and create it from `default` if it is missing."""
+    """Return the list or mapping under `key` in a parsed cloud-init file.
+
+    If the key is missing or empty, it is first set to `default`.
+    """
     part = tree[key] = tree.get(key) or default
     if not isinstance(part, type(default)):
         raise ProvisionError(f"{path}: {key} must be a {'list' if isinstance(default, list) else 'mapping'}")

@@ -1,4 +1,7 @@
-"""Copy large sets of files to a boot partition, such as a bundle or a kernel with its related files."""
+"""Copy large sets of files to a boot partition.
+
+Examples are an offline installation bundle, and a kernel with its related files.
+"""
 
 import filecmp
 import os

@@ -1,4 +1,4 @@
-"""The plan of `edgekube board prepare`, which consists of steps and notes for the user."""
+"""The result of planning `edgekube board prepare`: steps to apply and notes for the user."""
 
 import contextlib
 from collections.abc import Iterable, Sequence
@@ -10,7 +10,7 @@ from edgekube.provision.steps import Action, Step, UndoLog
 
 @dataclass(frozen=True, slots=True)
 class Preparation:
-    """The plan for preparing an SD card or a running board."""
+    """The steps that prepare an SD card or a running board, with notes for the user."""
 
     steps: Sequence[Step]
     notes: Sequence[str] = ()
@@ -19,7 +19,10 @@ class Preparation:
 
 @dataclass(frozen=True, slots=True)
 class LoggedStep:
-    """A step together with its undo log, for plans that use several logs."""
+    """A step together with the undo log that records it.
+
+    This lets the steps of one operation use different undo logs.
+    """
 
     step: Step
     log: UndoLog
@@ -30,16 +33,16 @@ class LoggedStep:
         return self.step.summary
 
     def diff(self) -> str:
-        """Return the unified diff."""
+        """Return the wrapped step's file change as a unified diff."""
         return self.step.diff()
 
     def apply(self) -> None:
-        """Save the original content in the undo log, then make the change."""
+        """Save the file's original content in the undo log, then apply the wrapped step."""
         self.log.apply([self.step])
 
 
 def logged(steps: Iterable[Step], log: UndoLog) -> list[Step]:
-    """Wrap the steps so that each is recorded in `log` when it is applied."""
+    """Wrap provisioning steps so that each is recorded in the undo log `log` when it is applied."""
     return [LoggedStep(step, log) for step in steps]
 
 

@@ -1,6 +1,6 @@
-"""Plan the preparation of a running board.
+"""Compute the steps of `edgekube board prepare` for a running board.
 
-The plan updates the boot partition and installs the files of firmware_config/system/ into /etc.
+The steps update the boot partition and install the files of firmware_config/system/ into /etc.
 """
 
 from collections.abc import Collection, Sequence
@@ -52,7 +52,7 @@ def watchdog_seconds(files: SystemFiles) -> int:
 
 
 def watchdog_note(files: SystemFiles) -> str:
-    """Describe the watchdog's current state, or return "" if the kernel does not report it."""
+    """Describe the hardware watchdog's state, or return "" if the kernel does not report it."""
     return {
         "active": f"the watchdog is armed with a timeout of {files.text(f'{WATCHDOG}/timeout')} s",
         "inactive": "the watchdog is not armed; see: journalctl -b -g atchdog",
@@ -62,12 +62,12 @@ def watchdog_note(files: SystemFiles) -> str:
 def plan_board(
     root: Path, *, features: Collection[str] | None = None, skip: Collection[str] = ()
 ) -> Preparation:
-    """Return the plan that prepares a running board.
+    """Return the steps and user notes that configure a running board for edgekube.
 
     Args:
         root: The directory at which the machine's file system is mounted.
         features: The hardware features to enable, or None to keep the current ones.
-        skip: The parts to leave unchanged, which are keys of PARTS or "firmware".
+        skip: The groups of settings to leave unchanged. Each is a key of PARTS or "firmware".
 
     Raises:
         ProvisionError: The operating system is too old, or the boot partition cannot be used.
@@ -96,7 +96,10 @@ def plan_board(
 
 
 def plan_board_undo(root: Path) -> Preparation:
-    """Return the plan that restores all changed files. Kernel settings are reset at the next boot."""
+    """Return the steps that restore all files that `edgekube board prepare` changed.
+
+    Kernel settings return to their original values at the next boot.
+    """
     boot = find_boot_folder(root)
     steps = _undo_log(root).plan_undo()
     calls = _activations(SystemFiles(root), steps)
@@ -116,7 +119,7 @@ def _plan_firmware(files: SystemFiles, features: Collection[str] | None) -> Prep
         if " /boot/firmware " in " ".join(files.text("/etc/fstab").split()) and not files.glob(
             "/boot/firmware/*"
         ):
-            raise ProvisionError("the boot partition is not mounted: sudo mount /boot/firmware")
+            raise ProvisionError("the boot partition is not mounted. Run: sudo mount /boot/firmware")
         loader = catalog.describe_loader(files.path("/boot")) or "no boot loader was found"
         return Preparation(
             [], [f"no Raspberry Pi boot partition, so the kernel command line stays as it is: {loader}"]
@@ -140,9 +143,10 @@ def _plan_firmware(files: SystemFiles, features: Collection[str] | None) -> Prep
 
 
 def _activations(files: SystemFiles, steps: Sequence[Step]) -> list[tuple[str, ...]]:
-    """Return the systemctl calls that activate the parts that `steps` change.
+    """Return the systemctl calls that make the file changes in `steps` take effect.
 
-    There are none in a container, without systemd, or for another machine's file system.
+    The list is empty inside a container, on a machine without systemd, and when `files` belongs to another
+    machine.
     """
     if (
         files.root != Path("/")

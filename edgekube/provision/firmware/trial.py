@@ -38,7 +38,10 @@ KERNEL_WATCHDOG_SECONDS = 180
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of the most recent trial, stored in edgekube/trial.json on the boot partition."""
+    """The state of the most recent trial boot of an operating system update.
+
+    It is stored in edgekube/trial.json on the boot partition.
+    """
 
     slot: Literal["slot-a", "slot-b"]
     state: Literal["pending", "good", "bad"] = "pending"
@@ -49,7 +52,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Decision(enum.Enum):
-    """The action to take at boot while a trial is pending."""
+    """The action to take at boot while an operating system update is still being tested."""
 
     ATTEMPT = enum.auto()
     CHECK_HEALTH = enum.auto()
@@ -58,10 +61,10 @@ class Decision(enum.Enum):
 
 
 def decide(trial: Trial, *, default_slot: str, cmdline: str) -> Decision:
-    """Decide how to continue a pending trial during this boot.
+    """Decide what this boot does about a pending trial boot of an operating system update.
 
     Args:
-        default_slot: The slot that config.txt selects.
+        default_slot: The boot slot (a directory with a kernel and its files) that config.txt selects.
         cmdline: The command line of the running kernel.
     """
     if default_slot == trial.slot:
@@ -74,7 +77,10 @@ def decide(trial: Trial, *, default_slot: str, cmdline: str) -> Decision:
 
 
 def load(boot: Path) -> Trial | None:
-    """Return the most recent trial, or None if there is none or its file is damaged."""
+    """Return the state of the most recent trial boot of an operating system update.
+
+    Return None if there was no trial boot or if its state file is damaged.
+    """
     try:
         return msgspec.json.decode(content_of(_state_file(boot)) or b"", type=Trial)
     except msgspec.DecodeError:
@@ -82,28 +88,37 @@ def load(boot: Path) -> Trial | None:
 
 
 def is_pending(boot: Path) -> bool:
-    """Return whether a trial that edgekube started is still in progress."""
+    """Return whether edgekube is still testing an operating system update with a trial boot."""
     return f"# BEGIN {OWNER}" in text_of(boot / TRYBOOT)
 
 
 def default_slot(boot: Path) -> str:
-    """Return the slot that normal boots use, or "" if they use the partition's top directory."""
+    """Return the directory on the boot partition from which the board normally boots.
+
+    Return "" if it boots from the partition's top directory.
+    """
     block = block_of(text_of(boot / "config.txt"), OWNER)
     return next((slot for slot in SLOTS if f"os_prefix={slot}/" in block), "")
 
 
 def new_cmdline(boot: Path, source: Path) -> str:
-    """Return the kernel command line for the system in `source`, falling back to the default system's."""
+    """Return the kernel command line for the operating system update in `source`.
+
+    If `source` has no cmdline.txt, the command line of the system that boots by default is used.
+    """
     text = text_of(source / "cmdline.txt") or text_of(boot / default_slot(boot) / "cmdline.txt")
     return with_words(text, boot_files.needed_words())
 
 
 def plan_stage(boot: Path, source: Path, *, trial: Trial, watchdog: bool) -> list[Step]:
-    """Return the steps that copy a new system into the trial's slot and write tryboot.txt.
+    """Return the steps that stage an operating system update for a trial boot.
+
+    The steps copy the new system into the boot slot (directory) that `trial` names, and write tryboot.txt.
 
     Args:
         boot: The mount point of the boot partition.
-        source: The directory with the new system. Missing files are taken from the default system.
+        source: The directory with the new system. Missing files are taken from the system that boots by
+            default.
         watchdog: Whether systemd pings a watchdog, so that the firmware may arm it.
 
     Raises:
@@ -143,12 +158,15 @@ def plan_stage(boot: Path, source: Path, *, trial: Trial, watchdog: bool) -> lis
 
 
 def plan_state(boot: Path, trial: Trial) -> list[Step]:
-    """Return the step that saves the state of a trial."""
+    """Return the step that saves the state of an operating system update's trial boot."""
     return plan_file(_state_file(boot), msgspec.json.format(msgspec.json.encode(trial)) + b"\n")
 
 
 def plan_commit(boot: Path, trial: Trial) -> list[Step]:
-    """Return the steps that make the trial's slot the default. The first step is the commit point."""
+    """Return the steps that make a tested operating system update the default system.
+
+    The first step edits config.txt, which is the moment at which the update becomes permanent.
+    """
     return [
         *plan_edit(boot / "config.txt", lambda text: _with_slot(text, trial.slot)),
         *plan_state(boot, msgspec.structs.replace(trial, state="good")),
@@ -157,17 +175,20 @@ def plan_commit(boot: Path, trial: Trial) -> list[Step]:
 
 
 def plan_reject(boot: Path, trial: Trial, *, reason: str) -> list[Step]:
-    """Return the steps that mark a trial as failed, so that its system is not booted again.
+    """Return the steps that reject an operating system update, so that it is not booted again.
 
     Args:
-        reason: The reason to record, unless the trial already has one.
+        reason: The reason to record, unless `trial` already has a reason.
     """
     rejected = msgspec.structs.replace(trial, state="bad", reason=trial.reason or reason)
     return [*plan_state(boot, rejected), *plan_file(boot / TRYBOOT, None)]
 
 
 def plan_undo(boot: Path) -> list[Step]:
-    """Return the steps that remove both slots and boot from the partition's top directory again."""
+    """Return the steps that remove both A/B boot directories from the boot partition.
+
+    Afterward, the board boots from the partition's top directory again.
+    """
     steps = plan_file(boot / TRYBOOT, None) if is_pending(boot) else []
     steps += plan_edit(boot / "config.txt", lambda text: with_block(text, OWNER, ()))
     for slot in SLOTS:
@@ -183,7 +204,9 @@ def _check_layout(boot: Path) -> None:
             "this system has its own A/B updates (autoboot.txt or os_prefix=). Use that mechanism, "
             "such as piboot-try on Ubuntu"
         ): (boot / "autoboot.txt").exists() or any(line.startswith("os_prefix=") for line in others),
-        f"{boot / TRYBOOT} belongs to another program; remove it": (boot / TRYBOOT).exists()
+        f"{boot / TRYBOOT} belongs to another program; remove it before you start an A/B update": (
+            boot / TRYBOOT
+        ).exists()
         and not is_pending(boot),
         "config.txt sets cmdline= to a file other than cmdline.txt, which A/B updates do not support": any(
             line.startswith("cmdline=") and line != "cmdline=cmdline.txt" for line in others
@@ -206,7 +229,10 @@ def _named_files(boot: Path) -> set[str]:
 
 
 def _os_files(boot: Path, folder: Path) -> dict[str, Path]:
-    """Return the files of `folder` that `os_prefix` applies to."""
+    """Return the files in `folder` to which the config.txt setting `os_prefix` applies.
+
+    The result is keyed by the path relative to `folder`.
+    """
     found = {file for pattern in (*OS_FILES, *_named_files(boot)) for file in folder.glob(pattern)}
     return {
         each.relative_to(folder).as_posix(): each

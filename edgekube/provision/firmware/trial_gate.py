@@ -1,4 +1,7 @@
-"""Check the health of a trial boot, and plan what each boot does while a trial is pending."""
+"""Check the health of an operating system update during its trial boot.
+
+This module also computes the steps that each boot performs until the update is accepted or rejected.
+"""
 
 import subprocess
 import time
@@ -30,7 +33,7 @@ RESTARTS = (
 
 
 def plan_attempt(boot: Path, trial: Trial) -> list[Step]:
-    """Return the steps that reboot into the trial's system.
+    """Return the steps that reboot into the updated operating system for a trial boot.
 
     The attempt is counted on disk first, which prevents a boot loop.
     """
@@ -38,12 +41,12 @@ def plan_attempt(boot: Path, trial: Trial) -> list[Step]:
 
 
 def plan_resume(files: SystemFiles, boot: Path, *, health: Callable[[Trial], str]) -> list[Step]:
-    """Return the steps that continue a pending trial during this boot.
+    """Return the steps for this boot while an operating system update is being tested.
 
     Args:
         boot: The mount point of the boot partition.
         health: Returns a description of the problem, or "" if the system is healthy. It is called only when
-            the new system is running.
+            the updated system is running.
     """
     trial = trials.load(boot)
     is_pending = trials.is_pending(boot)
@@ -68,15 +71,15 @@ def plan_resume(files: SystemFiles, boot: Path, *, health: Callable[[Trial], str
 
 
 def await_health(trial: Trial, checks: Sequence[Sequence[str]], *, restarts: Sequence[str] = RESTARTS) -> str:
-    """Wait until all checks have passed continuously for the trial's settle time.
+    """Wait until all health checks have passed continuously for `trial.settle_seconds`.
 
     Args:
         checks: The commands that must succeed.
-        restarts: A command whose output changes when a service restarts. A change resets the settle time,
-            because a crash-looping service is active most of the time.
+        restarts: A command whose output changes when a service restarts. A change restarts the wait, because
+            a crash-looping service is active most of the time and could pass the checks.
 
     Returns:
-        "" on success, or the last problem if the trial's timeout expires.
+        "" on success, or the last problem if `trial.timeout_seconds` expires.
     """
     deadline = time.monotonic() + trial.timeout_seconds
     healthy_since = 0.0

@@ -43,7 +43,7 @@ class Wifi:
         return cls(ssid, country.upper(), key.hex())
 
     def access_point(self) -> dict[str, Any]:
-        """Return the network's entry for netplan's `access-points`."""
+        """Return the Wi-Fi network's entry for netplan's `access-points`."""
         return {self.ssid: {"password": self.key} if self.key else {}}
 
     def keyfile(self) -> str:

@@ -5,7 +5,7 @@ from functools import partial
 
 
 class ClientSlots:
-    """A pool of `limit` task slots that is shared fairly between clients.
+    """A pool of `limit` slots for DNS query tasks, which is shared fairly between DNS clients.
 
     When the pool is full, a client takes the oldest slot of the client that has the most tasks.
     """
@@ -15,10 +15,10 @@ class ClientSlots:
         self._tasks: dict[str, dict[asyncio.Task[None], None]] = {}
 
     def make_room(self, client: str) -> bool:
-        """Return whether the client with this IP address may start another task.
+        """Return whether the DNS client with this IP address may start another query task.
 
-        If the pool is full and another client has more tasks, the oldest task of the busiest client is
-        canceled.
+        If all task slots are taken and another client has more tasks, the oldest task of the busiest client
+        is canceled to free a slot.
         """
         if self._free:
             return True
@@ -31,7 +31,7 @@ class ClientSlots:
         return True
 
     def add(self, client: str, task: asyncio.Task[None]) -> None:
-        """Occupy a slot for the client until the task finishes."""
+        """Count a query task against a DNS client's share of the task slots until it finishes."""
         self._free -= 1
         self._tasks.setdefault(client, {})[task] = None
         task.add_done_callback(partial(self._forget, client))

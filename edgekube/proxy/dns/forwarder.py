@@ -71,11 +71,11 @@ class Forwarder:
 
     @property
     def available(self) -> bool:
-        """Whether any upstream server is configured."""
+        """Whether any upstream DNS server is configured."""
         return bool(self._upstreams)
 
     def cached_response(self, query: bytes) -> bytes | None:
-        """Return the cached response to a query, with its TTLs reduced by its age.
+        """Return the cached response to a DNS query, with its TTLs reduced by the time in the cache.
 
         Returns:
             The response in wire format, or None if it is not cached or has expired.
@@ -94,7 +94,9 @@ class Forwarder:
         return query[:2] + bytes(body)
 
     def stale(self, query: bytes) -> bytes | None:
-        """Return a cached response even if it has expired, for use during an outage (RFC 8767).
+        """Return a cached DNS response even if it has expired (RFC 8767).
+
+        Use this while the upstream DNS servers are unavailable.
 
         Returns:
             The response in wire format, or None if it is not cached or is too old.
@@ -111,10 +113,10 @@ class Forwarder:
         return query[:2] + bytes(body)
 
     async def resolve(self, query: bytes, *, tcp: bool = False) -> bytes | None:
-        """Resolve a query from the cache or through the upstream servers.
+        """Resolve a DNS query from the response cache or through the upstream DNS servers.
 
         Returns:
-            The response in wire format. If the servers fail, this is a stale response where one is cached.
+            The response in wire format. If the servers fail, an expired response is returned if it is cached.
             None means that no server responded and nothing is cached.
         """
         cached = self.cached_response(query)
@@ -162,7 +164,10 @@ class Forwarder:
     async def _exchange(
         self, query: bytes, server: ServerAddress, *, tcp: bool, timeout_seconds: float
     ) -> bytes | None:
-        """Send a query to one server and return its response, or None on an error or timeout."""
+        """Send a DNS query to one upstream server and return its response.
+
+        Return None on an error or a timeout.
+        """
         # A random ID, a new source port and random letter case make the response hard to spoof.
         try:
             sent = secrets.token_bytes(2) + randomize_case(query[2:], secrets.randbits(256))
@@ -187,10 +192,10 @@ class Forwarder:
 
 
 def randomize_case(body: bytes, bits: int) -> bytes:
-    """Randomize the letter case of the name in a query (draft-vixie-dnsext-dns0x20).
+    """Randomize the letter case of the name in a DNS query (draft-vixie-dnsext-dns0x20).
 
     Args:
-        body: The query without its message ID.
+        body: The DNS query without its message ID.
         bits: Random bits. Each bit decides whether the case of one letter is flipped.
     """
     _name, end = read_name(b"\0\0" + body, 12)
@@ -204,7 +209,7 @@ def randomize_case(body: bytes, bits: int) -> bytes:
 
 
 def _restore_case(answer: bytes, query: bytes) -> bytes:
-    """Return the response with the name in the letter case that the client used."""
+    """Return the DNS response with the name in the letter case that the client's query used."""
     if answer[4:6] == b"\0\0":
         return answer
     _name, end = read_name(query, 12)
@@ -212,7 +217,10 @@ def _restore_case(answer: bytes, query: bytes) -> bytes:
 
 
 async def _query_udp(query: bytes, server: ServerAddress) -> bytes | None:
-    """Send a query over UDP. Return None if the response may be spoofed and TCP must be used."""
+    """Send a DNS query over UDP and return the response.
+
+    Return None if the response may be spoofed, in which case the query must be repeated over TCP.
+    """
     loop = asyncio.get_running_loop()
     family = socket_family(server[0])
     with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
@@ -226,7 +234,10 @@ async def _query_udp(query: bytes, server: ServerAddress) -> bytes | None:
 
 
 def _has_same_case(query: bytes, answer: bytes) -> bool:
-    """Return whether the response kept the letter case of the query. Some old servers do not."""
+    """Return whether a DNS response kept the letter case of the queried name.
+
+    Some old DNS servers change the case.
+    """
     _name, end = read_name(query, 12)
     return answer[4:6] == b"\0\0" or answer[12:end] == query[12:end]
 
@@ -245,7 +256,7 @@ async def _query_tcp(query: bytes, server: ServerAddress) -> bytes:
 
 
 def _is_response_to(query: bytes, answer: bytes) -> bool:
-    """Return whether the response has the same ID and question as the query."""
+    """Return whether a DNS response has the same ID and question as the DNS query."""
     if len(answer) < 12 or answer[:2] != query[:2] or not answer[2] & 0x80:
         return False
     try:
@@ -260,7 +271,7 @@ def _is_response_to(query: bytes, answer: bytes) -> bool:
 
 
 def _cache_entry(answer: bytes, now: float) -> _Entry | None:
-    """Build the cache entry for a response, or return None if it must not be cached.
+    """Build the cache entry for a DNS response, or return None if it must not be cached.
 
     Failures and truncated or malformed responses are not cached.
     """

@@ -54,7 +54,10 @@ class MalformedMessage(EdgekubeError):
 
 
 class Record(NamedTuple):
-    """A resource record of class IN. `ttl` is in seconds, and `data` is the RDATA in wire format."""
+    """A DNS resource record of class IN.
+
+    `ttl` is in seconds, and `data` is the RDATA in wire format.
+    """
 
     name: Name
     type: int
@@ -115,13 +118,13 @@ def parse_query(data: bytes) -> Query:
         raise MalformedMessage("the message is shorter than a DNS header")
     message_id, flags, questions, answers, authority, additional = _HEADER.unpack_from(data)
     if flags & _RESPONSE:
-        raise MalformedMessage("the message is a response, not a query")
+        raise MalformedMessage("the DNS message is a response, not a query")
     recursion = bool(flags & _RECURSION)
     if flags & _OPCODE:
         return _invalid_query(message_id, ResponseCode.NOTIMP, recursion=recursion)
     try:
         if questions != 1:
-            raise MalformedMessage(f"expected 1 question, got {questions}")  # noqa: TRY301 - handled below as FORMERR
+            raise MalformedMessage(f"expected 1 question in the DNS query, got {questions}")  # noqa: TRY301 - handled below as FORMERR
         name, offset = read_name(data, 12)
         kind, klass = struct.unpack_from(">HH", data, offset)
         question = data[12 : offset + 4]
@@ -139,9 +142,14 @@ def _invalid_query(message_id: bytes, code: ResponseCode, *, recursion: bool) ->
 
 
 def _edns(data: bytes, offset: int, records: int) -> tuple[bool, int, int]:
-    """Find the OPT record and return whether it exists, the UDP size and the EDNS version."""
+    """Find the EDNS OPT record of a DNS query.
+
+    Returns:
+        Whether the record exists, the size limit for a UDP response in bytes, and the EDNS version. The limit
+        is the size that the client advertises, but at least 512 and at most `_MAX_UDP_BYTES`.
+    """
     if records > _MAX_QUERY_RECORDS:
-        raise MalformedMessage(f"the query has too many records ({records})")
+        raise MalformedMessage(f"the DNS query has too many records ({records})")
     for found in read_records(data, offset, records):
         if found.type == Type.OPT:
             return True, max(512, min(found.klass, _MAX_UDP_BYTES)), found.ttl >> 16 & 0xFF
@@ -149,10 +157,10 @@ def _edns(data: bytes, offset: int, records: int) -> tuple[bool, int, int]:
 
 
 def read_name(data: bytes, offset: int) -> tuple[Name, int]:
-    """Read a name that may be compressed, and return it with the offset of the next field.
+    """Read a DNS name that may be compressed, and return it with the offset of the next field.
 
     Raises:
-        MalformedMessage: The name is invalid or extends past the end of the message.
+        MalformedMessage: The name is invalid or extends past the end of the DNS message.
     """
     labels: list[str] = []
     after = -1
@@ -163,11 +171,11 @@ def read_name(data: bytes, offset: int) -> tuple[Name, int]:
         size = data[offset]
         if size >= 0xC0:
             if offset + 1 >= len(data):
-                raise MalformedMessage("a compression pointer is truncated")
+                raise MalformedMessage("a compression pointer in a DNS name is truncated")
             target = (size & 0x3F) << 8 | data[offset + 1]
             if target >= offset:
                 # Pointers may only point backward, which ensures that this loop terminates.
-                raise MalformedMessage("a compression pointer does not point backward")
+                raise MalformedMessage("a compression pointer in a DNS name does not point backward")
             pointers += 1
             if pointers > _MAX_POINTERS:
                 raise MalformedMessage("a DNS name has too many compression pointers")
@@ -187,7 +195,7 @@ def read_name(data: bytes, offset: int) -> tuple[Name, int]:
 
 
 class RecordLocation(NamedTuple):
-    """A record in a message. `ttl_at` and `data_at` are the offsets of its TTL and its RDATA."""
+    """A record in a DNS message. `ttl_at` and `data_at` are the offsets of its TTL and its RDATA."""
 
     name: Name
     type: int
@@ -199,7 +207,7 @@ class RecordLocation(NamedTuple):
 
 
 def read_records(data: bytes, offset: int, count: int) -> Iterable[RecordLocation]:
-    """Yield the records of a message.
+    """Yield the resource records of a DNS message.
 
     Args:
         data: The whole message in wire format.
@@ -212,22 +220,22 @@ def read_records(data: bytes, offset: int, count: int) -> Iterable[RecordLocatio
     for _number in range(count):
         name, offset = read_name(data, offset)
         if offset + 10 > len(data):
-            raise MalformedMessage("a record header is truncated")
+            raise MalformedMessage("a DNS record header is truncated")
         kind, klass, ttl, size = _FIXED.unpack_from(data, offset)
         if offset + 10 + size > len(data):
-            raise MalformedMessage("a record extends past the end of the message")
+            raise MalformedMessage("a DNS record extends past the end of the message")
         yield RecordLocation(name, kind, klass, ttl, offset + 4, offset + 10, size)
         offset += 10 + size
 
 
 def pack_name(name: Name) -> bytes:
-    """Encode a name in wire format without compression."""
+    """Encode a DNS name in wire format without compression."""
     return b"".join(bytes([len(label)]) + label.encode("latin-1") for label in name) + b"\0"
 
 
 @dataclass(slots=True)
 class _NameCompressor:
-    """The name compression table, which maps name suffixes to offsets in the message."""
+    """The table for DNS name compression, which maps name suffixes to offsets in the message."""
 
     offsets: dict[Name, int] = field(default_factory=dict)
 
@@ -245,10 +253,10 @@ class _NameCompressor:
 
 
 def build(query: Query, answer: Answer, *, limit: int, recursion_available: bool = False) -> bytes:
-    """Encode a response in wire format.
+    """Encode a DNS response in wire format.
 
     Args:
-        query: The query to respond to.
+        query: The DNS query to respond to.
         answer: The response code and the records.
         limit: The maximum size in bytes. Additional records are dropped first. If the response is still too
             large, it is truncated and the TC flag is set.

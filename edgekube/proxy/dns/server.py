@@ -101,10 +101,10 @@ class DnsServer:
         self._group: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
-        """Serve queries until canceled.
+        """Serve DNS queries until canceled.
 
         Raises:
-            DnsError: An address is already in use.
+            DnsError: A listening address is already in use.
         """
         if not self._subscribed:
             self._subscribed = True
@@ -128,7 +128,7 @@ class DnsServer:
                 await loop.create_future()
 
     def set_upstreams(self, upstreams: Sequence[str]) -> None:
-        """Replace the default upstream servers, which are used if the ConfigMap lists none."""
+        """Replace the default upstream DNS servers, which apply if the DNS ConfigMap lists none."""
         self._upstreams.set_defaults([parse_server_address(text) for text in upstreams])
         self._answers.clear()
 
@@ -162,7 +162,7 @@ class DnsServer:
                     return
 
     def _handle_datagram(self, data: bytes, listener: socket.socket, client: ServerAddress) -> None:
-        """Respond to a UDP query immediately, or start a task that resolves it."""
+        """Respond to a DNS query over UDP immediately, or start a task that resolves the query."""
         try:
             query = parse_query(data)
         except MalformedMessage:
@@ -189,7 +189,12 @@ class DnsServer:
         _send(listener, await self._resolve_remotely(data, query, alias, tcp=False), client)
 
     def _resolve_locally(self, query: Query) -> Answer | Alias | None:
-        """Resolve a query from local data. None or an Alias needs the upstream servers or the hub."""
+        """Resolve a DNS query from the node's local data.
+
+        Returns:
+            An Answer if the local data is sufficient. An Alias if the upstream servers must resolve the
+            alias's target. None if the query must be forwarded or must wait for a Service's endpoints.
+        """
         refusal = self._refusal(query)
         if refusal is not None:
             return Answer(refusal, authoritative=False)
@@ -229,7 +234,7 @@ class DnsServer:
         return self._cache.services.synced.is_set() and self._cache.endpoint_slices.synced.is_set()
 
     def _is_cacheable(self, query: Query, answer: Answer) -> bool:
-        """Return whether the response may be cached and sent again unchanged."""
+        """Return whether a DNS response may be cached and sent again unchanged."""
         if query.code is not ResponseCode.NOERROR or not self._synced():
             return False
         if len(self._answers) >= _MAX_CACHED_RESPONSES:
@@ -251,9 +256,10 @@ class DnsServer:
         )
 
     async def _resolve_remotely(self, data: bytes, query: Query, alias: Alias | None, *, tcp: bool) -> bytes:
-        """Resolve a query that must wait for the upstream servers or for a Service's endpoints.
+        """Resolve a DNS query that must wait for the upstream servers or for a Service's endpoints.
 
-        For an alias, the upstream records of its target are appended to the CNAME record.
+        For an ExternalName Service (`alias`), the response is its CNAME record followed by the upstream
+        records of the target.
         """
         limit = _MAX_TCP_BYTES if tcp else query.size
         if alias is None and self._usage is not None and self._zone.owns(query.name):
@@ -288,7 +294,7 @@ class DnsServer:
         self._connections.add(client, task)
 
     async def _serve_stream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Respond to the queries on one TCP connection in order (RFC 7766)."""
+        """Respond to the DNS queries on one TCP connection in order (RFC 7766)."""
         try:
             while True:
                 async with asyncio.timeout(_IDLE_TIMEOUT_SECONDS):
@@ -322,7 +328,7 @@ def _listen(address: str, port: int, kind: socket.SocketKind) -> socket.socket:
             sock.listen(128)
     except OSError as error:
         sock.close()
-        raise DnsError(f"cannot listen on {address} port {port}: {error.strerror}") from error
+        raise DnsError(f"the DNS server cannot listen on {address} port {port}: {error.strerror}") from error
     return sock
 
 
@@ -335,14 +341,15 @@ def _send(listener: socket.socket, data: bytes, client: ServerAddress) -> None:
 
 
 def _target_query(query: Query, alias: Alias) -> bytes:
-    """Build a query for the target of an alias."""
+    """Build a DNS query for the CNAME target of an ExternalName Service."""
     return struct.pack(">2sHHHHH", query.id, 0x100, 1, 0, 0, 0) + alias.record.data + query.question[-4:]
 
 
 def _addresses_in(answer: bytes, alias: Alias) -> list[DnsRecord] | None:
-    """Return the address records of a response, renamed to the target of the alias.
+    """Return the A and AAAA records of an upstream DNS response for an ExternalName Service.
 
-    Return None if the response reports a failure or is malformed.
+    Each record gets the CNAME's target as its name. Return None if the response reports a failure or is
+    malformed.
     """
     if answer[3] & 0xF not in {ResponseCode.NOERROR, ResponseCode.NXDOMAIN}:
         return None

@@ -35,7 +35,7 @@ class InvalidUpstreamConfig(EdgekubeError):
 
 @dataclass(frozen=True, slots=True)
 class UpstreamConfig:
-    """The parsed contents of the DNS ConfigMap."""
+    """The parsed contents of the ConfigMap that sets upstream DNS servers and stub domains."""
 
     stubs: Mapping[Name, tuple[ServerAddress, ...]] = field(default_factory=dict)
     servers: tuple[ServerAddress, ...] = ()
@@ -54,7 +54,9 @@ def parse_server_address(text: str) -> ServerAddress:
     except ValueError as error:
         raise InvalidUpstreamConfig(f"{text!r} is not an IP address with an optional port") from error
     if not 0 < server[1] < 65536:
-        raise InvalidUpstreamConfig(f"{text!r}: the port must be between 1 and 65535")
+        raise InvalidUpstreamConfig(
+            f"invalid DNS server address {text!r}: the port must be between 1 and 65535"
+        )
     return server
 
 
@@ -69,7 +71,7 @@ def _split(text: str) -> tuple[str, str]:
 
 
 def parse_config(data: Mapping[str, str]) -> UpstreamConfig:
-    """Parse the data of the DNS ConfigMap.
+    """Parse the data of the ConfigMap that sets upstream DNS servers and stub domains.
 
     Raises:
         InvalidUpstreamConfig: A value is invalid.
@@ -105,7 +107,7 @@ def _domain(text: str) -> Name:
 
 
 class Upstreams:
-    """The forwarders for the stub domains and for all other names.
+    """The DNS forwarders: one for each stub domain, and a default for all other names.
 
     Queries are never forwarded to `own`, the addresses of this DNS server.
     """
@@ -127,7 +129,7 @@ class Upstreams:
         return self._default_forwarder
 
     def set_defaults(self, servers: Sequence[ServerAddress]) -> None:
-        """Replace the default servers, which are used if the ConfigMap lists none."""
+        """Replace the default upstream DNS servers, which apply if the DNS ConfigMap lists none."""
         self._defaults = tuple(servers)
         if not self._desired.servers:
             self._default_forwarder = self._forwarder(self._defaults)
@@ -135,7 +137,7 @@ class Upstreams:
     def config_changed(self, old: core_v1.ConfigMap | None, new: core_v1.ConfigMap | None) -> bool:
         """Apply a change of the DNS ConfigMap, and return whether the upstream servers changed.
 
-        Other ConfigMaps and invalid contents are ignored.
+        Changes of other ConfigMaps are ignored, and so is a DNS ConfigMap with invalid contents.
         """
         meta = (new or old or core_v1.ConfigMap()).metadata
         if Key(meta.namespace, meta.name) != DNS_CONFIG:

@@ -51,7 +51,7 @@ class Zone:
         """A counter of changes. When it increases, cached responses may be out of date."""
 
     def service_changed(self, old: core_v1.Service | None, new: core_v1.Service | None) -> None:
-        """Update the index after a Service was added, changed or deleted."""
+        """Update the DNS zone's index of Services after a Service was added, changed or deleted."""
         if old is not None and self._services.pop(key_of(old), None) is not None:
             remaining = self._namespaces[old.metadata.namespace] - 1
             self._namespaces[old.metadata.namespace] = remaining
@@ -65,7 +65,7 @@ class Zone:
     def slice_changed(
         self, old: discovery_v1.EndpointSlice | None, new: discovery_v1.EndpointSlice | None
     ) -> None:
-        """Update the index after an EndpointSlice was added, changed or deleted."""
+        """Update the DNS zone's index after an EndpointSlice was added, changed or deleted."""
         if old is not None and (service := service_key(old)) is not None:
             slices = self._slices.get(service, {})
             slices.pop(key_of(old), None)
@@ -80,7 +80,7 @@ class Zone:
         self._reverse = None
 
     def owns(self, name: Name) -> bool:
-        """Return whether the name is in the cluster domain."""
+        """Return whether the DNS name is in the cluster domain."""
         return name[-len(self.domain) :] == self.domain
 
     def service_of(self, name: Name) -> Key | None:
@@ -102,7 +102,7 @@ class Zone:
         )
 
     def answer(self, name: Name, kind: int) -> Answer | Alias | None:
-        """Resolve a name and record type. Return None if the query must be forwarded upstream."""
+        """Resolve a DNS name and record type. Return None if the query must be forwarded upstream."""
         if not self.owns(name):
             return self._reverse_answer(name, kind)
         found = self._find(name[: -len(self.domain)], name)
@@ -116,7 +116,10 @@ class Zone:
         return Answer(answers=matching, additional=list(self._glue(name, matching)))
 
     def _find(self, labels: Name, name: Name) -> Records | Alias | None:
-        """Return all records of a name, [] if it only has subdomains, or None if it does not exist."""
+        """Return all DNS records of a name.
+
+        Return [] if the name has subdomains but no records, and None if the name does not exist.
+        """
         if not labels:
             return [self._soa(), Record(name, Type.NS, TTL, pack_name(self._server()))]
         kind = labels[-1]
@@ -160,7 +163,11 @@ class Zone:
     def _subdomain_records(
         self, key: Key, service: core_v1.Service, label: str, name: Name
     ) -> Records | None:
-        """Return the records one label below a Service, such as `_tcp` or a headless endpoint."""
+        """Return the DNS records of a name that is one label below a Service's name.
+
+        The label is a protocol such as `_tcp`, or the host name of a headless Service's endpoint. Return None
+        if the name does not exist.
+        """
         if label.startswith("_"):
             return [] if any(_protocol(port) == label for port in service.spec.ports) else None
         if _cluster_ips(service):
@@ -194,7 +201,10 @@ class Zone:
         ]
 
     def _glue(self, name: Name, records: Iterable[Record]) -> Iterator[Record]:
-        """Yield the address records of the SRV targets, reading the Service's endpoints only once."""
+        """Yield the A and AAAA records for the target names of the SRV records in `records`.
+
+        The Service's endpoints are read only once.
+        """
         targets = dict.fromkeys(_unpack(record.data[6:]) for record in records if record.type == Type.SRV)
         if not targets or (key := self._named_service(name)) is None:
             return
@@ -206,7 +216,7 @@ class Zone:
             yield from _addresses(target, dict.fromkeys(addresses.get(target, ())))
 
     def _endpoints(self, key: Key) -> Iterator[tuple[str, str]]:
-        """Yield the host label and the address of each ready endpoint."""
+        """Yield the DNS host label and the address of each ready endpoint of a Service."""
         for item in self._slices.get(key, {}).values():
             for endpoint in item.endpoints:
                 if is_ready(endpoint):

@@ -39,11 +39,11 @@ class NetworkPolicyEnforcer:
         batch_seconds: float = 0.1,
         check_seconds: float = 30.0,
     ) -> None:
-        """Create the enforcer.
+        """Create the NetworkPolicy enforcer.
 
         Args:
             cache: The node's copy of the cluster state.
-            rules: The backend that programs the rules.
+            rules: The backend that programs the packet filter rules into the kernel.
             network: A function that waits until the pod network is ready and returns it.
             node_name: The name of this node.
             cluster_cidrs: The pod CIDRs of the whole cluster.
@@ -70,7 +70,10 @@ class NetworkPolicyEnforcer:
         self._controller = Controller("policies", self)
 
     async def run(self) -> None:
-        """Program all rules once the cache is synced, then apply changes until canceled."""
+        """Program the packet filter rules of all NetworkPolicies, then apply changes until canceled.
+
+        This first waits until the node's copy of the cluster state is synced.
+        """
         cache = self._cache
         for source in (cache.policies, cache.pods, cache.namespaces, cache.peer_slices):
             source.subscribe(lambda _old, _new: self.schedule_sync())
@@ -79,7 +82,7 @@ class NetworkPolicyEnforcer:
         await self._controller.run()
 
     def schedule_sync(self) -> None:
-        """Schedule a comparison of the desired and the programmed policies."""
+        """Schedule a comparison of the desired NetworkPolicy rules with those in the kernel."""
         self._stale = True
         wait = self._last_sync_at + self._batch_seconds - asyncio.get_running_loop().time()
         if wait > 0:
@@ -88,16 +91,16 @@ class NetworkPolicyEnforcer:
             self._controller.queue.add(_KEY)
 
     def rules_changed(self) -> None:
-        """Schedule a check that the rules are intact, because a program changed nftables."""
+        """Schedule a check that the NetworkPolicy rules are intact, after nftables has changed."""
         self._last_check_at = float("-inf")
         self._controller.queue.add_after(_KEY, _SETTLE_SECONDS)
 
     async def open_network(self) -> PodNetwork:
-        """Return a pod network whose `attach` enforces the policies before it returns."""
+        """Return a pod network whose `attach` method enforces NetworkPolicies before it returns."""
         return PolicyEnforcingPodNetwork(await self._network(), self)
 
     async def enforce(self) -> None:
-        """Program the difference between the desired and the programmed policies.
+        """Update the kernel's packet filter rules to match the desired NetworkPolicies.
 
         Raises:
             NetworkError: The rules cannot be written.
@@ -119,7 +122,9 @@ class NetworkPolicyEnforcer:
                 raise
 
     async def reconcile(self, key: str) -> float:
-        """Apply pending changes, and rewrite all rules if they are damaged or unknown.
+        """Apply pending NetworkPolicy changes to the packet filter rules in the kernel.
+
+        All rules are rewritten if another program has changed them or if their state is unknown.
 
         Returns:
             The number of seconds until the next call.
@@ -171,9 +176,9 @@ class NetworkPolicyEnforcer:
     def _block_deleted_pods(
         self, desired: DesiredPolicies, attached: Sequence[Attachment]
     ) -> DesiredPolicies:
-        """Block new connections for isolated pods that were force-deleted.
+        """Block new connections for force-deleted pods that a NetworkPolicy had isolated.
 
-        Such pods still run, but no policy selects them anymore.
+        Such pods still run, but no policy selects them anymore, so they would otherwise lose their isolation.
         """
         local_pods = (
             (item.uid, IsolatedPod(direction, address))
@@ -189,10 +194,10 @@ class NetworkPolicyEnforcer:
         return replace(desired, isolated={**desired.isolated, **closed})
 
     async def admit(self) -> None:
-        """Enforce the policies for a newly attached pod.
+        """Enforce the NetworkPolicies for a pod that was just attached to the pod network.
 
         Raises:
-            NetworkError: Policies exist and their rules cannot be written.
+            NetworkError: Policies exist and their packet filter rules cannot be written.
         """
         try:
             await self.enforce()
@@ -204,7 +209,7 @@ class NetworkPolicyEnforcer:
 
 
 class PolicyEnforcingPodNetwork:
-    """A PodNetwork that enforces a pod's policies before its containers can start."""
+    """A PodNetwork that enforces a pod's NetworkPolicies before its containers can start."""
 
     def __init__(self, network: PodNetwork, policies: NetworkPolicyEnforcer) -> None:
         self._network = network
@@ -223,7 +228,7 @@ class PolicyEnforcingPodNetwork:
         bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
     ) -> Attachment:
-        """Attach the pod to the network and enforce its policies.
+        """Attach the pod to the network and enforce its NetworkPolicies.
 
         Args:
             uid: The UID of the pod.
@@ -242,12 +247,12 @@ class PolicyEnforcingPodNetwork:
         return attachment
 
     async def detach(self, uid: str) -> None:
-        """Detach the pod from the network and schedule the removal of its rules."""
+        """Detach the pod from the network and schedule the removal of its NetworkPolicy rules."""
         await self._network.detach(uid)
         self._policies.schedule_sync()
 
     async def list(self) -> Sequence[Attachment]:
-        """Return the attachments of all pods that have an address."""
+        """Return the network attachments of all pods that have an IP address."""
         return await self._network.list()
 
     async def traffic(self, uid: str) -> TrafficCounters:

@@ -44,7 +44,7 @@ _Local = tuple[core_v1.Pod, tuple[str, ...]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PolicyInputs:
-    """The cluster state that the policy rules of a node depend on."""
+    """The cluster state that a node's NetworkPolicy rules depend on."""
 
     node_name: str
     cluster_cidrs: tuple[str, ...]
@@ -61,7 +61,7 @@ class PolicyInputs:
 
 @dataclass(slots=True)
 class _Draft:
-    """The intermediate state from which `DesiredPolicies` is built."""
+    """The intermediate state from which a node's NetworkPolicy rules are built."""
 
     inputs: PolicyInputs
     local: list[_Local]
@@ -77,7 +77,7 @@ class _Draft:
 
 
 def plan_policies(inputs: PolicyInputs) -> DesiredPolicies:
-    """Return the policies to enforce on the node, with their selectors resolved."""
+    """Return the NetworkPolicies to enforce on the node, with selectors resolved to addresses."""
     slices_by_query: dict[str, list[PeerSlice]] = {}
     for piece in inputs.slices:
         slices_by_query.setdefault(piece.query, []).append(piece)
@@ -114,7 +114,10 @@ def _by_label(local: Iterable[_Local]) -> dict[tuple[str, str], list[_Local]]:
 def _selected(
     policies: Iterable[networking_v1.NetworkPolicy], local: Iterable[_Local]
 ) -> Iterator[tuple[networking_v1.NetworkPolicy, list[_Local]]]:
-    """Yield each policy that selects local pods, together with those pods, sorted by name."""
+    """Yield each NetworkPolicy that selects pods on this node, together with those pods.
+
+    The policies are sorted by namespace and name.
+    """
     by_key = {key_of(policy): policy for policy in policies}
     index: SelectorIndex[Key] = SelectorIndex()
     for key, policy in by_key.items():
@@ -148,7 +151,7 @@ def _add(draft: _Draft, policy: networking_v1.NetworkPolicy, selected: Collectio
 
 
 def _add_deny_all(draft: _Draft, policy: networking_v1.NetworkPolicy, selected: Collection[_Local]) -> None:
-    """Isolate the pods that a policy selects, without allowing any traffic."""
+    """Isolate the pods that a NetworkPolicy selects, without allowing any traffic."""
     for direction, restricted in zip(
         (Direction.INGRESS, Direction.EGRESS), policy_directions(policy), strict=True
     ):
@@ -166,7 +169,10 @@ def _isolate(draft: _Draft, policy: Policy, selected: Iterable[_Local]) -> None:
 def _ingress_rules(
     draft: _Draft, namespace: str, rule: PolicyRule, selected: Collection[_Local]
 ) -> Iterator[AllowRule]:
-    """Yield the allow rules for an ingress rule. Named ports refer to the selected pods."""
+    """Yield the packet filter's allow rules for a NetworkPolicy ingress rule.
+
+    Named ports are resolved on the pods that the policy selects.
+    """
     port_sets = tuple(_local_port_set(draft, namespace, port, selected) for port in rule.named_ports)
     peers, cidrs = _peers(draft, rule)
     if rule.any_peer or peers or cidrs:
@@ -180,9 +186,10 @@ def _ingress_rules(
 
 
 def _egress_rules(draft: _Draft, rule: PolicyRule) -> Iterator[AllowRule]:
-    """Yield the allow rules for an egress rule.
+    """Yield the packet filter's allow rules for a NetworkPolicy egress rule.
 
-    Named ports refer to the peer pods, so a port set also identifies the peers.
+    A named port is resolved on the destination pods, which yields a set of addresses and ports. That set
+    already restricts the destinations, so its rule needs no separate list of peer pods.
     """
     if rule.numbered_ports or not rule.named_ports:
         peers, cidrs = _peers(draft, rule)
@@ -211,7 +218,11 @@ def _local_port_set(
     port: networking_v1.NetworkPolicyPort,
     selected: Iterable[_Local],
 ) -> str:
-    """Resolve a named port on the selected pods, and return the name of the port set."""
+    """Resolve a NetworkPolicy's named port on the local pods that the policy selects.
+
+    Returns:
+        The name of the resulting set of addresses and ports in `draft.port_sets`.
+    """
     protocol = port.protocol or "TCP"
     name = f"{namespace}/{protocol.lower()}/{port.port}"
     found = frozenset(
@@ -226,7 +237,7 @@ def _local_port_set(
 
 
 def _peers(draft: _Draft, rule: PolicyRule) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the names of the address sets and the CIDRs that a rule allows as peers."""
+    """Return the peers that a NetworkPolicy rule allows, as (address set names, CIDRs)."""
     cidrs = [cidr for block in rule.ip_blocks for cidr in block_cidrs(block)]
     names: list[str] = []
     for query in rule.queries:
@@ -242,7 +253,11 @@ def _peers(draft: _Draft, rule: PolicyRule) -> tuple[tuple[str, ...], tuple[str,
 
 
 def _peer_port_set(draft: _Draft, query: PeerQuery) -> str:
-    """Resolve a named port on the peers of a query, and return the name of the port set."""
+    """Resolve a named port on the pods that a NetworkPolicy peer selector matches.
+
+    Returns:
+        The name of the resulting set of addresses and ports in `draft.port_sets`.
+    """
     name = query.name
     if name not in draft.port_sets:
         transport = Transport[query.protocol]
@@ -254,9 +269,10 @@ def _peer_port_set(draft: _Draft, query: PeerQuery) -> str:
 
 
 def _resolve_query(draft: _Draft, query: PeerQuery) -> Iterator[tuple[str, int]]:
-    """Yield the address and port of each pod that matches a query.
+    """Yield the address and port of each pod that a NetworkPolicy peer selector matches.
 
-    Pods on other nodes come from the peer slices. Pods on this node come from local state.
+    Pods on other nodes come from the PeerSlices that the server computes. Pods on this node are matched
+    locally.
     """
     for peer_slice in draft.slices_by_query.get(query.name, ()):
         for node, ports in peer_slice.peers.items():

@@ -31,7 +31,10 @@ def plan_localhost_ports(service: core_v1.Service) -> dict[int, tuple[str, int]]
 
 
 class LocalhostNodePorts:
-    """The controller that listens on 127.0.0.1 for each node port. Its keys are port numbers."""
+    """The controller that listens on 127.0.0.1 for each node port.
+
+    Its work queue is keyed by port number.
+    """
 
     def __init__(self, cache: ClusterCache) -> None:
         self._cache = cache
@@ -43,7 +46,7 @@ class LocalhostNodePorts:
         self._relays = PortRelays(self._connect, max_clients=CONNECTIONS_PER_PORT)
 
     async def run(self) -> None:
-        """Watch Services and relay their node ports until canceled."""
+        """Watch Services and relay connections to their node ports on 127.0.0.1 until canceled."""
         controller = Controller("localhost-node-ports", self)
         self._cache.services.subscribe(self._service_changed)
         controller.watch(self._cache.services, plan_localhost_ports)
@@ -51,7 +54,11 @@ class LocalhostNodePorts:
             await controller.run()
 
     async def reconcile(self, port: int) -> float | None:
-        """Open or close one port. Return the seconds until the next attempt if it cannot be opened."""
+        """Open or close the listener for one node port on 127.0.0.1.
+
+        Returns:
+            The seconds until the next attempt if the port cannot be opened, otherwise None.
+        """
         if not self._targets.get(port):
             await self._relays.stop(port)
         elif port not in self._relays.ports:

@@ -1,7 +1,8 @@
-"""Publish the ports of a sandboxed cluster on a host address, like `docker run --publish`.
+"""Publish a local cluster's ports on a host address, like `docker run --publish`.
 
-The host has no route into a sandbox. For each node port, load balancer port and Ingress port, this controller
-listens on the host and relays connections to a node.
+`edgekube up` runs the cluster in its own network namespace, to which the host has no route. For each node
+port, load balancer port and Ingress port, this controller therefore listens on the host and relays
+connections to a node.
 """
 
 import contextlib
@@ -39,7 +40,7 @@ class HostPort(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PortTarget:
-    """The destination of the connections to a host port."""
+    """The addresses inside a local cluster to which a host port's connections are relayed."""
 
     upstreams: tuple[tuple[str, int], ...]
     """IP addresses and ports inside the sandbox, in the order in which they are tried."""
@@ -99,11 +100,12 @@ def _service_ports(
 
 
 class PortPublisher:
-    """Keeps the host's listening sockets in line with the cluster's Services and Ingresses.
+    """Opens and closes listening sockets on the host to match the Services and Ingresses.
 
     Args:
         address: The IP address of the host on which the ports are opened.
-        sandbox_socket: Creates a socket of an address family and a type inside the sandbox.
+        sandbox_socket: Creates a socket inside the network namespace in which `edgekube up` runs the cluster.
+            It takes an address family and a socket type.
         fixed_ports: Ports that are always published, such as that of the dashboard.
     """
 
@@ -130,7 +132,7 @@ class PortPublisher:
         self._failed: set[HostPort] = set()
 
     async def run(self) -> None:
-        """Publish ports until the task is canceled."""
+        """Publish the local cluster's ports on the host until the task is canceled."""
         controller: Controller[str] = Controller("published-ports", self)
         controller.watch(self._services, lambda _: [_ALL_PORTS])
         controller.watch(self._ingresses, lambda _: [_ALL_PORTS])
@@ -140,7 +142,11 @@ class PortPublisher:
             await controller.run()
 
     async def reconcile(self, key: str) -> float | None:
-        """Open and close ports. Return the seconds until the next attempt if a port could not be opened."""
+        """Open and close the host's listening ports to match the Services and Ingresses.
+
+        Returns:
+            The seconds until the next attempt if a port could not be opened, otherwise None.
+        """
         del key
         planned = plan_published_ports(self._services, self._ingresses, nodes=self._nodes)
         self._targets = {**planned, **self._fixed_ports}

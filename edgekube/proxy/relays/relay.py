@@ -40,7 +40,7 @@ class PortRelays(Generic[K]):
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Own the relay tasks for the duration of the block, and close all listeners afterward."""
+        """Allow relay tasks to run during the `async with` block, and close all listeners after it."""
         try:
             async with self._group:
                 yield
@@ -50,7 +50,7 @@ class PortRelays(Generic[K]):
 
     @property
     def ports(self) -> KeysView[K]:
-        """The keys of the open listeners."""
+        """The keys that identify the open listening sockets, as passed to `start`."""
         return self._relays.keys()
 
     def start(self, port: K, listener: socket.socket) -> None:
@@ -60,7 +60,7 @@ class PortRelays(Generic[K]):
         self._relays[port] = (listener, self._group.create_task(work))
 
     async def stop(self, port: K) -> None:
-        """Close a listener and its connections. Do nothing if it is not open."""
+        """Close a listening socket and its relayed connections. Do nothing if it is not open."""
         if port in self._relays:
             listener, task = self._relays.pop(port)
             with listener:
@@ -113,7 +113,7 @@ async def relay_tcp(listener: socket.socket, connect: Connect, *, max_clients: i
             try:
                 client, _ = await loop.sock_accept(listener)
             except OSError as error:
-                log.warning("cannot accept a connection: %s", error)
+                log.warning("the TCP relay cannot accept a connection: %s", error)
                 free_slots.release()
                 await asyncio.sleep(ACCEPT_RETRY_SECONDS)
             else:

@@ -1,7 +1,8 @@
-"""Find nftables chains of other programs that drop pod traffic.
+"""Find nftables chains that belong to other programs and drop pod traffic.
 
-Each chain is evaluated against sample packets. A chain is reported only if it certainly drops a packet. A
-rule with an unsupported condition is assumed to possibly accept the packet.
+Each chain is evaluated against sample packets, and is reported only if it certainly drops one of them. If a
+rule has a condition that this module cannot evaluate, the rule might accept the packet, so the drop is not
+certain.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -30,7 +31,7 @@ class SamplePacket:
 
 @dataclass(frozen=True, slots=True)
 class BlockingChain:
-    """A base chain that drops sample packets."""
+    """An nftables base chain that would drop pod traffic, as determined with sample packets."""
 
     family: str
     table: str
@@ -106,7 +107,7 @@ _PORT = 34567
 
 
 def find_blocking_chains(chains: Sequence[Chain], packets: Iterable[SamplePacket]) -> list[BlockingChain]:
-    """Return the base chains that certainly drop at least one of the packets."""
+    """Return the nftables base chains that certainly drop at least one of the packets."""
     packets = tuple(packets)
     found = []
     for chain in chains:
@@ -128,7 +129,10 @@ def find_blocking_chains(chains: Sequence[Chain], packets: Iterable[SamplePacket
 
 
 class _ChainResult(Enum):
-    """The result of evaluating a chain for a packet. `MAY_ACCEPT` includes uncertain cases."""
+    """The result of evaluating an nftables chain for a packet.
+
+    `MAY_ACCEPT` means that the chain accepts the packet, or that the outcome cannot be determined.
+    """
 
     MAY_ACCEPT = 1
     DROPPED = 2
@@ -175,7 +179,7 @@ _VERDICT_RESULTS = {
 
 
 def _rule_matches(rule: Rule, fields: Mapping[Field, bytes]) -> bool | None:
-    """Return whether a packet matches all conditions of a rule, or None if that is unknown."""
+    """Return whether a packet matches all conditions of an nftables rule, or None if unknown."""
     results = [_field_matches(test, fields) for test in rule.matches]
     if False in results:
         return False

@@ -26,7 +26,11 @@ FOREIGN_RULES_DROP = "ForeignRulesDropPodTraffic"
 
 
 def is_conntrack_full(flows: ConntrackUsage, *, was_full: bool) -> bool:
-    """Return whether the conntrack table is so full that connections will soon be dropped."""
+    """Return whether the conntrack table is so full that connections will soon be dropped.
+
+    `was_full` is the previous result. If it is true, a lower threshold applies, so that the result does not
+    flap.
+    """
     return flows.entries >= flows.limit * (RECOVERED_RATIO if was_full else FULL_RATIO)
 
 
@@ -63,7 +67,7 @@ class NetworkProblemDetector:
         self._reported: frozenset[str] = frozenset()
 
     async def run(self) -> None:
-        """Run the checks periodically until canceled."""
+        """Check the conntrack table and other programs' firewall rules periodically until canceled."""
         try:
             while True:
                 await self.check_once()
@@ -72,7 +76,7 @@ class NetworkProblemDetector:
             self._foreign.close()
 
     async def check_once(self) -> None:
-        """Run all checks once and report new problems."""
+        """Check the conntrack table and other programs' firewall rules, and report new problems."""
         for part in (self._check_conntrack, self._check_foreign_rules):
             try:
                 await part()

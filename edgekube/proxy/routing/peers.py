@@ -16,14 +16,14 @@ from edgekube.network.base import Peer
 
 @dataclass(frozen=True, slots=True)
 class CidrConflict:
-    """A conflict in which the pod CIDR of the node `loser` overlaps that of the older node `owner`."""
+    """An overlap between the pod CIDRs of two nodes. `owner` is older, and `loser` is newer."""
 
     loser: str
     owner: str
     cidr: str
 
     def __str__(self) -> str:
-        """Describe the conflict and its remedy for an event."""
+        """Return an event message that describes the pod CIDR conflict and how to resolve it."""
         return (
             f"pod CIDR {self.cidr} of node {self.loser} is in use by the older node "
             f"{self.owner}, so no node routes to {self.loser}. Delete the Node object "
@@ -33,7 +33,7 @@ class CidrConflict:
 
 @dataclass(frozen=True, slots=True)
 class PeerTable:
-    """The peers by node name, this node's address in its Node object, and any CIDR conflicts."""
+    """The other nodes by name, this node's own IP address, and any overlaps between pod CIDRs."""
 
     peers: Mapping[str, Peer] = field(default_factory=dict)
     own: str = ""
@@ -41,9 +41,9 @@ class PeerTable:
 
 
 def plan_peers(nodes: Iterable[core_v1.Node], node_name: str) -> PeerTable:
-    """Return the other nodes that have a pod CIDR and an internal address.
+    """Return the other nodes that have a pod CIDR and an InternalIP address.
 
-    Peers are identified by their IPv4 address, unless this node has only an IPv6 pod CIDR.
+    Each node's IPv4 address is used as its address, unless this node has only an IPv6 pod CIDR.
     """
     found = sorted(nodes, key=_age)
     networks = {node.metadata.name: _NodeNetwork.of(node) for node in found}
@@ -68,7 +68,7 @@ def plan_peers(nodes: Iterable[core_v1.Node], node_name: str) -> PeerTable:
 
 @dataclass(frozen=True, slots=True)
 class _NodeNetwork:
-    """The addresses and pod CIDRs of a node for each IP family. A missing value is ""."""
+    """A node's IP address and pod CIDR in each IP family. A missing value is ""."""
 
     address: str
     address6: str
@@ -102,7 +102,11 @@ def _first(kind: Callable[[str], object], texts: Iterable[str]) -> str:
 
 
 def _assign_cidrs(claims: Iterable[tuple[str, str]]) -> tuple[Mapping[str, str], tuple[CidrConflict, ...]]:
-    """Assign each CIDR to the first node that claims it, and return the conflicts as well."""
+    """Assign each pod CIDR to the first node that claims it, given (node name, CIDR) pairs.
+
+    Returns:
+        The assigned CIDRs by node name, and the conflicts with later, overlapping claims.
+    """
     taken: list[tuple[int, int, str]] = []
     owners: dict[str, str] = {}
     conflicts: list[CidrConflict] = []

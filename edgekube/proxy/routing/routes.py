@@ -59,7 +59,10 @@ class NodeRoutes:
         self._controller = Controller("node-routes", self)
 
     async def run(self) -> None:
-        """Update the routes on Node changes and kernel notifications until canceled."""
+        """Update the routes to other nodes' pods until canceled.
+
+        Node changes and kernel notifications trigger the updates.
+        """
         self._controller.watch(self._cache.nodes, lambda _node: [_KEY])
         async with asyncio.TaskGroup() as group:
             group.create_task(self._controller.run(), name="node-routes")
@@ -67,11 +70,11 @@ class NodeRoutes:
                 group.create_task(self._watch_addresses(self._host), name="host-addresses")
 
     def rules_changed(self) -> None:
-        """Schedule the repair of missing packet rules, because a program changed nftables."""
+        """Schedule the repair of missing routing-related nftables rules, after nftables has changed."""
         self._controller.queue.add_after(_KEY, _DEBOUNCE_SECONDS)
 
     def resync(self) -> None:
-        """Schedule a rewrite of all routes, even if no Node has changed."""
+        """Schedule a rewrite of all routes to other nodes' pods, even if no Node has changed."""
         self._programmed = None
         self._controller.queue.add(_KEY)
 
@@ -82,7 +85,7 @@ class NodeRoutes:
             self.resync()
 
     async def reconcile(self, key: str) -> float:
-        """Program all routes if the nodes or the kernel state have changed.
+        """Program all routes to other nodes' pods if the nodes or the kernel state have changed.
 
         Returns:
             The number of seconds until the next call, which is shorter if a route failed.

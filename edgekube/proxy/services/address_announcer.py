@@ -1,4 +1,7 @@
-"""Announce the load balancer addresses that the cloud controller assigned to this node."""
+"""Announce with ARP and NDP the load balancer addresses that are assigned to this node.
+
+The cloud controller assigns the addresses.
+"""
 
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1
@@ -11,7 +14,7 @@ _KEY = "addresses"
 
 
 def announced_addresses(service: core_v1.Service, node_name: str) -> tuple[str, ...]:
-    """Return the load balancer addresses of a Service that this node must announce."""
+    """Return a Service's load balancer addresses that this node must announce with ARP or NDP."""
     if (
         service.spec.type != "LoadBalancer"
         or service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION) != node_name
@@ -23,7 +26,10 @@ def announced_addresses(service: core_v1.Service, node_name: str) -> tuple[str, 
 
 
 class ServiceAddressAnnouncer:
-    """The controller that passes this node's load balancer addresses to an `AddressAnnouncer`."""
+    """The controller that announces this node's load balancer addresses with ARP and NDP.
+
+    It passes the addresses to an `AddressAnnouncer`, which sends the packets.
+    """
 
     def __init__(self, cache: ClusterCache, announcer: AddressAnnouncer, node_name: str) -> None:
         self._cache = cache
@@ -33,7 +39,7 @@ class ServiceAddressAnnouncer:
         self._last: frozenset[str] | None = None
 
     async def run(self) -> None:
-        """Watch Services and update the announced addresses until canceled."""
+        """Watch Services and announce their load balancer addresses by ARP and NDP, until canceled."""
         self._controller.watch(self._cache.services, self._keys)
         self._controller.queue.add(_KEY)
         await self._controller.run()
@@ -42,7 +48,7 @@ class ServiceAddressAnnouncer:
         return [_KEY] if announced_addresses(service, self._node_name) else []
 
     async def reconcile(self, key: str) -> None:
-        """Update the announced addresses if they changed."""
+        """Update the load balancer addresses that this node announces with ARP and NDP, if changed."""
         del key
         desired = frozenset(
             address

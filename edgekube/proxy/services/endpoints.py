@@ -27,16 +27,16 @@ class IPFamily(Enum):
 
     @property
     def any_address(self) -> str:
-        """The unspecified address, which stands for all addresses of the node."""
+        """The unspecified address (0.0.0.0 or ::), which stands for all addresses of the node."""
         return ANY_IPV6 if self is IPFamily.IPV6 else ANY_IPV4
 
     @property
     def network(self) -> type[IPv4Network] | type[IPv6Network]:
-        """The `ipaddress` class for CIDRs of this family."""
+        """The `ipaddress` class for CIDRs of this IP family."""
         return IPv6Network if self is IPFamily.IPV6 else IPv4Network
 
     def of(self, addresses: Iterable[str]) -> list[str]:
-        """Return the addresses that belong to this family, in canonical form."""
+        """Return the addresses that belong to this IP family, in canonical form."""
         parse = IPv6Address if self is IPFamily.IPV6 else IPv4Address
         found = []
         for address in addresses:
@@ -53,7 +53,7 @@ FAMILIES = tuple(IPFamily)
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One address of an endpoint that can be selected."""
+    """One endpoint address that may be selected to receive a Service's connections."""
 
     backend: Backend
     ready: bool
@@ -67,7 +67,7 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class PortEndpoints:
-    """The selected endpoints of one Service port."""
+    """The endpoints of one Service port that receive new connections from this node."""
 
     cluster: tuple[Backend, ...]
     """The endpoints for the traffic policy Cluster."""
@@ -92,7 +92,8 @@ def select_endpoints(
         node_name: The name of this node.
         zone: The zone of this node, or "" if it has none.
         reachability: Which other nodes this node can reach.
-        prefers_site: Whether to prefer endpoints at this node's site after the topology hints are applied.
+        prefers_site: Whether to prefer endpoints on nodes that this node reaches without a tunnel. Topology
+            hints are applied first.
     """
     candidates = [
         each
@@ -121,7 +122,7 @@ def unreachable_nodes(slices: Slices, reachability: Reachability) -> dict[str, s
 
 
 def _avoiding(candidates: Sequence[Candidate], nodes: Collection[str]) -> Sequence[Candidate]:
-    """Return the candidates that are not on `nodes`, or all candidates if none would remain."""
+    """Return the endpoints that are not on `nodes`, or all endpoints if none would remain."""
     return [candidate for candidate in candidates if candidate.node not in nodes] or candidates
 
 
@@ -130,9 +131,9 @@ def _ready(candidates: Sequence[Candidate]) -> Sequence[Candidate]:
 
 
 def _by_hints(ready: Sequence[Candidate], node_name: str, zone: str) -> Sequence[Candidate]:
-    """Return the endpoints that are hinted for this node, or otherwise for its zone.
+    """Return the endpoints whose topology hints name this node, or else those for its zone.
 
-    Return all endpoints if hints are missing or match neither.
+    Return all endpoints if the hints are missing or match neither the node nor the zone.
     """
     for hints_of, name in ((_nodes, node_name), (_zones, zone)):
         if name and all(hints_of(candidate) for candidate in ready):
@@ -173,9 +174,9 @@ def _candidates(slices: Slices, port: core_v1.ServicePort, node_name: str) -> It
 
 
 def _target_port(item: discovery_v1.EndpointSlice, port: core_v1.ServicePort) -> int | None:
-    """Return the target port that a slice lists for a Service port, or None if it lists none.
+    """Return the target port that an EndpointSlice lists for a Service port, or None.
 
-    Named target ports are already resolved in the slice.
+    Named target ports are already resolved in the EndpointSlice.
     """
     for candidate in item.ports:
         if candidate.name == port.name and (candidate.protocol or "TCP") == (port.protocol or "TCP"):

@@ -37,7 +37,7 @@ _MAX_CONNECTIONS = 64
 
 @dataclass(frozen=True, slots=True)
 class ServiceHealthCheck:
-    """The health check of one Service."""
+    """The health check that a Service serves on its healthCheckNodePort."""
 
     service: Key
     port: int
@@ -118,12 +118,12 @@ class HealthCheckServer:
         status_port: int = 0,
         hosts: Sequence[str] = (),
     ) -> None:
-        """Create the server.
+        """Create the HTTP server for health checks.
 
         Args:
-            own: The health state of the proxy itself.
-            own_port: The port that serves `own`, or 0 to disable it.
-            status_port: The loopback port that serves `STATUS_PAGES`, or 0 to disable it.
+            own: The health state of the service proxy itself.
+            own_port: The port on which the service proxy's own health is served, or 0 to disable it.
+            status_port: The loopback port of the kube-proxy-compatible status pages, or 0 to disable it.
             hosts: The addresses to listen on. The default is all addresses of the node.
         """
         self._own = own
@@ -136,7 +136,7 @@ class HealthCheckServer:
         self._clients = FairConnectionLimit(_MAX_CONNECTIONS)
 
     def put(self, service: Key, check: ServiceHealthCheck | None) -> None:
-        """Set or remove the health check of a Service."""
+        """Set the healthCheckNodePort health check of a Service, or remove it if `check` is None."""
         old = self._checks.pop(service, None)
         if check is not None:
             self._checks[service] = check
@@ -145,11 +145,14 @@ class HealthCheckServer:
 
     @property
     def ports(self) -> Mapping[int, ServiceHealthCheck]:
-        """The health checks by port. The API server never allocates a port twice."""
+        """The Services' health checks, keyed by port.
+
+        The keys are unique, because the API server never allocates a port twice.
+        """
         return {check.port: check for check in self._checks.values()}
 
     async def run(self) -> None:
-        """Serve health checks until canceled."""
+        """Serve the Services' healthCheckNodePort health checks until canceled."""
         try:
             while True:
                 self._changed.clear()
@@ -165,7 +168,7 @@ class HealthCheckServer:
             self._servers.clear()
 
     async def _listen(self) -> bool:
-        """Open and close listeners as needed. Return False if a port could not be opened."""
+        """Open and close the listening sockets for health checks. Return False if one cannot open."""
         desired = {port: str(check.service) for port, check in self.ports.items()}
         desired |= {port: "the proxy itself" for port in (self._own_port, self._status_port) if port}
         for port in self._servers.keys() - desired.keys():

@@ -1,4 +1,4 @@
-"""Plan the forwarding rules for the hostPorts of pods on this node.
+"""Compute the forwarding rules for the hostPorts of pods on this node.
 
 A hostPort forwards a port of the node to a pod and preserves the client's address.
 """
@@ -94,7 +94,7 @@ class NotifyingPodNetwork:
         self._on_change()
 
     async def list(self) -> Sequence[Attachment]:
-        """Return the attachments of all pods that have an address."""
+        """Return the network attachments of all pods that have an IP address."""
         return await self._network.list()
 
     async def traffic(self, uid: str) -> TrafficCounters:

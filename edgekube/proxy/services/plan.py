@@ -33,7 +33,7 @@ Rules = Mapping[Frontend, ForwardingRule]
 
 @dataclass(frozen=True, slots=True)
 class NodeContext:
-    """The properties of the node for which rules are planned."""
+    """The properties of a node that affect its Service forwarding rules."""
 
     node_name: str
     own_addresses: frozenset[str] = field(default=frozenset())
@@ -72,7 +72,7 @@ def plan_service(
 
 
 def plan_dns(addresses: Iterable[str]) -> Rules:
-    """Return the rules that redirect port 53 of the cluster DNS addresses to the local server."""
+    """Return the rules that redirect port 53 of the cluster DNS IPs to the node's DNS server."""
     return {
         Frontend(address, transport, 53): ForwardingRule(
             "kube-system/kube-dns", (Backend(address, DNS_LISTEN_PORT),)
@@ -126,7 +126,7 @@ def _plan_family(
 def _internal_rule(
     service: core_v1.Service, port: core_v1.ServicePort, endpoints: PortEndpoints
 ) -> ForwardingRule:
-    """Return the rule for the cluster IP."""
+    """Return the forwarding rule for one port of a Service's cluster IP."""
     local_only = service.spec.internal_traffic_policy == "Local"
     backends = endpoints.local if local_only else endpoints.cluster
     should_drop = bool(endpoints.cluster) and not backends
@@ -136,7 +136,7 @@ def _internal_rule(
 def _external_rule(
     service: core_v1.Service, port: core_v1.ServicePort, endpoints: PortEndpoints
 ) -> ForwardingRule:
-    """Return the rule for node ports, external IPs and load balancer addresses.
+    """Return the forwarding rule for node ports, external IPs and load balancer addresses.
 
     Pods and the node itself reach all endpoints, regardless of the external traffic policy.
     """
@@ -159,7 +159,7 @@ def _base_rule(service: core_v1.Service, port: core_v1.ServicePort) -> Forwardin
 
 
 def _load_balancer_ips(service: core_v1.Service) -> Iterator[str]:
-    """Yield the load balancer addresses that this node forwards directly."""
+    """Yield a Service's load balancer IPs, except those with `ipMode: Proxy`."""
     status = service.status
     if service.spec.type == "LoadBalancer" and status.load_balancer is not None:
         # With `ipMode: Proxy`, packets must pass through the load balancer (KEP-1860).
@@ -193,7 +193,8 @@ def _affinity(spec: core_v1.ServiceSpec) -> int:
 class DesiredRules:
     """The desired forwarding rules of all Services.
 
-    If two Services claim the same frontend, the first by namespace and name gets it.
+    If two Services use the same address, protocol and port, the Service that sorts first by namespace and
+    name gets the rule.
     """
 
     def __init__(self) -> None:
@@ -201,9 +202,10 @@ class DesiredRules:
         self._claims: dict[Frontend, list[Key]] = {}
 
     def put(self, service: Key, rules: Rules) -> set[Frontend]:
-        """Replace the rules of a Service, and return the frontends that may have changed.
+        """Replace the forwarding rules of a Service. Empty rules remove the Service.
 
-        Pass empty rules to remove the Service.
+        Returns:
+            The frontends (address, protocol and port) whose rules may have changed.
         """
         old = self._services.pop(service, {})
         if rules:
@@ -222,12 +224,18 @@ class DesiredRules:
         }
 
     def get(self, frontend: Frontend) -> ForwardingRule | None:
-        """Return the desired rule of a frontend, or None if no Service claims it."""
+        """Return the desired forwarding rule for an address, protocol and port (`frontend`).
+
+        Return None if no Service uses that frontend.
+        """
         claims = self._claims.get(frontend)
         return self._services[claims[0]][frontend] if claims else None
 
     def owner_of(self, destination: Frontend) -> Key | None:
-        """Return the Service that a destination belongs to, by exact address or else by node port."""
+        """Return the Service that a connection's destination belongs to, or None.
+
+        The destination is matched by its exact address and port first, and then as a node port.
+        """
         family = IPFamily.IPV6 if ":" in destination.address else IPFamily.IPV4
         claims = self._claims.get(destination) or self._claims.get(
             destination._replace(address=family.any_address)
@@ -235,17 +243,17 @@ class DesiredRules:
         return claims[0] if claims else None
 
     def all(self) -> dict[Frontend, ForwardingRule]:
-        """Return all desired rules."""
+        """Return the desired forwarding rules of all Services."""
         return {frontend: self._services[claims[0]][frontend] for frontend, claims in self._claims.items()}
 
     def services(self) -> Collection[Key]:
-        """Return the Services that have rules."""
+        """Return the Services that have forwarding rules."""
         return self._services.keys()
 
 
 @dataclass(frozen=True, slots=True)
 class RuleChange:
-    """The difference between programmed and desired rules."""
+    """The difference between the forwarding rules in the kernel and the desired rules."""
 
     put: Rules
     drop: Collection[Frontend]
@@ -255,12 +263,13 @@ class RuleChange:
 
 
 def plan_change(programmed: Rules, requested: DesiredRules, frontends: Iterable[Frontend]) -> RuleChange:
-    """Compare the programmed and the desired rules, and return the change to apply.
+    """Compare the forwarding rules in the kernel with the desired ones, and return the change.
 
     Args:
         programmed: The rules that are in the kernel.
         requested: The desired rules of all Services.
-        frontends: The frontends to compare. All others are assumed to be unchanged.
+        frontends: The frontends (address, protocol and port) to compare. All others are assumed to be
+            unchanged.
     """
     put: dict[Frontend, ForwardingRule] = {}
     drop: list[Frontend] = []

@@ -56,20 +56,20 @@ class ServiceProxy:
         guard: PortGuard | None = None,
         usage: ServiceUsage | None = None,
     ) -> None:
-        """Create the proxy.
+        """Create the service proxy.
 
         Args:
             cache: The node's copy of the cluster state.
-            rules: The backend that programs the rules.
+            rules: The backend that programs the forwarding rules into the kernel.
             node_name: The name of this node.
-            network: A function that waits until the pod network is ready and returns it. Pods that are
-                attached through `open_network` get their hostPorts programmed.
+            network: A function that waits until the pod network is ready and returns it. The `open_network`
+                method wraps that network so that the hostPorts of attached pods are programmed.
             own_addresses: The Service addresses that the node serves itself, such as the DNS address.
             batch_seconds: The minimum time between two updates of the rules.
             check_seconds: The time between checks that the rules are intact.
             health_port: The port of the proxy's health endpoint, or 0 to disable it.
-            status_port: The loopback port of kube-proxy's status pages, or 0 to disable it.
-            guard: Prevents forwarding of reserved ports.
+            status_port: The loopback port of the kube-proxy-compatible status pages, or 0 to disable it.
+            guard: Prevents forwarding of ports that the cluster's machines need themselves.
             usage: The tracker of the Services that this node uses.
         """
         self._cache = cache
@@ -103,7 +103,10 @@ class ServiceProxy:
         self._controller = Controller("service-proxy", self)
 
     async def run(self) -> None:
-        """Program all rules once the caches are synced, then apply changes until canceled."""
+        """Program all forwarding rules, then apply changes until canceled.
+
+        This first waits until the node's copy of the cluster state is synced.
+        """
         self._cache.services.subscribe(self._service_changed)
         self._cache.endpoint_slices.subscribe(self._slice_changed)
         self._cache.nodes.subscribe(self._node_changed)
@@ -148,7 +151,7 @@ class ServiceProxy:
         await self._controller.run()
 
     def rules_changed(self) -> None:
-        """Schedule a check that the rules are intact, because a program changed nftables."""
+        """Schedule a check that the forwarding rules are intact, after nftables has changed."""
         self._last_check_at = float("-inf")
         self._controller.queue.add_after(_KEY, _SETTLE_SECONDS)
 
@@ -177,7 +180,7 @@ class ServiceProxy:
                 self._update_machine_addresses()
 
     def _node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        """Plan all Services again if this node's zone or any node's addresses have changed."""
+        """Compute all forwarding rules again if this node's zone or any node's addresses changed."""
         addresses = [node_addresses(node) if node is not None else None for node in (old, new)]
         if addresses[0] != addresses[1]:
             self._update_machine_addresses()
@@ -227,7 +230,9 @@ class ServiceProxy:
             self._controller.queue.add(_KEY)
 
     async def reconcile(self, key: str) -> float:
-        """Apply pending changes, and rewrite all rules if they are damaged or unknown.
+        """Apply pending Service changes to the forwarding rules in the kernel.
+
+        All rules are rewritten if another program has changed them or if their state is unknown.
 
         Returns:
             The number of seconds until the next call.
@@ -260,7 +265,11 @@ class ServiceProxy:
         return self._check_seconds
 
     def _plan(self) -> set[Frontend]:
-        """Plan the rules of all changed Services, and return the frontends that may have changed."""
+        """Compute the forwarding rules of all changed Services.
+
+        Returns:
+            The frontends (address, protocol and port) whose rules may have changed.
+        """
         frontends: set[Frontend] = set()
         while self._dirty:
             key = self._dirty.pop()
@@ -268,7 +277,7 @@ class ServiceProxy:
                 frontends |= self._plan_service(key)
             except Exception:
                 # An error in one Service must not affect the others. The Service keeps its current rules.
-                log.exception("cannot plan the forwarding rules of Service %s", key)
+                log.exception("cannot compute the forwarding rules of Service %s", key)
         return frontends
 
     def _plan_service(self, key: Key) -> set[Frontend]:
@@ -288,7 +297,11 @@ class ServiceProxy:
         return self._desired.put(key, self._guard.admit(key, rules, service))
 
     async def _plan_pods(self) -> set[Frontend]:
-        """Plan the hostPort rules if a pod has changed, and return the frontends that may have changed."""
+        """Compute the hostPort forwarding rules again if a pod has changed.
+
+        Returns:
+            The frontends (address, protocol and port) whose rules may have changed.
+        """
         if not self._pods_stale:
             return set()
         attached = await (await self._network()).list() if self._network is not None else ()
@@ -306,7 +319,7 @@ class ServiceProxy:
                 desired[key] = pod, plan_host_ports(pod, *pod_ips)
             except Exception:
                 # An error in one pod must not affect the others.
-                log.exception("cannot plan the hostPort rules of pod %s", key_of(pod))
+                log.exception("cannot compute the hostPort rules of pod %s", key_of(pod))
         frontends: set[Frontend] = set()
         for key in self._host_ports | desired.keys():
             owner, rules = desired.get(key, (None, {}))
@@ -317,7 +330,10 @@ class ServiceProxy:
     async def _apply_change(
         self, programmed: dict[Frontend, ForwardingRule], frontends: Iterable[Frontend]
     ) -> bool:
-        """Apply a change to the kernel and to `programmed`. Return False if the kernel rejects it."""
+        """Apply the forwarding rule changes for `frontends` to the kernel and to `programmed`.
+
+        Return False if the kernel rejects the changes.
+        """
         change = plan_change(programmed, self._desired, frontends)
         if not change:
             return True

@@ -1,7 +1,7 @@
-"""The kube-proxy health endpoint (port 10256), which load balancers use to select nodes (KEP-3836).
+"""The kube-proxy health endpoint (port 10256), which load balancers use to select nodes.
 
-`/livez` returns 503 while the rules are out of date. `/healthz` also returns 503 when the node is about to be
-deleted.
+`/livez` returns 503 while the proxy's packet rules are out of date. `/healthz` also returns 503 when the node
+is about to be deleted (KEP-3836).
 """
 
 import time
@@ -32,7 +32,7 @@ def is_node_eligible(node: core_v1.Node | None) -> bool:
 
 
 class ProxyHealth:
-    """The health state of the proxy, which depends on whether its packet rules are up to date."""
+    """The health of the service proxy, which depends on whether its packet rules are up to date."""
 
     def __init__(
         self, node: Callable[[], core_v1.Node | None], families: Sequence[str], *, clock: Clock = time.time
@@ -43,16 +43,19 @@ class ProxyHealth:
         self._updated = self._pending_since = 0.0
 
     def changed(self) -> None:
-        """Record that a change of the rules is pending."""
+        """Record that an update of the service proxy's packet rules is pending."""
         self._pending_since = self._pending_since or self._clock()
 
     def written(self) -> None:
-        """Record that the rules are up to date."""
+        """Record that the service proxy's packet rules are up to date."""
         self._updated = self._clock()
         self._pending_since = 0.0
 
     def page(self, path: str) -> tuple[int, dict[str, Any] | None]:
-        """Return the HTTP status code and the body for a path. The body is None for an unknown path."""
+        """Return the HTTP status code and body for a URL path of the service proxy's health endpoint.
+
+        The body is None for an unknown path.
+        """
         if path not in {"/healthz", "/livez"}:
             return 404, None
         now = self._clock()

@@ -1,4 +1,4 @@
-"""Decide which endpoints this node can reach, and which of them are at its own site.
+"""Decide which Service endpoints this node can reach, and which need no WireGuard tunnel.
 
 The functions in this module do no I/O.
 """
@@ -15,7 +15,10 @@ HOST_ADDRESS = (
 
 @dataclass(frozen=True, slots=True)
 class Reachability:
-    """The connectivity to other nodes. By default, all nodes are reachable and at this site."""
+    """Describes whether this node reaches each other node directly, by WireGuard, or not at all.
+
+    By default, all nodes are reached directly.
+    """
 
     remote: frozenset[str] = frozenset()
     """The names of the nodes at other sites, which are reached through the tunnel."""

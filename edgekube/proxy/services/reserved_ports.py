@@ -1,9 +1,9 @@
 """Prevent Services and hostPorts from taking over ports that the cluster's machines need.
 
-Other machines never forward connections to a server's address. Such a connection goes to the server, which
-decides whether to forward it.
+A node never applies forwarding rules to the address of a server on another machine. Such a connection reaches
+that server, whose own rules decide whether to forward it.
 
-On this node's own addresses, every port can be forwarded except those in `ReservedPorts`. Connections from
+On a node's own addresses, every port can be forwarded except those in `ReservedPorts`. Connections from
 outside are also not forwarded while a local program listens on the port. This protects sshd on any port (see
 `network.nftables.service_layout`).
 """
@@ -30,14 +30,20 @@ _ADDRESS_TYPES = {"InternalIP", "ExternalIP"}
 
 @dataclass(frozen=True, slots=True)
 class ReservedPorts:
-    """The ports that this node needs, its own addresses, and those of the servers and brokers."""
+    """The ports that Services must not take over on this node, and the related addresses.
+
+    `own` holds this node's addresses. `servers` holds those of the API servers and MQTT brokers.
+    """
 
     ports: frozenset[int] = MACHINE_PORTS
     own: frozenset[str] = frozenset()
     servers: frozenset[str] = frozenset()
 
     def __contains__(self, frontend: Frontend) -> bool:
-        """Return whether the frontend's port is reserved, regardless of its address."""
+        """Return whether the port of `frontend` is reserved on this node. Its address is not checked.
+
+        A frontend is the address, protocol and port on which a Service receives traffic.
+        """
         if frontend.transport is Transport.UDP:
             # UDP is used by neighbor probes, and by the relay on the broker's port number.
             return frontend.port in self.ports and frontend.port != SSH
@@ -45,7 +51,10 @@ class ReservedPorts:
 
 
 def plan_reserved_ports(node: core_v1.Node | None, servers: Collection[ServerPort]) -> ReservedPorts:
-    """Return the reserved ports of a node, given the cluster's API servers and brokers."""
+    """Return the node's ports that Services and hostPorts must not take over.
+
+    `servers` holds the address and port of each of the cluster's API servers and MQTT brokers.
+    """
     own = node_addresses(node) if node is not None else frozenset()
     # If the node's addresses are not known yet, it could be any of the servers.
     local_server_ports = {port for host, port in servers if not own or host in own or is_loopback(host)}
@@ -73,7 +82,11 @@ def server_ports(slices: Iterable[discovery_v1.EndpointSlice]) -> set[ServerPort
 def withhold_reserved(
     rules: Mapping[Frontend, ForwardingRule], reserved: ReservedPorts
 ) -> tuple[dict[Frontend, ForwardingRule], list[Frontend]]:
-    """Split forwarding rules into the allowed rules and the frontends that use a reserved port."""
+    """Separate the allowed forwarding rules from those that would take over a reserved port.
+
+    Returns:
+        The allowed rules, and the frontends (address, protocol and port) of the refused rules.
+    """
     allowed: dict[Frontend, ForwardingRule] = {}
     refused = []
     for frontend, rule in rules.items():
@@ -88,9 +101,10 @@ def withhold_reserved(
 
 
 class PortGuard:
-    """A filter that removes rules for reserved ports and reports each one in an event.
+    """Removes forwarding rules for ports that the cluster's machines need themselves.
 
-    `servers` lists the brokers, and any API servers that the `kubernetes` Service may not list.
+    Each refused port is reported in an event. `servers` lists the MQTT brokers, and any API servers that the
+    `kubernetes` Service might not list.
     """
 
     def __init__(
@@ -103,7 +117,10 @@ class PortGuard:
         self._refused: dict[Key, list[Frontend]] = {}
 
     def update(self, node: core_v1.Node | None, kubernetes: Iterable[discovery_v1.EndpointSlice]) -> bool:
-        """Update the node and API server addresses, and return whether the reservations changed."""
+        """Update the known addresses of this node and of the API servers.
+
+        Return whether the reserved ports or any of these addresses changed.
+        """
         before = self._reserved
         self._reserved = plan_reserved_ports(node, self._servers | server_ports(kubernetes))
         return self._reserved != before
@@ -111,12 +128,12 @@ class PortGuard:
     def admit(
         self, key: Key, rules: Mapping[Frontend, ForwardingRule], owner: core_v1.Service | core_v1.Pod | None
     ) -> dict[Frontend, ForwardingRule]:
-        """Return the allowed rules, and report newly refused ports.
+        """Return the forwarding rules that use no reserved port, and report newly refused ports.
 
         Args:
             key: Identifies the owner between calls, so that each port is reported only once.
             rules: The forwarding rules that the owner requests.
-            owner: The Service or pod that gets the event, or None if it was deleted.
+            owner: The Service or pod that gets the event about a refused port, or None if it was deleted.
         """
         allowed, refused = withhold_reserved(rules, self._reserved)
         before = self._refused.pop(key, [])

@@ -1,11 +1,11 @@
-"""Track which Services this node uses, so that the hub sends only the endpoints that it needs.
+"""Track which Services this node uses, so that it receives only the endpoints that it needs.
 
-The hub is the server component that talks to agents. For the overall design, see
+The endpoints come from the hub, the server component that talks to agents. For the overall design, see
 `edgekube.api.edge.endpoints_on_demand`.
 
-A DNS query or a connection counts as a use. The first use of an on-demand Service waits for its endpoints.
-The response to a query is delayed, and a connection proceeds with its next SYN. If the hub does not respond,
-the node uses the Service's endpoint sample, a subset of its endpoints.
+A DNS query or a connection counts as a use. If a Service's endpoints are sent on demand, its first use waits
+until they arrive. The DNS response is delayed, or the connection proceeds when the client retransmits its
+SYN. If the hub does not respond, the node uses the Service's endpoint sample, a subset of its endpoints.
 """
 
 import asyncio
@@ -44,15 +44,15 @@ _FILE = Key("", "")
 
 
 class UsageReporter(Protocol):
-    """The interface through which the used Services are reported to the hub."""
+    """The interface through which the node reports to the server which Services it uses."""
 
     @property
     def connected(self) -> bool:
-        """Whether the node is currently connected to a broker."""
+        """Whether the node is currently connected to a server's MQTT broker."""
         ...
 
     def used_services(self, services: Collection[Key] | None) -> None:
-        """Report the Services whose endpoints this node needs. None means all Services."""
+        """Report to the server which Services' endpoints this node needs. None means all Services."""
         ...
 
 
@@ -64,10 +64,11 @@ def needs_other_nodes(service: core_v1.Service) -> bool:
 
 
 class ServiceUsage:
-    """The tracker of the Services that this node uses.
+    """Tracks which Services this node uses, and saves their names in `file`.
 
-    It saves the used Services in `file`. While the node has only the endpoint sample of a Service, it adds
-    the sample to the cache's EndpointSlices.
+    For some Services, the server sends only a subset of the endpoints until the node uses the Service. While
+    the node has only that subset, this class adds the subset to the EndpointSlices in the node's copy of the
+    cluster state.
     """
 
     def __init__(self, cache: ClusterCache, reporter: UsageReporter, *, node_name: str, file: Path) -> None:
@@ -94,18 +95,24 @@ class ServiceUsage:
         cache.endpoint_subscriptions.subscribe(self._demand_changed)
 
     async def run(self) -> None:
-        """Time out waits and expire unused Services until canceled."""
+        """Run the timers for the Services that this node uses, until canceled.
+
+        The timers end waits for endpoints that do not arrive, and expire Services that are no longer used.
+        """
         for key in self._used:
             self._controller.queue.add(key)
         await self._controller.run()
 
     def use_all(self) -> None:
-        """Request the endpoints of all Services. Use this if connections cannot be observed."""
+        """Request the endpoints of all Services, instead of only those that this node uses.
+
+        Call this if the node cannot observe which Services receive connections.
+        """
         self._uses_all = True
         self._reporter.used_services(None)
 
     def use(self, key: Key) -> None:
-        """Record a use of a Service."""
+        """Record that this node used a Service, through a DNS query or a connection."""
         if not self._is_watched(key):
             return
         if self._is_held(key):
@@ -121,18 +128,25 @@ class ServiceUsage:
         self._notify(key)
 
     def is_ready(self, key: Key) -> bool:
-        """Return whether a used Service has its endpoints and its rules."""
+        """Return False while a Service that this node used still waits for its endpoints or its rules."""
         return key not in self._unwritten
 
     async def wait_ready(self, key: Key) -> None:
-        """Wait until `is_ready` is true, but at most slightly longer than `WAIT_SECONDS`."""
+        """Wait until this node has the endpoints of the Service `key` and has programmed its rules.
+
+        The wait ends after at most `WAIT_SECONDS` plus half a second.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS + 0.5):
                 await self._written.until(lambda: self.is_ready(key))
         self._unwritten.discard(key)
 
     def adjust(self, key: Key, rules: Rules) -> Rules:
-        """Adapt a Service's rules to drop packets while endpoints are awaited and to report uses."""
+        """Return a Service's forwarding rules, adapted if the server sends its endpoints on demand.
+
+        While the node waits for the Service's endpoints, the rules drop packets. While the node checks
+        whether the Service is in use, the rules report connections to it.
+        """
         if self._is_held(key):
             rules = {
                 frontend: replace(rule, backends=(), internal_backends=(), drop_without_backends=True)
@@ -143,12 +157,19 @@ class ServiceUsage:
         return rules
 
     def rules_written(self) -> None:
-        """Record that the kernel has all rules in the form that `adjust` currently returns."""
+        """Record that the service proxy has written all current forwarding rules to the kernel.
+
+        This includes the rules that the `adjust` method modified for Services whose endpoints are sent on
+        demand.
+        """
         self._unwritten = set(filter(self._is_held, self._unwritten))
         self._written.notify()
 
     async def reconcile(self, key: Key) -> float | None:
-        """Advance the timers of a used Service, or save the file if `key` is the file's key.
+        """Process the timers of a Service that this node uses, or save the list of such Services.
+
+        The timers end the wait for the Service's endpoints, and expire a Service that is no longer used. The
+        list is saved to disk if `key` is the special key `_FILE`.
 
         Returns:
             The number of seconds until the next call, or None if no call is needed.
@@ -221,4 +242,4 @@ def _save(file: Path, used: list[Key]) -> None:
     try:
         write_unsynced(file, msgspec.json.encode(used))
     except OSError as error:
-        log.warning("cannot write %s: %s", file, error.strerror)
+        log.warning("cannot write the list of Services that this node uses to %s: %s", file, error.strerror)

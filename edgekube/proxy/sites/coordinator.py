@@ -1,7 +1,7 @@
-"""Classify other nodes as neighbors or remote nodes, and update routes and Services to match.
+"""Classify other nodes as neighbors or remote nodes, and update routes and Services.
 
-Neighbors are reached directly. Remote nodes are at another site and are reached through the tunnel. See
-docs/sites.md.
+Neighbors are reached directly. Remote nodes are on another network and are reached through a WireGuard
+tunnel. See docs/sites.md.
 """
 
 import asyncio
@@ -23,7 +23,10 @@ from edgekube.proxy.sites.tunnel import TunnelAccess, TunnelLoop
 
 UNREACHABLE = "EndpointUnreachable"
 """The reason of the event. The event belongs to the Node, because a node cannot write to other namespaces."""
-OFFLINE = "these endpoints are at another site, and this node is not connected to the server"
+OFFLINE = (
+    "these endpoints are at another site (a network that this node cannot reach directly), and this "
+    "node is not connected to the server"
+)
 _REVIEW_SECONDS = 2.0
 _MAX_LISTED_NAMES = 3
 """The maximum number of nodes and of Services that an event lists by name."""
@@ -31,7 +34,7 @@ _MAX_LISTED_NAMES = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SiteEffects:
-    """The callbacks through which `Sites` affects the rest of the agent."""
+    """The callbacks through which the tracker of node reachability (`Sites`) affects the agent."""
 
     resync_routes: Callable[[], None]
     """Reprograms the routes after the set of neighbors has changed."""
@@ -42,7 +45,7 @@ class SiteEffects:
 
 
 class Sites:
-    """The connectivity from this node to all other nodes, either direct or through the tunnel."""
+    """Tracks how this node reaches each other node: directly or through the WireGuard tunnel."""
 
     def __init__(
         self,
@@ -68,22 +71,25 @@ class Sites:
         self._has_remote_nodes = asyncio.Event()
 
     async def run(self) -> None:
-        """Probe neighbors, run the tunnel and report unreachable endpoints until canceled."""
+        """Probe which nodes are directly reachable, and run the WireGuard tunnel, until canceled.
+
+        This also reports Service endpoints that are unreachable.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._prober.run(), name="neighbours")
             group.create_task(keep_running(self.tunnel.run, "tunnel"), name="tunnel")
             group.create_task(self._report_unreachable(), name="unreachable-endpoints")
 
     def set_peers(self, peers: Mapping[str, Peer], own: str, *, routed: Collection[str]) -> None:
-        """Replace the list of other nodes.
+        """Replace the list of other nodes whose reachability is tracked.
 
         Args:
             peers: All other nodes by name.
             own: The IP address of this node.
-            routed: The pod CIDRs that already have a route. See `NeighborTable.update`.
+            routed: The pod CIDRs that already have a route. Their nodes start as directly reachable.
 
         Raises:
-            NetworkError: The UDP port for probes cannot be opened.
+            NetworkError: The UDP port for reachability probes cannot be opened.
         """
         self._table.update(peers, own, routed=routed)
         self.peers = peers
@@ -94,7 +100,7 @@ class Sites:
         self._prober.bind(own if peers else "")
 
     def neighbors(self) -> Mapping[str, Peer]:
-        """Return the nodes that are reached directly."""
+        """Return the other nodes that this node reaches directly, without the WireGuard tunnel."""
         return {name: peer for name, peer in self.peers.items() if name not in self.remote_nodes}
 
     def set_connected(self, *, is_connected: bool) -> None:
@@ -108,7 +114,10 @@ class Sites:
                 self.tunnel.refresh()
 
     def trapped(self, destination: bytes, packet: bytes) -> None:
-        """Handle a packet for a pod that has no route, and open the tunnel if the pod is remote."""
+        """Handle a packet for a pod to which this node has no route.
+
+        If the pod's node cannot be reached directly, open the WireGuard tunnel to that node.
+        """
         node = self._node_of(destination)
         if node in self.remote_nodes and self.tunnel.state.demand(
             node, packet, now=asyncio.get_running_loop().time()
@@ -121,13 +130,13 @@ class Sites:
         return {node for problems in self._proxy.unreachable.values() for node in problems}
 
     def verify(self, nodes: Iterable[str]) -> None:
-        """Verify that these nodes are still neighbors."""
+        """Check that these nodes are still directly reachable, without the WireGuard tunnel."""
         if neighbors := set(nodes) - self.remote_nodes:
             self._table.verify(neighbors, asyncio.get_running_loop().time())
             self._prober.wake()
 
     def publish(self) -> None:
-        """Pass the current connectivity to the routes and the service proxy."""
+        """Notify the route controller and the service proxy of how each other node is reached."""
         if (remote_nodes := self._table.remote_nodes) != self.remote_nodes:
             self.remote_nodes = remote_nodes
             self._effects.resync_routes()
@@ -157,7 +166,11 @@ class Sites:
         return name if size == len(address) and address <= last else ""
 
     async def _report_unreachable(self) -> None:
-        """Report endpoints that stay unreachable, and release the connections that wait for them."""
+        """Record a warning event for Service endpoints that stay unreachable.
+
+        Pending connections to such an endpoint are detached from it, so that the client's next SYN goes to
+        another endpoint.
+        """
         loop = asyncio.get_running_loop()
         seen: set[tuple[str, Key, str]] = set()
         reported = seen
@@ -188,7 +201,10 @@ class Sites:
 
 
 def describe_unreachable(found: Collection[tuple[str, Key, str]]) -> Iterable[str]:
-    """Yield one event message per problem, given tuples of problem, Service and node."""
+    """Yield one event message for each reason why Service endpoints are unreachable.
+
+    `found` holds (problem, Service, node) tuples.
+    """
     for problem in sorted({each[0] for each in found}):
         services = _abbreviate({f"{key.namespace}/{key.name}" for why, key, _ in found if why == problem})
         nodes = _abbreviate({node for why, _, node in found if why == problem})

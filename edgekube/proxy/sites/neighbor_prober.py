@@ -1,4 +1,7 @@
-"""Send and receive the UDP probes of a `NeighborTable`."""
+"""Send and receive the UDP probes that test which other nodes are directly reachable.
+
+The results are kept in a `NeighborTable`.
+"""
 
 import asyncio
 import math
@@ -18,10 +21,10 @@ _PAUSE_SECONDS = 0.1
 
 
 class NeighborProber:
-    """The UDP socket and the loop that probe other nodes.
+    """Sends and receives the UDP probes that test which nodes are directly reachable.
 
-    `on_change` is called whenever the table may have changed. All nodes use the same port, so an outgoing
-    probe opens a stateful firewall for the peer's probes.
+    `on_change` is called whenever the results in `table` may have changed. All nodes use the same UDP port. A
+    stateful firewall that has seen an outgoing probe therefore also accepts the other node's probes.
     """
 
     def __init__(self, table: NeighborTable, on_change: Callable[[], None]) -> None:
@@ -31,9 +34,10 @@ class NeighborProber:
         self._wake = asyncio.Event()
 
     def bind(self, address: str) -> None:
-        """Bind the socket to an address of this node, or close it if the address is "".
+        """Bind the UDP socket for reachability probes to an address of this node.
 
-        The address does not have to be assigned to an interface yet.
+        If the address is "", close the socket instead. The address does not have to be assigned to an
+        interface yet.
 
         Raises:
             NetworkError: The port cannot be opened.
@@ -59,11 +63,11 @@ class NeighborProber:
         asyncio.get_running_loop().add_reader(udp, self._read, udp)
 
     def wake(self) -> None:
-        """Wake the loop so that it checks the table for due probes."""
+        """Wake the loop that sends reachability probes to other nodes, in case a probe is needed now."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Send probes until canceled."""
+        """Send UDP probes that test which nodes are directly reachable, until canceled."""
         loop = asyncio.get_running_loop()
         try:
             while True:

@@ -1,9 +1,9 @@
-"""Find the nodes that this node reaches directly, by probing their addresses.
+"""Find the neighbors of this node, which are the nodes that it reaches directly.
 
-An address alone does not identify a neighbor, because many sites use the same private addresses, such as
-192.168.1.10. A node is a neighbor if it answers a random challenge from its own address, with no NAT in
-between. Messages are authenticated with the probe keys in both Node objects, which hosts outside the cluster
-cannot read.
+An address alone does not identify a neighbor, because many separate networks use the same private addresses,
+such as 192.168.1.10. This node therefore sends a random challenge to each node's address. A node is a
+neighbor if it responds from that address, with no NAT in between. Messages are authenticated with keys that
+are stored in the two Node objects, which hosts outside the cluster cannot read.
 
 A datagram consists of a type byte, an 8-byte hash of the sender's name, an 8-byte challenge and a 16-byte
 MAC. Times are seconds on the monotonic clock. The code in this module does no I/O.
@@ -43,7 +43,10 @@ _BATCH = 32
 
 
 class Probe(NamedTuple):
-    """A probe datagram to send. `is_routed` is true if it may pass a router."""
+    """A UDP datagram that tests whether a node is directly reachable.
+
+    `is_routed` is true if the datagram may pass through a router.
+    """
 
     address: str
     data: bytes
@@ -63,7 +66,10 @@ class _Candidate:
 
 
 class NeighborTable:
-    """The probe state of all other nodes, as seen by the node `name` with the probe key `key`."""
+    """Tracks which other nodes respond to this node's UDP probes and so are directly reachable.
+
+    `name` is the name of this node, and `key` is its key for authenticating the probes.
+    """
 
     def __init__(self, name: str, key: str) -> None:
         self._name = name
@@ -74,15 +80,16 @@ class NeighborTable:
 
     @property
     def remote_nodes(self) -> frozenset[str]:
-        """The names of the nodes that do not respond to probes and are therefore remote.
+        """The names of the nodes that do not respond to UDP reachability probes.
 
-        Nodes that do not take part in probing are never included. They are classified by their addresses.
+        These nodes are not directly reachable. Nodes that do not take part in probing are never included.
+        Their reachability is derived from their IP addresses instead.
         """
         return frozenset(each.name for each in self._candidates.values() if not each.is_neighbor)
 
     @property
     def unresponsive(self) -> frozenset[str]:
-        """The names of the neighbors that have stopped responding."""
+        """The names of the directly reachable nodes that no longer respond to UDP reachability probes."""
         return frozenset(
             each.name
             for each in self._candidates.values()
@@ -91,17 +98,17 @@ class NeighborTable:
 
     @property
     def next_due(self) -> float:
-        """The time at which `probes` must be called next."""
+        """The time on the monotonic clock at which to check next for reachability probes to send."""
         return min((min(each.due, each.lost_at) for each in self._candidates.values()), default=math.inf)
 
     def update(self, peers: Mapping[str, Peer], own: str, *, routed: Collection[str]) -> None:
-        """Replace the list of nodes to probe.
+        """Replace the list of nodes to probe for direct reachability.
 
         Args:
             peers: All other nodes by name.
             own: The IP address of this node.
-            routed: The pod CIDRs that already have a route. A previous agent process found these nodes to be
-                neighbors, so they start as neighbors.
+            routed: The pod CIDRs that already have a route. Their nodes start as directly reachable, because
+                a previous agent process found that they were.
         """
         before = self._candidates
         self._candidates = {}
@@ -115,16 +122,20 @@ class NeighborTable:
         self._address = own
 
     def probe_soon(self, names: Iterable[str]) -> None:
-        """Probe these nodes soon, and allow the probes to pass routers."""
+        """Schedule UDP probes that test whether these nodes are reachable without the tunnel.
+
+        These probes may pass through routers.
+        """
         for each in self._named(names):
             each.due = min(each.due, each.sent + _FIRST_RETRY_SECONDS)
             if not each.is_neighbor:
                 each.unanswered = min(each.unanswered, _ROUTED_PROBES - 1)
 
     def verify(self, names: Iterable[str], now: float) -> None:
-        """Reclassify these neighbors as remote unless they respond within `VERIFY_SECONDS`.
+        """Check that these nodes are still neighbors, which means directly reachable.
 
-        Call this for nodes that report that they cannot reach this node directly.
+        A node that does not respond to a probe within `VERIFY_SECONDS` is reclassified as remote. Call this
+        for nodes that report that they cannot reach this node directly.
         """
         for each in self._named(names):
             if each.is_neighbor and each.lost_at > now + VERIFY_SECONDS:
@@ -133,7 +144,10 @@ class NeighborTable:
                 each.unanswered = 0
 
     def probes(self, now: float) -> list[Probe]:
-        """Return a batch of due probes, and expire neighbors that have not responded for too long."""
+        """Return the next batch of reachability probes that must be sent now.
+
+        Nodes that have not responded for too long no longer count as directly reachable.
+        """
         found: list[Probe] = []
         for each in sorted(self._candidates.values(), key=lambda each: each.due):
             if each.lost_at <= now:
@@ -152,10 +166,10 @@ class NeighborTable:
         return found
 
     def receive(self, data: bytes, source: str, *, now: float) -> bytes | None:
-        """Process a received datagram.
+        """Process a received reachability probe, or a response to a probe that this node sent.
 
         Args:
-            data: The payload.
+            data: The payload of the UDP datagram.
             source: The IP address of the sender.
             now: The time on the monotonic clock, in seconds.
 
@@ -188,7 +202,10 @@ class NeighborTable:
 
     @property
     def _probe_interval(self) -> float:
-        """The seconds between two probes of one node. In a large cluster, one probe is sent per second."""
+        """The seconds between two reachability probes of the same node.
+
+        The interval grows with the cluster, so that on average this node sends at most one probe per second.
+        """
         return max(self.interval, len(self._candidates))
 
     def _named(self, names: Iterable[str]) -> Iterable[_Candidate]:

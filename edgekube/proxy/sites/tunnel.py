@@ -1,6 +1,7 @@
-"""Open the tunnel to other sites on demand, and close it when it is no longer needed.
+"""Open the WireGuard tunnel to remote nodes on demand, and close it when it is not needed.
 
-The tunnel is needed when this node sends a packet to a remote node, or when a remote node requests it.
+A remote node is a node that this node cannot reach directly. The tunnel is needed when this node sends a
+packet to a remote node, or when a remote node requests it.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ ABSENT = "the node of these endpoints is not connected to the server"
 
 
 class SiteView(Protocol):
-    """The interface through which the tunnel loop reads and updates the state of other nodes."""
+    """The interface through which the WireGuard tunnel's control loop accesses other nodes' state."""
 
     peers: Mapping[str, Peer]
     remote_nodes: frozenset[str]
@@ -43,17 +44,17 @@ class SiteView(Protocol):
         ...
 
     def verify(self, nodes: Iterable[str]) -> None:
-        """Verify that these nodes are still neighbors."""
+        """Check that these nodes are still directly reachable, without the tunnel."""
         ...
 
     def publish(self) -> None:
-        """Pass the state of the tunnel to the routes and the service proxy."""
+        """Pass the WireGuard tunnel's state to the route controller and the service proxy."""
         ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TunnelAccess:
-    """The functions through which the tunnel loop accesses the kernel and the hub."""
+    """The functions through which the WireGuard tunnel's loop accesses the kernel and the server."""
 
     open: Callable[[], AbstractAsyncContextManager[Tunnel]]
     request: Callable[[TunnelRequest], Awaitable[TunnelGrant]]
@@ -64,7 +65,11 @@ class TunnelAccess:
 
 
 class TunnelLoop:
-    """The loop that keeps the tunnel's peers in sync with `state` and with the hub's grants."""
+    """The control loop that keeps the WireGuard peers of the tunnel up to date.
+
+    It follows `state`, which records the nodes that need the tunnel, and the server's replies to its tunnel
+    requests.
+    """
 
     def __init__(self, sites: SiteView, access: TunnelAccess) -> None:
         self._sites = sites
@@ -80,16 +85,16 @@ class TunnelLoop:
         self._peers: dict[str, TunnelPeer] = {}
 
     def wake(self) -> None:
-        """Wake the loop so that it checks the state again."""
+        """Wake the WireGuard tunnel's control loop so that it checks which nodes need the tunnel."""
         self._wake.set()
 
     def refresh(self) -> None:
-        """Request a new grant from the hub, because the current one is out of date."""
+        """Request the WireGuard tunnel's configuration from the server again, because it is outdated."""
         self._is_stale = True
         self.wake()
 
     async def run(self) -> None:
-        """Open and close the tunnel as needed until canceled."""
+        """Open and close the WireGuard tunnel to remote nodes as needed, until canceled."""
         while True:
             await self._wait(TICK_SECONDS if self.state.problems or self.problem else None)
             await asyncio.sleep(0 if self._is_stale else _PROBE_WAIT_SECONDS)
@@ -117,7 +122,7 @@ class TunnelLoop:
             self.state.deadlines = {}
 
     async def _serve(self, tunnel: Tunnel) -> None:
-        """Maintain the open tunnel until it is no longer needed or must be recreated."""
+        """Maintain the open WireGuard tunnel until no remote node needs it or it must be recreated."""
         first = grant = await self._request(tunnel)
         if grant.secret:
             await self._connect(tunnel, grant)
@@ -137,7 +142,7 @@ class TunnelLoop:
             if _now() - registered >= (TICK_SECONDS if is_late else KEEP_ALIVE_SECONDS):
                 tunnel.keep_alive()
                 registered = _now()
-        log.info("the tunnel between sites is closed")
+        log.info("the tunnel between sites (networks that cannot reach each other directly) is closed")
         # A new secret means a new relay, which has none of the sessions, so the tunnel must be reopened.
         self._is_stale |= bool(grant.secret)
         self.wake()
@@ -149,7 +154,7 @@ class TunnelLoop:
             # Withdraw the request. Otherwise, the other nodes would keep their ends of the tunnel open.
             await self._access.request(TunnelRequest(tunnel.public_key, ()))
             raise
-        log.info("the tunnel between sites is open")
+        log.info("the tunnel between sites (networks that cannot reach each other directly) is open")
 
     async def _reconcile(self, tunnel: Tunnel, grant: TunnelGrant) -> None:
         self._advance()

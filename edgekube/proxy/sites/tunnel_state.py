@@ -1,4 +1,4 @@
-"""Track which nodes need the tunnel and which of them respond.
+"""Track which remote nodes need the WireGuard tunnel and which of them respond through it.
 
 Times are seconds on the monotonic clock. The code in this module does no I/O.
 """
@@ -29,10 +29,10 @@ _HELD_NODES = 64
 
 
 class TunnelState:
-    """The demand for the tunnel and the failures, per remote node.
+    """Tracks which remote nodes need the WireGuard tunnel, and to which of them it has failed.
 
-    A failed node stays in `problems`, even during retries, until it responds or no Service needs its
-    endpoints.
+    A failed node stays in the `problems` attribute, even during retries, until it responds or no Service
+    needs its endpoints.
     """
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class TunnelState:
         self._backoff: Backoff[str] = Backoff(first=2.0, limit=MAX_RETRY_SECONDS)
 
     def demand(self, node: str, packet: bytes, *, now: float) -> bool:
-        """Record that a packet needs the tunnel, and queue it.
+        """Record that a packet needs the WireGuard tunnel to a remote node, and queue the packet.
 
         Args:
             node: The name of the destination node.
@@ -56,7 +56,8 @@ class TunnelState:
             now: The time on the monotonic clock, in seconds.
 
         Returns:
-            True if the node did not need the tunnel before. False if it did, or if it is waiting for a retry.
+            True if the tunnel to that node was not needed before. False if it was already needed or is
+            waiting for a retry.
         """
         if node in self._retries:
             return False
@@ -67,7 +68,10 @@ class TunnelState:
         return is_new
 
     def observe(self, counters: Mapping[str, PeerCounters], now: float) -> None:
-        """Update the state from the traffic counters of all peers, and fail nodes that time out."""
+        """Update the tunnel state from the WireGuard traffic counters of all peers.
+
+        A node that does not respond in time is marked as failed.
+        """
         for node, new in counters.items():
             old = self.counters.get(node, PeerCounters())
             if new != old and node in self.wanted:
@@ -85,7 +89,7 @@ class TunnelState:
         self.fail([node for node, deadline in self.deadlines.items() if deadline <= now], NO_ANSWER, now=now)
 
     def fail(self, nodes: Iterable[str], problem: str, *, now: float) -> None:
-        """Mark nodes as failed, and schedule their retries with a backoff.
+        """Record that the WireGuard tunnel to these nodes failed, and schedule retries with backoff.
 
         Args:
             nodes: The names of the nodes.
@@ -101,11 +105,13 @@ class TunnelState:
     def advance(
         self, now: float, *, remote_nodes: Collection[str], unreachable_nodes: Collection[str]
     ) -> None:
-        """Process due retries, and drop nodes that are idle or no longer remote.
+        """Start the scheduled retries of the WireGuard tunnel, and forget nodes that need no tunnel.
+
+        A node needs no tunnel if it is idle or has become directly reachable.
 
         Args:
             now: The time on the monotonic clock, in seconds.
-            remote_nodes: The nodes at other sites.
+            remote_nodes: The nodes that cannot be reached directly.
             unreachable_nodes: The nodes whose endpoints are excluded from Services. Only these are retried.
         """
         for node in [node for node, due in self._retries.items() if due <= now]:
@@ -121,7 +127,10 @@ class TunnelState:
                 self._clear(node)
 
     def retry_now(self) -> None:
-        """Make all retries due immediately. Call this when the connection to the server is restored."""
+        """Skip the remaining delay before retrying the WireGuard tunnel to each unreachable node.
+
+        Call this when the connection to the server is restored.
+        """
         self._retries = dict.fromkeys(self._retries, 0.0)
 
     def _clear(self, node: str) -> None:

@@ -21,12 +21,15 @@ class DockerSocket(EngineSocket):
     _settings: JsonObject | None = None
 
     async def settings(self) -> JsonObject:
-        """Return the result of `docker info`. It is cached, because Docker runs several programs for it."""
+        """Return the result of `docker info`.
+
+        The result is cached, because Docker runs several programs to compute it.
+        """
         self._settings = found = self._settings or await self.request("GET", "/info")
         return found
 
     def clear_cached_settings(self) -> None:
-        """Clear the cached settings. Call this when dockerd has exited."""
+        """Clear the cached result of `docker info`. Call this when dockerd has exited."""
         self._settings = None
 
     async def inspect(self, container: str) -> JsonObject:

@@ -108,7 +108,7 @@ class DockerContainers:
         await self._docker.post(container, "update", body=resources(limits))
 
     async def list(self) -> Sequence[ContainerInfo]:
-        """Return this node's containers that belong to a pod."""
+        """Return the containers of all pods on this node."""
         return [container_info(item) for item in await self._inspect_all()]
 
     async def inspect(self, container: str) -> ContainerInfo:
@@ -147,7 +147,7 @@ class DockerContainers:
         return {item["Id"]: item.get("SizeRw", 0) for item in await self._list_containers(size=1)}
 
     async def remove_unused_volumes(self) -> None:
-        """Do nothing, because an unused volume may hold data of a person who uses Docker directly."""
+        """Do nothing, because an unused volume may belong to someone who uses Docker directly."""
 
     async def _was_oom_killed(self, container: str) -> bool:
         """Return whether the OOM killer killed the container.

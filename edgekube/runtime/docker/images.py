@@ -57,14 +57,17 @@ class DockerImages:
         Args:
             image: The image reference.
             credentials: The registry credentials, or None to use none.
-            max_bytes: The download limit. With any limit the pull fails, because its size is not known.
+            max_bytes: The download limit, or None for no limit. The image's size is not known in advance with
+                Docker, so the pull always fails if a limit is set.
 
         Raises:
             ImagePullError: The pull failed.
         """
         name = parse_reference(image).exact
         if max_bytes is not None:
-            raise PullTooLarge(f"{name}: a download limit applies, and the image's size is not known")
+            raise PullTooLarge(
+                f"cannot pull {name} now: a download limit applies, and the image's size is not known"
+            )
         auth_header = base64.urlsafe_b64encode(msgspec.json.encode(credentials or {})).decode()
         response = self._docker.stream(
             "POST", "/images/create", params={"fromImage": name}, headers={"X-Registry-Auth": auth_header}
@@ -77,7 +80,9 @@ class DockerImages:
                 async for _ in reports:
                     stall.reschedule(asyncio.get_running_loop().time() + STALL_TIMEOUT_SECONDS)
         except TimeoutError as error:
-            raise RegistryUnavailable(f"{name}: no progress for {STALL_TIMEOUT_SECONDS:.0f} s") from error
+            raise RegistryUnavailable(
+                f"the pull of {name} made no progress for {STALL_TIMEOUT_SECONDS:.0f} s"
+            ) from error
         except EngineApiError as error:
             error_type = (
                 RegistryUnavailable
@@ -101,7 +106,10 @@ class DockerImages:
         await self._delete(image, force=False)
 
     async def untag(self, name: str) -> None:
-        """Remove a name. Docker also deletes the image if it has no other name and no container runs it."""
+        """Remove the tag `name` from an image.
+
+        Docker also deletes the image if it has no other tag and no container runs it.
+        """
         await self._delete(name, force=True)
 
     async def _delete(self, image: str, *, force: bool) -> None:

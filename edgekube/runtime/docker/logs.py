@@ -56,9 +56,10 @@ class LogFile:
             file.write(b"".join(records))
 
     def _is_new(self, timestamp: bytes) -> bool:
-        """Return whether a record comes after the last record in the file.
+        """Return whether a log record from Docker is newer than the last record in the log file.
 
-        Once that last record has been seen, timestamps are ignored, because the clock may have been set back.
+        Once Docker has repeated the file's last record, all later records count as new. Their timestamps are
+        ignored, because the clock may have been set back.
         """
         if timestamp == self._last_timestamp:
             self._is_last_seen = True
@@ -67,7 +68,10 @@ class LogFile:
         return not self._last_timestamp
 
     def _messages(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield each complete message as (channel, message), and buffer the remaining bytes."""
+        """Split Docker's log stream into messages, and yield each as (channel, message).
+
+        The channel is 1 for stdout or 2 for stderr. An incomplete message is buffered for the next call.
+        """
         buffer = self._buffer + data
         offset = 0
         while offset < len(buffer):
@@ -90,7 +94,10 @@ class LogFile:
 
 
 def _read_last_timestamp(path: Path) -> bytes:
-    """Return the timestamp of the last record, or b"" if there is none. Rotated files count too."""
+    """Return the timestamp of the last record in a container's log, or b"" if it has none.
+
+    Rotated log files are also searched.
+    """
     for candidate in (path, *sorted(path.parent.glob(f"{path.name}.*"), reverse=True)):
         with suppress(FileNotFoundError), candidate.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - 3 * MAX_MESSAGE_BYTES))
@@ -100,7 +107,7 @@ def _read_last_timestamp(path: Path) -> bytes:
 
 
 async def _write_batches(chunks: AsyncIterator[bytes], file: LogFile) -> None:
-    """Write the log stream to the file in batches, because Docker sends each line separately."""
+    """Write Docker's log stream to the log file in batches, because each line arrives separately."""
     queue: asyncio.Queue[bytes] = asyncio.Queue(MAX_BATCH_CHUNKS)
 
     async def read() -> None:

@@ -34,13 +34,16 @@ class NetnsHelpers:
 
     @asynccontextmanager
     async def running_for(self, container: JsonObject) -> AsyncIterator[None]:
-        """Run a helper for the duration of the `with` block, if the container needs one.
+        """Run a helper container in the pod's network namespace during the `with` block.
+
+        Docker can only join the network namespace of another container. No helper runs if the container does
+        not need it.
 
         Args:
             container: Docker's inspect response for the container that is about to start.
 
         Raises:
-            ContainerRuntimeError: The helper could not enter the network namespace.
+            ContainerRuntimeError: The helper container could not enter the network namespace.
         """
         if not container["Config"]["Labels"].get(NETNS):
             yield
@@ -59,7 +62,7 @@ class NetnsHelpers:
                 await self._docker.remove(name)
 
     async def _enter(self, name: str) -> None:
-        """Start the helper and wait until it has entered the network namespace."""
+        """Start a helper container and wait until it has entered the pod's network namespace."""
         target = f"/containers/{name}"
         connection = await self._docker.upgrade(f"{target}/attach?stream=1&stdout=1&stderr=1")
         session = EngineSession(self._docker, connection, target=target, tty=False, close_stdin=False)
@@ -74,7 +77,10 @@ class NetnsHelpers:
         raise ContainerRuntimeError(f"cannot enter the pod's network namespace: {output.strip()}")
 
     async def _import_image(self) -> None:
-        """Create the empty helper image if it is missing, as it is after `docker image prune --all`."""
+        """Create the empty image that the network namespace helper containers use, if it is missing.
+
+        For example, `docker image prune --all` removes the image.
+        """
 
         async def empty_archive() -> AsyncIterator[bytes]:
             yield bytes(1024)

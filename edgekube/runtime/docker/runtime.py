@@ -40,7 +40,7 @@ class DockerRuntime:
         return RuntimeInfo("docker", (await self._docker.settings())["ServerVersion"], Cgroups().version)
 
     async def close(self) -> None:
-        """Stop copying logs. The next client resumes where this one stopped."""
+        """Stop copying container logs. The next DockerRuntime resumes where this one stopped."""
         await self._logs.close()
 
 

@@ -14,7 +14,7 @@ from edgekube.runtime.exec_sync import exec_in_session
 
 
 class DockerSessions:
-    """Runs processes in Docker's containers and attaches to them."""
+    """Runs processes in Docker containers (exec), and attaches to the containers' main processes."""
 
     def __init__(self, docker: DockerSocket, logs: LogCopiers) -> None:
         self._docker = docker
@@ -39,7 +39,10 @@ class DockerSessions:
         return EngineSession(self._docker, connection, target=target, tty=tty, close_stdin=stdin and not tty)
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
-        """Run a command and wait for it. Docker cannot kill it, so it keeps running after a timeout."""
+        """Run a command in a container and wait for it to finish.
+
+        Docker cannot kill the command, so the command keeps running after a timeout.
+        """
         return await exec_in_session(self, container, command)
 
     async def attach(self, container: str, *, stdin: bool, tty: bool) -> EngineSession:
@@ -63,12 +66,17 @@ class DockerSessions:
         )
 
     async def reopen_log(self, container: str) -> None:
-        """Create the new log file. The log copier reopens the path for each write anyway."""
+        """Create a container's new log file after rotation.
+
+        Nothing needs to be reopened, because the task that copies Docker's log opens the path for each write.
+        """
         path = Path((await self._inspect_running(container))["Config"]["Labels"][LOG_PATH])
         try:
             await asyncio.to_thread(path.touch, 0o600)
         except OSError as error:
-            raise ContainerRuntimeError(f"{container}: the log cannot be reopened: {error}") from error
+            raise ContainerRuntimeError(
+                f"container {container}: the log cannot be reopened: {error}"
+            ) from error
 
     async def _inspect_running(self, container: str) -> JsonObject:
         item = await self._docker.inspect(container)

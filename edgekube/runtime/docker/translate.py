@@ -93,7 +93,7 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
 
 
 def helper_name(container_name: str) -> str:
-    """Return the name of the helper through which a container joins its pod's network namespace."""
+    """Return the name of the helper container that a container uses to join its pod's network."""
     return f"{container_name.lstrip('/')}_netns"
 
 
@@ -153,7 +153,7 @@ def container_info(item: JsonObject) -> ContainerInfo:
 
 
 def strip_internal_labels(attributes: Mapping[str, str]) -> Mapping[str, str]:
-    """Remove this backend's internal labels and the attributes that Docker adds to events."""
+    """Return a container's labels without this backend's own labels and Docker's event attributes."""
     added = {"exitCode", "execDuration", "image", "name"}
     return {
         key: value for key, value in attributes.items() if not key.startswith(PREFIX) and key not in added

@@ -19,7 +19,7 @@ Params = Mapping[str, str | int]
 
 
 class EngineApiError(ContainerRuntimeError):
-    """The engine returned an HTTP error. `cause` is the text of the innermost error."""
+    """Docker or podman returned an HTTP error. `cause` is the text of the innermost error."""
 
     def __init__(self, status: int, message: str, cause: str) -> None:
         super().__init__(message)
@@ -28,9 +28,9 @@ class EngineApiError(ContainerRuntimeError):
 
 
 class EngineSocket:
-    """A client for the engine API at the socket `path`, which opens one connection per request.
+    """A client for the Docker or podman API at the Unix socket `path`.
 
-    Any method can raise EngineApiError or RuntimeUnavailable.
+    It opens one connection per request. Any method can raise EngineApiError or RuntimeUnavailable.
     """
 
     name = ""
@@ -99,12 +99,14 @@ class EngineSocket:
             async for chunk in connection.body():
                 yield chunk
         except (OSError, HttpError) as error:
-            raise RuntimeUnavailable(f"{self.name} at {self.path}: {error}") from error
+            raise RuntimeUnavailable(
+                f"cannot read the response from {self.name} at {self.path}: {error}"
+            ) from error
         finally:
             connection.writer.close()
 
     async def ping(self) -> None:
-        """Check that the service responds, and raise an error if it does not."""
+        """Check that the container engine responds, and raise an error if it does not."""
         async with self._request_guard():
             connection, status = await self._send("GET", _target("/_ping", None), CLOSE, None)
             content = await _read_body(connection)
@@ -139,7 +141,7 @@ class EngineSocket:
         except TimeoutError as error:
             raise RuntimeUnavailable(f"{self.name} did not respond within {self._timeout:g} s") from error
         except (OSError, HttpError) as error:
-            raise RuntimeUnavailable(f"{self.name} at {self.path}: {error}") from error
+            raise RuntimeUnavailable(f"a request to {self.name} at {self.path} failed: {error}") from error
 
 
 def _target(path: str, params: Params | None) -> str:

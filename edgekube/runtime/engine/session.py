@@ -90,12 +90,14 @@ class EngineSession:
         while self._exit_code is None:
             await self._fetch_exit_code()
             if self._exit_code is None and time.monotonic() > deadline:
-                raise RuntimeUnavailable(f"{self._engine.name} did not report the exit code")
+                raise RuntimeUnavailable(
+                    f"{self._engine.name} did not report the exit code of the process in the container"
+                )
             await asyncio.sleep(0 if self._exit_code is not None else POLL_INTERVAL_SECONDS)
         return self._exit_code
 
     async def close(self) -> None:
-        """Close the connection."""
+        """Close the connection of this exec or attach session."""
         self._ended = True
         self._writer.close()
 

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class ApiRequest:
-    """A raw API request, for calls that podman-py's managers do not offer in the form needed.
+    """A raw request to podman's API, for operations that podman-py does not support as needed.
 
     `timeout` is in seconds, and 0 selects the client's default.
     """
@@ -121,7 +121,7 @@ class PodmanClientPool:
         reason: BaseException = error
         while cause := reason.__cause__ or reason.__context__:
             reason = cause
-        return f"podman at {self._path}: {reason}"
+        return f"a request to podman at {self._path} failed: {reason}"
 
     def _get_client(self) -> Any:
         with self._client_lock:
@@ -170,7 +170,7 @@ class _Stream:
         return lines
 
     def interrupt(self) -> None:
-        """Wake up the reading thread by shutting down the socket."""
+        """Shut down the socket to wake up the thread that is reading podman's streamed response."""
         self._interrupted = True
         if self._socket is not None:
             with suppress(OSError):

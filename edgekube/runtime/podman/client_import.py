@@ -1,4 +1,7 @@
-"""Imports podman-py without the optional libraries that it and requests would load, which saves 5 MiB."""
+"""Imports podman-py without its optional dependencies or those of the `requests` library.
+
+This saves 5 MiB of memory.
+"""
 
 import sys
 import warnings

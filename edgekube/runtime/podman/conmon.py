@@ -46,9 +46,10 @@ exec {program} "$@"
 
 
 def conmon_paths(folder: Path, run: Path) -> list[str]:
-    """Write the wrapper script and return the value for podman's `conmon_path` setting.
+    """Write a wrapper script for conmon, and return podman's `conmon_path` setting.
 
-    `folder` must be on a file system that allows executing programs.
+    `folder` must be on a file system that allows executing programs. The result is empty if conmon is not in
+    PATH.
     """
     program = shutil.which("conmon")
     if program is None:

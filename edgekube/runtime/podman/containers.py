@@ -156,8 +156,8 @@ class PodmanContainers:
         """Stop a container, and kill it if it is still running after `grace` seconds.
 
         Podman's own stop call would occupy a thread for the whole grace period. This method therefore sends
-        the stop signal and watches the cgroup itself. Podman only sends the SIGKILL and updates the
-        container's state.
+        the stop signal itself and watches the container's cgroup. It uses podman's stop call only to send the
+        SIGKILL and to update the container's state.
         """
         item = await self._details(container)
         container_id = item["Id"]
@@ -212,7 +212,7 @@ class PodmanContainers:
         await self._post(container, "update", body=update_body(limits))
 
     async def list(self) -> Sequence[ContainerInfo]:
-        """Return all containers that belong to a pod, using a single list request."""
+        """Return the containers of all pods, using a single list request to podman."""
         items = await self._podman.call(
             lambda client: [
                 found.attrs
@@ -289,17 +289,20 @@ class PodmanContainers:
             raise RuntimeHandlerNotFound(handler)
 
     async def _resolve_namespaces(self, spec: ContainerSpec) -> ContainerSpec:
-        """Replace the IDs of containers whose namespaces are shared with the paths of those namespaces.
+        """Replace the IDs of containers that share a namespace with `spec` by the namespace paths.
 
         Raises:
-            InvalidContainerSpec: One of those containers is not running.
+            InvalidContainerSpec: The container that owns a shared namespace is not running.
         """
         pid = await self._namespace(spec.pid_of, "pid")
         ipc = await self._namespace(spec.ipc_of, "ipc")
         return spec if (pid, ipc) == (spec.pid_of, spec.ipc_of) else replace(spec, pid_of=pid, ipc_of=ipc)
 
     async def _namespace(self, other: str, kind: str) -> str:
-        """Return the path of another container's namespace. "" and "host" are returned unchanged."""
+        """Return the path of a Linux namespace of the container `other`.
+
+        If `other` is "" or "host" instead of a container, it is returned unchanged.
+        """
         if other in {"", "host"}:
             return other
         info = await self.inspect(other)
@@ -336,7 +339,7 @@ class PodmanContainers:
         return info
 
     async def _may_be_stale(self, info: ContainerInfo) -> bool:
-        """Return whether podman's list may have missed the container's start or exit."""
+        """Return whether podman's container list may have missed this container's start or exit."""
         if info.phase is ContainerPhase.RUNNING:
             path = await self._path(info.id)
             return bool(path) and not self._cgroups.processes(path)
@@ -376,7 +379,10 @@ class PodmanContainers:
         return path
 
     async def _details(self, container: str) -> dict[str, Any]:
-        """Return podman's inspect data, after making podman register any start or exit that it missed."""
+        """Return podman's inspect data for a container.
+
+        If podman missed the container's start or exit, this first makes podman record it.
+        """
         details = await self._inspect(container)
         if details["State"]["Status"] == INITIALIZED and self._starts.has(details["Id"]):
             # The podman service died after starting the process but before recording the start. A second

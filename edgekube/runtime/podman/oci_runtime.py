@@ -62,21 +62,22 @@ exit $code
 
 
 def oci_runtime_path(folder: Path, runtime: str = "") -> Path:
-    """Return the path of the wrapper script, which has the same file name as the OCI runtime.
+    """Return the path of the script that wraps podman's OCI runtime (crun or runc).
 
-    `runtime` is a program name or path, or "" for the installed runtime.
+    The script has the same file name as the runtime. `runtime` is a program name or path, or "" for the
+    installed runtime.
     """
     return folder / "oci" / Path(runtime or _installed_runtime()).name
 
 
 def oci_runtime_program(runtime: str = "") -> str:
-    """Return the path of the OCI runtime program that the wrapper script runs."""
+    """Return the path of the real OCI runtime (crun or runc) that edgekube's wrapper script runs."""
     name = runtime or _installed_runtime()
     return shutil.which(name) or name
 
 
 def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
-    """Write the wrapper script for an OCI runtime.
+    """Write the script that wraps podman's OCI runtime to record each container start.
 
     Args:
         script: The file to write. Its file system must allow executing programs.

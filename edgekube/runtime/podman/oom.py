@@ -41,7 +41,10 @@ class OomEventfd:
     """Whether a signal arrived while the cgroup still existed, which proves that it was an OOM event."""
 
     def read(self) -> None:
-        """Add pending signals to the count. Do nothing if the eventfd is closed."""
+        """Read the pending cgroup OOM notifications, and add their number to the `signals` counter.
+
+        Do nothing if the eventfd is closed.
+        """
         if self.descriptor < 0:
             return
         with contextlib.suppress(BlockingIOError):
@@ -49,7 +52,7 @@ class OomEventfd:
             self.seen = self.seen or self.folder.exists()
 
     def close(self) -> None:
-        """Close the descriptor and discard its number, which another file may reuse."""
+        """Close the eventfd and forget its descriptor number, because another file may reuse it."""
         if self.descriptor >= 0:
             asyncio.get_running_loop().remove_reader(self.descriptor)
             os.close(self.descriptor)
@@ -57,7 +60,11 @@ class OomEventfd:
 
     @property
     def killed(self) -> bool:
-        """Whether an OOM event has definitely occurred."""
+        """Whether the kernel has reported an out-of-memory event for the container's cgroup.
+
+        The kernel also notifies the eventfd when the cgroup is removed. A notification that could have that
+        cause does not count.
+        """
         return self.seen or self.signals >= 2
 
 
@@ -73,15 +80,21 @@ class OomWatcher:
 
     @property
     def needs_init(self) -> bool:
-        """Whether the cgroup must be created before the container starts, as is the case with cgroup v1."""
+        """Whether OOM monitoring needs the container's cgroup to exist before the container starts.
+
+        This is the case with cgroup v1.
+        """
         return self._cgroups.version == 1
 
     def watches(self, container: str) -> bool:
-        """Return whether the container is being monitored."""
+        """Return whether the container is being monitored for OOM kills."""
         return container in self._watches or (self._folder / f"{container}{BASELINE_SUFFIX}").exists()
 
     def arm(self, container: str, path: str) -> None:
-        """Start monitoring a container that is about to start or already runs in the cgroup `path`."""
+        """Start monitoring a container for OOM kills.
+
+        The container is about to start or already runs in the cgroup `path`.
+        """
         self.disarm(container)
         self._killed.discard(container)
         self._stopped.discard(container)
@@ -125,7 +138,7 @@ class OomWatcher:
         return found
 
     def forget(self, container: str) -> None:
-        """Discard all state about a removed container."""
+        """Discard all OOM monitoring state of a removed container."""
         self.disarm(container)
         self._stopped.discard(container)
         if container in self._killed:
@@ -133,14 +146,14 @@ class OomWatcher:
             (self._folder / f"{container}{KILLED_SUFFIX}").unlink(missing_ok=True)
 
     def disarm(self, container: str) -> None:
-        """Stop monitoring a container."""
+        """Stop monitoring a container for OOM kills."""
         watch = self._watches.pop(container, None)
         if watch is not None:
             watch.close()
         (self._folder / f"{container}{BASELINE_SUFFIX}").unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Close all descriptors. The records on disk are kept."""
+        """Close the file descriptors used to detect OOM kills. The records of past kills stay on disk."""
         for watch in self._watches.values():
             watch.close()
         self._watches.clear()
@@ -173,7 +186,10 @@ class OomWatcher:
         (self._folder / f"{container}{KILLED_SUFFIX}").touch()
 
     def _kill_count_increased(self, container: str) -> bool:
-        """Return whether the parent cgroup's OOM kill count has increased since monitoring began."""
+        """Return whether the OOM kill count of the container's parent cgroup has increased.
+
+        The count is compared with its value when monitoring of the container began.
+        """
         try:
             text = (self._folder / f"{container}{BASELINE_SUFFIX}").read_text()
         except FileNotFoundError:

@@ -9,7 +9,7 @@ CAP_SYS_RESOURCE = 24
 
 
 def clamp_oom_score(spec: ContainerSpec, floor: int) -> ContainerSpec:
-    """Return the spec with its OOM score increased to `floor` if it is lower."""
+    """Return the container spec with its OOM score raised to at least `floor`."""
     desired = spec.limits.oom_score_adj
     if desired is None or desired >= floor:
         return spec

@@ -15,7 +15,7 @@ MAX_GROUPS = 256
 
 
 class ProcessUsers:
-    """Reads `process.user` of each container's config.json once."""
+    """Caches the user of each container, read from `process.user` in its OCI config.json."""
 
     def __init__(self, storage: Path | None) -> None:
         self._storage = storage

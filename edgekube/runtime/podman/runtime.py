@@ -53,15 +53,16 @@ class PodmanRuntime:
         self.images = PodmanImages(self._podman, mounts, pulls=pulls or PullOptions(), storage=storage)
 
     async def info(self) -> RuntimeInfo:
-        """Return podman's version, taken from the headers of a ping.
+        """Return podman's version, taken from the response headers of its `/_ping` endpoint.
 
-        The version endpoint is not used, because it queries installed packages, which is slow on an SD card.
+        Podman's version endpoint is not used, because it queries the installed packages and is slow on an SD
+        card.
         """
         headers = await self._podman.call(lambda client: client.api.get("/_ping").headers)
         return RuntimeInfo("podman", headers["Libpod-Api-Version"], self._cgroups.version)
 
     async def close(self) -> None:
-        """Close descriptors and connections."""
+        """Close the runtime's file descriptors and its connections to podman."""
         self.sessions.close()
         self._ooms.close()
         self._podman.close()

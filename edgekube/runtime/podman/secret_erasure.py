@@ -38,9 +38,10 @@ FOLDER = "edgekube-removed"
 
 
 class RemovedContainers:
-    """Erases the data that podman leaves behind when it removes a container with `SECRETS_LABEL`.
+    """Erases the data that podman leaves behind when it removes a container that uses Secrets.
 
-    `storage` is podman's storage directory. If it is None, nothing is erased.
+    Such containers have the label `SECRETS_LABEL`. `storage` is podman's storage directory. If it is None,
+    nothing is erased.
     """
 
     def __init__(self, storage: Path | None) -> None:
@@ -49,7 +50,10 @@ class RemovedContainers:
         self._started = False
 
     def note(self, container: str, labels: Mapping[str, str]) -> None:
-        """Register an existing container, so that its data is erased on removal if it has Secrets."""
+        """Register an existing container, so that its data is erased when it is removed.
+
+        Only containers whose labels show that they use Secrets are erased.
+        """
         if SECRETS_LABEL in labels:
             self._containers_with_secrets.add(container)
 
@@ -70,7 +74,10 @@ class RemovedContainers:
         self._containers_with_secrets.discard(container)
 
     def _link_config(self, storage: Path, container: str) -> Path | None:
-        """Create a hard link to the configuration file, so that it can be overwritten after removal."""
+        """Hard-link a container's config.json, so that it can be overwritten after podman deletes it.
+
+        Return the path of the link, or None if it could not be created.
+        """
         configuration = storage / "overlay-containers" / container / "userdata" / "config.json"
         link = storage / FOLDER / f"{container}{ERASING_SUFFIX}"
         try:
@@ -153,7 +160,10 @@ def _lock(file: int) -> None:
 
 
 def _free_pages(file: int) -> tuple[int, list[int]]:
-    """Return the page size and the free page numbers. The list is empty if the format is unexpected."""
+    """Return the page size and the free page numbers of a BoltDB file.
+
+    The list of pages is empty if the file has an unexpected format.
+    """
     metas = sorted(_read_meta_pages(file), reverse=True)
     if not metas:
         return 0, []
@@ -173,7 +183,10 @@ def _free_pages(file: int) -> tuple[int, list[int]]:
 
 
 def _read_meta_pages(file: int) -> Iterator[tuple[int, int, int, int]]:
-    """Yield (transaction ID, page size, free list page, end page) for each valid meta page."""
+    """Yield the fields of each valid meta page (file header) of a BoltDB database.
+
+    Each tuple is (transaction ID, page size, free list page, end page).
+    """
     page_size = 4096
     for number in range(2):
         data = os.pread(file, META.size, number * page_size + PAGE.size)

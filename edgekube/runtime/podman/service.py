@@ -87,12 +87,12 @@ class ServicePaths:
 
     @property
     def socket(self) -> Path:
-        """The path of the API socket."""
+        """The path of the Unix socket of podman's API."""
         return self.run / "podman.sock"
 
     @property
     def url(self) -> str:
-        """The URL to pass to `open_runtime`."""
+        """The URL of podman's API socket, from which `open_runtime` creates a runtime client."""
         folders = {"state": self.run / "oom", "downloads": self.data / "downloads", "storage": self.storage}
         query = urlencode({name: str(path) for name, path in folders.items()}, safe="/")
         return f"podman://{self.socket}?{query}"
@@ -128,12 +128,15 @@ class PodmanService:
 
     @property
     def url(self) -> str:
-        """The URL to pass to `open_runtime`."""
+        """The URL of podman's API socket, from which `open_runtime` creates a runtime client."""
         runtime = (*self._enter, oci_runtime_program(self._oci_runtime))
         return f"{self.paths.url}&{urlencode({'oci-runtime': runtime}, doseq=True, safe='/')}"
 
     async def run(self) -> None:
-        """Run the service and restart it with backoff whenever it exits. Cancellation terminates it."""
+        """Run podman's API service, and restart it with backoff whenever it exits.
+
+        Canceling this task terminates the service.
+        """
         backoff: Backoff[str] = Backoff(first=0.1, limit=MAX_RESTART_SECONDS)
         loop = asyncio.get_running_loop()
         while True:
@@ -146,9 +149,10 @@ class PodmanService:
             await asyncio.sleep(delay)
 
     async def ready(self, *, timeout_seconds: float = MAX_STARTUP_CHECKS * CHECK_INTERVAL_SECONDS) -> None:
-        """Wait until the service responds. Raise RuntimeUnavailable after `timeout_seconds`.
+        """Wait until podman's API service responds.
 
-        The default timeout is the full time that the service is allowed for starting.
+        Raise RuntimeUnavailable after `timeout_seconds`. The default timeout is the full time that the
+        service is allowed for starting.
         """
         deadline = asyncio.get_running_loop().time() + timeout_seconds
         interval = 0.02
@@ -164,7 +168,7 @@ class PodmanService:
                 return
 
     def command(self) -> list[str]:
-        """Return the command line that starts the service."""
+        """Return the command line that starts podman's API service."""
         paths = self.paths
         return [
             *self._enter,
@@ -208,7 +212,10 @@ class PodmanService:
         return settings
 
     async def _run_once(self) -> int | None:
-        """Run the service until it exits. Return its exit code, or None if it could not be started."""
+        """Run podman's API service until it exits.
+
+        Return its exit code, or None if it could not be started.
+        """
         paths = self.paths
         # conmon writes a file "oom" into the working directory when a container runs out of memory.
         work = paths.run / "work"
@@ -243,7 +250,10 @@ class PodmanService:
                 await _reap(process)
 
     async def _watch(self, process: asyncio.subprocess.Process) -> None:
-        """Kill the service if it hangs. Containers are not affected, and a new service takes over."""
+        """Kill podman's API service if it hangs.
+
+        Containers are not affected, and a new service process takes over.
+        """
         failed_pings = startup_checks = 0
         # Use a long timeout. A stalled SD card slows the service down, and killing it would break its current
         # operation.
@@ -265,9 +275,9 @@ class PodmanService:
 
 
 def _reset_oom_score(pid: int) -> None:
-    """Reset the OOM score that the service inherited from the agent.
+    """Reset the OOM score that the podman service inherited from the edgekube agent.
 
-    Otherwise processes started by exec would inherit the agent's protection from the OOM killer.
+    Otherwise, processes started by exec would inherit the agent's protection from the OOM killer.
     """
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_text("0")
@@ -284,6 +294,6 @@ async def _reap(process: asyncio.subprocess.Process) -> None:
 
 
 def _limit(resource_id: int, desired: int) -> int:
-    """Return `desired`, or this process's hard limit if that is lower."""
+    """Return `desired`, or this process's hard rlimit for `resource_id` if that is lower."""
     hard = resource.getrlimit(resource_id)[1]
     return desired if hard == resource.RLIM_INFINITY else min(desired, hard)

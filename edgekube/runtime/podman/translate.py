@@ -44,7 +44,7 @@ PROPAGATIONS = {"private": "rprivate", "rslave": "rslave", "rshared": "rshared"}
 
 
 def create_body(spec: ContainerSpec) -> JsonObject:
-    """Return the body of POST /containers/create."""
+    """Return the JSON body for podman's POST /containers/create request."""
     body: JsonObject = {
         "name": spec.name,
         "image": spec.image_id or spec.image,
@@ -83,7 +83,10 @@ def create_body(spec: ContainerSpec) -> JsonObject:
 
 
 def update_body(limits: ResourceLimits) -> JsonObject:
-    """Return the body of POST /containers/{id}/update, which is the OCI LinuxResources type."""
+    """Return the JSON body for podman's POST /containers/{id}/update request.
+
+    The body has the OCI LinuxResources format.
+    """
     return _limits(limits)
 
 
@@ -176,7 +179,11 @@ def image(item: JsonObject) -> ImageInfo:
 
 
 def _unsafe_settings(item: JsonObject) -> Iterator[str]:
-    """Describe each image setting that podman would trust as if the administrator had set it."""
+    """Yield a description of each unsafe setting in an image's configuration.
+
+    Podman would apply these settings as if the node's administrator had set them. For example, it copies an
+    environment variable that has no value from the node.
+    """
     for entry in (item.get("Config") or {}).get("Env") or ():
         # Podman treats these like `--env NAME` and `--env 'PREFIX*'`, which copy variables from the host.
         if "=" not in entry:

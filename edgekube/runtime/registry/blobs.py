@@ -33,7 +33,10 @@ DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]{12
 
 
 class _PartialBlob:
-    """A partially downloaded blob on disk. A full or failing disk stops caching but not the download."""
+    """A partially downloaded image blob on disk.
+
+    If the disk is full or fails, the download continues without being cached.
+    """
 
     def __init__(self, path: Path, digest: str) -> None:
         algorithm, _, self._expected_hash = digest.partition(":")
@@ -46,14 +49,14 @@ class _PartialBlob:
         self.length = 0
 
     def read(self) -> bytes:
-        """Return the next chunk of the cached data, or b"" at the end."""
+        """Return the next chunk of the image blob's cached file, or b"" at the end."""
         chunk = self._file.read(CHUNK_BYTES)
         self._hash.update(chunk)
         self.length += len(chunk)
         return chunk
 
     def add(self, chunk: bytes) -> None:
-        """Append a downloaded chunk."""
+        """Append a downloaded chunk to the partial image blob."""
         self._hash.update(chunk)
         self.length += len(chunk)
         if not self._caching:
@@ -71,7 +74,7 @@ class _PartialBlob:
             self.delete()
 
     def fileno(self) -> int:
-        """Return the file's descriptor."""
+        """Return the descriptor of the file that caches the partial image blob."""
         return self._file.fileno()
 
     def is_valid(self) -> bool:
@@ -79,12 +82,12 @@ class _PartialBlob:
         return self._hash.hexdigest() == self._expected_hash
 
     def delete(self) -> None:
-        """Delete the file."""
+        """Delete the file that caches the partial image blob."""
         self._path.unlink(missing_ok=True)
         self._file.truncate(0)
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the file that caches the partial image blob."""
         self._file.close()
 
 
@@ -121,7 +124,7 @@ class BlobCache:
         self._last_transfer = time.monotonic()
 
     def idle_seconds(self) -> float:
-        """Return the seconds since the last transferred byte."""
+        """Return the seconds since this image pull last transferred any data."""
         return time.monotonic() - self._last_transfer
 
     def add_manifest(self, repository: str, manifest: bytes) -> None:
@@ -140,7 +143,7 @@ class BlobCache:
         """
         # The digest becomes a file name, and podman forwards it from the manifest without validating it.
         if not DIGEST.fullmatch(digest):
-            raise RegistryRefusal(f"{digest[:80]!r} is not a digest")
+            raise RegistryRefusal(f"the image blob ID {digest[:80]!r} is not a digest")
         path = self._folder / f"{self._owner}-{digest.replace(':', '-')}"
         self._blob_paths.add(path)
         file = await asyncio.to_thread(_PartialBlob, path, digest)
@@ -178,7 +181,7 @@ class BlobCache:
         self._last_transfer = time.monotonic()
 
     async def _download_remainder(self, digest: str, file: _PartialBlob) -> AsyncGenerator[bytes]:
-        """Download the rest of a blob, resuming with backoff after connection errors."""
+        """Download the rest of an image blob, resuming with backoff after connection errors."""
         backoff: Backoff[str] = Backoff(first=0.5, limit=15.0)
         while True:
             try:
@@ -194,14 +197,14 @@ class BlobCache:
                 )
                 if backoff.failures("") >= MAX_ATTEMPTS:
                     raise RegistryConnectionError(
-                        f"reading blob {digest}: {error} ({file.length} bytes are cached)"
+                        f"cannot download image blob {digest}: {error} ({file.length} bytes are cached)"
                     ) from error
                 await asyncio.sleep(delay)
             else:
                 return
 
     async def _download_from(self, digest: str, start: int) -> AsyncIterator[bytes]:
-        """Yield a blob starting at byte `start`, from the first registry that has it."""
+        """Yield an image blob from byte `start`, using the first registry or mirror that has it."""
         headers = {"Range": f"bytes={start}-"} if start else {}
         failure: RegistryConnectionError | RegistryRefusal = RegistryRefusal(
             "no registry is configured for the image"
@@ -227,7 +230,10 @@ class BlobCache:
         raise failure
 
     def _charge(self, digest: str, response: RegistryResponse, *, start: int) -> None:
-        """Count a response's length against `bytes_left`. Resumed bytes are not counted twice."""
+        """Subtract a response's length from `bytes_left`, the pull's remaining download limit.
+
+        When a download resumes, bytes that were already counted are not counted again.
+        """
         text = response.headers.get("content-length", "")
         length = int(text) if text.isdecimal() else sys.maxsize
         if response.status == 206:
@@ -241,17 +247,17 @@ class BlobCache:
             raise PullTooLarge(digest)
 
     def remove(self) -> None:
-        """Delete this pull's blobs. Call this after the image has been stored."""
+        """Delete the cached blobs of this image pull. Call this after podman has stored the image."""
         for path in self._blob_paths:
             path.unlink(missing_ok=True)
 
     def expire(self) -> None:
-        """Delete partial blobs of abandoned pulls."""
+        """Delete the partially downloaded blobs of image pulls that were abandoned."""
         remove_older_than(self._folder, EXPIRY_SECONDS)
 
 
 def remove_older_than(folder: Path, age: float) -> None:
-    """Delete blobs that have not grown for `age` seconds."""
+    """Delete the cached image blobs whose files have not been modified for `age` seconds."""
     for path in folder.glob("*-*"):
         if path.stat().st_mtime <= time.time() - age:
             path.unlink(missing_ok=True)

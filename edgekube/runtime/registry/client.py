@@ -50,7 +50,7 @@ class RegistryRefusal(EdgekubeError):
 
 @dataclass(frozen=True, slots=True)
 class RegistryResponse:
-    """A response whose body has not been read yet."""
+    """An image registry's HTTP response whose body has not been read yet."""
 
     status: int
     headers: Mapping[str, str]
@@ -58,7 +58,10 @@ class RegistryResponse:
     url: str
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """Yield the body in chunks. Raise RegistryConnectionError if the connection fails."""
+        """Yield the body of the registry's response in chunks.
+
+        Raise RegistryConnectionError if the connection fails.
+        """
         body = aiter(self.connection.body())
         while True:
             try:
@@ -71,7 +74,7 @@ class RegistryResponse:
             yield chunk
 
     async def read(self, limit: int) -> bytes:
-        """Return the whole body.
+        """Return the whole body of the registry's response.
 
         Raises:
             RegistryConnectionError: The connection failed.
@@ -120,10 +123,13 @@ class RegistryClient:
                     if reply.status >= 500 or reply.status == 429:
                         # The registry is busy or restarting, which does not mean that the image is
                         # unavailable.
-                        raise RegistryConnectionError(f"{self._endpoint.host} returned HTTP {reply.status}")
+                        raise RegistryConnectionError(
+                            f"the image registry {self._endpoint.host} returned HTTP {reply.status}"
+                        )
                     if reply.status >= 400 and reply.status != 416:
                         raise RegistryRefusal(
-                            f"{self._endpoint.host} returned HTTP {reply.status}", reply.status
+                            f"the image registry {self._endpoint.host} returned HTTP {reply.status}",
+                            reply.status,
                         )
                     yield reply
                     return
@@ -141,7 +147,9 @@ class RegistryClient:
         async with self._follow("GET", url, {"Authorization": basic_auth} if basic_auth else {}) as reply:
             if reply.status != 200:
                 raise RegistryRefusal(
-                    f"{urlsplit(url).netloc} refused to issue a token: HTTP {reply.status}", reply.status
+                    f"{urlsplit(url).netloc} refused to issue a token for access to the image "
+                    f"registry: HTTP {reply.status}",
+                    reply.status,
                 )
             return bearer_authorization(await reply.read(MAX_TOKEN_BYTES))
 
@@ -185,7 +193,7 @@ class RegistryClient:
             if not self._is_same_origin(next_url, url):
                 headers = {name: value for name, value in headers.items() if name != "Authorization"}
             url = next_url
-        raise RegistryRefusal(f"{url}: too many redirections")
+        raise RegistryRefusal(f"cannot download {url}: too many redirections")
 
     async def _connect(self, url: str) -> ClientConnection:
         parts = urlsplit(url)
@@ -242,7 +250,10 @@ class RegistryClient:
 
 
 def token_url(challenge: str, repository: str) -> str:
-    """Build the token URL from a Bearer challenge. Raise RegistryRefusal if the URL is malformed."""
+    """Build the URL of a registry's token server from its `WWW-Authenticate: Bearer` challenge.
+
+    Raise RegistryRefusal if the URL is malformed.
+    """
     # The first value of each parameter wins. Without \b, the regex would rescan a long word from each letter.
     parameters = dict(reversed(re.findall(r'\b(\w+)="([^"]*)"', challenge)))
     query = {"scope": f"repository:{repository}:pull"} | parameters
@@ -267,7 +278,7 @@ def _resolve(base: str, location: str) -> str:
         url = urljoin(base, location)
         urlsplit(url)
     except ValueError as error:
-        raise RegistryRefusal(f"the registry names a malformed URL: {location[:60]!r}") from error
+        raise RegistryRefusal(f"the registry redirects to a malformed URL: {location[:60]!r}") from error
     return url
 
 

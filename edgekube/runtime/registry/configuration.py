@@ -42,9 +42,10 @@ class RegistryEndpoint:
 def registry_endpoints(
     reference: ImageReference, rules: Iterable[Mapping[str, Any]]
 ) -> list[RegistryEndpoint]:
-    """Return the endpoints to try for an image: its mirrors first, then the registry itself.
+    """Return the registry endpoints to try for an image, with the mirrors first.
 
-    The list is empty if the registry is blocked. `rules` are the tables from `read_registries_conf`.
+    The list is empty if the registry is blocked. `rules` are the [[registry]] tables of podman's
+    registries.conf.
     """
     name = reference.exact
     rule = max(
@@ -75,7 +76,10 @@ def _matches_prefix(prefix: str, name: str) -> bool:
 
 
 def _mirror_applies(mirror: Mapping[str, Any], rule: Mapping[str, Any], reference: ImageReference) -> bool:
-    """Return whether a mirror may be used for this kind of reference, which is a tag or a digest."""
+    """Return whether a registry mirror may be used for an image reference.
+
+    A mirror can be limited to pulls by tag or to pulls by digest.
+    """
     mode = mirror.get("pull-from-mirror") or ("digest-only" if rule.get("mirror-by-digest-only") else "all")
     return mode in {"all", "digest-only" if reference.digest else "tag-only"}
 

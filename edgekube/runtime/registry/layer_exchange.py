@@ -57,7 +57,12 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 def tickets_of(repository: str, manifest: bytes) -> dict[str, BlobTicket]:
-    """Return a ticket for each layer of a manifest, keyed by digest. An index has no tickets."""
+    """Derive the secrets with which nodes download an image's layers from each other.
+
+    Returns:
+        A BlobTicket for each layer digest in the manifest. The result is empty for a multi-architecture
+        index.
+    """
     try:
         layers = decode_json(manifest, _Manifest).layers[:256]
     except MalformedData:
@@ -72,9 +77,10 @@ def tickets_of(repository: str, manifest: bytes) -> dict[str, BlobTicket]:
 
 
 def query_order(own_address: str, neighbors: Iterable[str]) -> list[str]:
-    """Sort neighbors in the order in which to query them, starting with the next lower address.
+    """Sort the other nodes' IP addresses in the order in which to request a blob from them.
 
-    Nodes that pull at the same time then form a chain in which each node serves one other.
+    The order starts with the next address below this node's own. Nodes that pull at the same time then form a
+    chain, in which each node serves one other node.
     """
     return sorted(neighbors, key=lambda address: (address < own_address, address), reverse=True)[
         :MAX_NEIGHBORS_QUERIED
@@ -82,7 +88,7 @@ def query_order(own_address: str, neighbors: Iterable[str]) -> list[str]:
 
 
 class LayerExchange:
-    """Fetches blobs from neighboring nodes and offers this node's blobs to them.
+    """Fetches image blobs from other nodes on the LAN, and offers them this node's blobs.
 
     Temporary files are created in `folder`. The constructor does blocking I/O.
     """
@@ -101,12 +107,12 @@ class LayerExchange:
     async def find(
         self, ticket: BlobTicket, fallback_fd: int, *, progress: Callable[[], None]
     ) -> AsyncIterator[IO[bytes] | None]:
-        """Try to get a blob from a neighbor, and offer it to the other neighbors.
+        """Try to get an image blob from another node on the LAN, and share it with other nodes.
 
         Args:
-            ticket: The ticket for the blob.
-            fallback_fd: The file to which the caller downloads the blob if no neighbor has it. Neighbors are
-                then served from this file.
+            ticket: The blob's digest and size, and the secret that authorizes the download.
+            fallback_fd: The file to which the caller downloads the blob if no other node has it. The blob is
+                then shared from this file.
             progress: A function that is called whenever data arrives.
 
         Yields:
@@ -127,7 +133,10 @@ class LayerExchange:
             yield file and stack.enter_context(file)
 
     async def _search(self, offer: Offer, progress: Callable[[], None]) -> IO[bytes] | None:
-        """Query neighbors until one starts to send. Return the file, or None if no transfer succeeded."""
+        """Request a blob from the other nodes on the LAN until a node starts to send it.
+
+        Return the downloaded file, or None if no transfer succeeded.
+        """
         offer.candidates.extend(query_order(self._lan.address(), self._lan.neighbors()))
         deadline = time.monotonic() + SEARCH_TIMEOUT_SECONDS
         while offer.candidates and offer.descriptor is None and time.monotonic() < deadline:
@@ -178,7 +187,10 @@ class LayerExchange:
             abort(writer.transport)
 
     async def _connect(self, address: str) -> socket.socket:
-        """Connect to a neighbor without passing through a router, whose uplink may be metered."""
+        """Connect to another node on the LAN without passing through a router.
+
+        Traffic through a router might use a metered internet connection.
+        """
         with ExitStack() as stack:
             family = socket_family(address)
             tcp = stack.enter_context(socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))

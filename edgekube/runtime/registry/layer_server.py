@@ -1,10 +1,13 @@
-"""Serves the blobs that this node pulls to its LAN neighbors, during the download and for some hours after.
+"""Serves the image blobs that this node pulls to other nodes on the LAN.
 
-A neighbor must prove that the registry gave it the same manifest for the same repository. Knowing a digest is
-not enough, because digests are visible in pod statuses.
+A blob is served during its download and for some hours afterward.
 
-The client first sends the ticket's `name`. If the server offers that blob, both sides start TLS and exchange
-their `proof`. The server then sends the blob.
+The requesting node must prove that the registry gave it the same manifest for the same repository. Knowing a
+digest is not enough, because digests are visible in pod statuses. Both nodes therefore derive a secret (a
+`BlobTicket`) from the manifest.
+
+The client first sends the ticket's `name`. If the server has that blob, both sides start TLS and exchange the
+ticket's `proof`. The server then sends the blob.
 """
 
 import asyncio
@@ -37,7 +40,10 @@ _GROWTH_POLL_SECONDS = 0.1
 
 @dataclass(frozen=True, slots=True)
 class BlobTicket:
-    """A secret, derived from an image's manifest, that authorizes access to one blob of `size` bytes."""
+    """A secret that lets a node download one image blob of `size` bytes from another node.
+
+    The secret is derived from the image's manifest.
+    """
 
     digest: str
     size: int
@@ -45,19 +51,23 @@ class BlobTicket:
 
     @property
     def name(self) -> bytes:
-        """The opaque identifier with which a client requests the blob."""
+        """The opaque identifier with which another node requests this image blob."""
         return self.proof(b"name", b"")
 
     def proof(self, role: bytes, certificate: bytes) -> bytes:
-        """Return a MAC that is valid only for the TLS server with this certificate (RFC 5929, section 4)."""
+        """Return a MAC which proves that the sender knows the secret for downloading this blob.
+
+        The MAC is valid only on connections to the TLS server with this certificate (RFC 5929, section 4).
+        """
         return hmac.digest(self.secret, role + certificate, "sha256")
 
 
 @dataclass(slots=True, eq=False)
 class Offer:
-    """A blob that this node is searching for, is downloading or already has.
+    """An image blob that this node shares with other nodes on the LAN.
 
-    Its file is unlinked after the pull, so it disappears when the process exits.
+    The node may still be searching for the blob or downloading it. The blob's file is unlinked after the
+    pull, so the file disappears when the process exits.
     """
 
     ticket: BlobTicket
@@ -67,16 +77,19 @@ class Offer:
     changed: Signal = field(default_factory=Signal)
 
     def fill_from(self, descriptor: int) -> None:
-        """Serve the blob from this file descriptor while the file is still being written."""
+        """Start serving the image blob to other nodes from this file descriptor.
+
+        The download of the blob does not need to be finished.
+        """
         if not self.is_withdrawn:
             self.descriptor = os.dup(descriptor)
             self.changed.notify()
 
 
 class LayerServer:
-    """A TCP server that sends blobs to the addresses that `neighbors` returns.
+    """A TCP server that sends image blobs to other nodes on the LAN.
 
-    It listens only while there is at least one offer.
+    It serves only the IP addresses that `neighbors` returns, and listens only while it has a blob to share.
     """
 
     def __init__(
@@ -94,7 +107,10 @@ class LayerServer:
         self._starting = asyncio.Lock()
 
     async def offer(self, ticket: BlobTicket, address: str) -> Offer:
-        """Offer a blob that this node is about to download, and listen on `address` if necessary."""
+        """Start sharing an image blob that this node is about to download.
+
+        This node's blob server starts to listen on `address` if it is not listening yet.
+        """
         if previous := self._offers.get(ticket.name):
             self.withdraw(previous)
         offer = self._offers[ticket.name] = Offer(ticket)
@@ -108,9 +124,10 @@ class LayerServer:
         return offer
 
     def finish(self, offer: Offer) -> None:
-        """Keep offering a complete blob for KEEP_SECONDS, evicting the oldest ones if space is short.
+        """Keep a downloaded blob available to other nodes for KEEP_SECONDS.
 
-        An incomplete blob is withdrawn.
+        If disk space is short, the oldest blobs are dropped. If the download is incomplete, the blob is no
+        longer served.
         """
         if offer.descriptor is None or os.fstat(offer.descriptor).st_size != offer.ticket.size:
             self.withdraw(offer)
@@ -127,7 +144,10 @@ class LayerServer:
                 self.withdraw(each)
 
     def withdraw(self, offer: Offer) -> None:
-        """Withdraw an offer. Transfers in progress still receive the data that has been written."""
+        """Stop sharing an image blob with other nodes.
+
+        Transfers in progress still receive the data that has already been downloaded.
+        """
         if offer.is_withdrawn:
             return
         del self._offers[offer.ticket.name]
@@ -141,7 +161,7 @@ class LayerServer:
             self._stop()
 
     def clear(self) -> None:
-        """Withdraw all offers."""
+        """Stop sharing all image blobs with other nodes."""
         for offer in tuple(self._offers.values()):
             self.withdraw(offer)
 
@@ -187,7 +207,10 @@ class LayerServer:
 
 
 async def _send(offer: Offer, descriptor: int, writer: asyncio.StreamWriter) -> bool:
-    """Send a file while it is being written, then close it. Return whether all of it was sent."""
+    """Send a blob to another node, even while the blob's file is still being written.
+
+    The file descriptor is closed afterward. Return whether the whole blob was sent.
+    """
     sent = 0
     try:
         while sent < offer.ticket.size:

@@ -42,9 +42,10 @@ FORWARDED_HEADERS = ("content-type", "docker-content-digest", "content-length")
 
 
 class PullThroughRegistry:
-    """Serves the manifests and blobs of one image for the duration of an `async with` block.
+    """A local registry that serves one image's manifests and blobs inside an `async with` block.
 
-    See BlobCache for the meaning of `owner`.
+    `owner` identifies the repository and credentials of the pull. It keeps cached blobs private to pulls with
+    the same values (see BlobCache).
     """
 
     def __init__(
@@ -70,13 +71,13 @@ class PullThroughRegistry:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
-        """Delete expired blobs and start listening."""
+        """Delete expired image blobs from the cache, and start the local pull-through registry."""
         await asyncio.to_thread(self.blobs.expire)
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop listening and close all connections."""
+        """Stop the local pull-through registry, and close all its connections."""
         assert self._server is not None
         self._server.close()
         for task in self._tasks:
@@ -85,7 +86,7 @@ class PullThroughRegistry:
 
     @property
     def name(self) -> str:
-        """The image name for podman to pull."""
+        """The temporary image name under which podman pulls from this local registry."""
         assert self._server is not None
         port = self._server.sockets[0].getsockname()[1]
         end = f"@{self._reference.digest}" if self._reference.digest else f":{self._reference.tag}"
@@ -93,7 +94,10 @@ class PullThroughRegistry:
 
     @staticmethod
     def owns_name(name: str) -> bool:
-        """Return whether an image name is a temporary name from this pull or an earlier one."""
+        """Return whether an image name is a temporary name that a pull-through registry created.
+
+        Such a name starts with `127.0.0.1:` and may be left over from an earlier pull.
+        """
         return name.startswith("127.0.0.1:") and f"/{REPOSITORY}" in name
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -145,7 +149,10 @@ class PullThroughRegistry:
         return await self._fetch_manifest_once(request, name)
 
     async def _fetch_manifest_once(self, request: Request, name: str) -> tuple[int, dict[str, str], bytes]:
-        """Return the status, headers and body of a manifest from the first registry that has it."""
+        """Try once to fetch a manifest, from the first registry or mirror that has it.
+
+        Return the HTTP status, the headers and the body.
+        """
         failure = RegistryRefusal("no registry is configured for the image", 404)
         unreachable: RegistryConnectionError | None = None
         accept = {"Accept": request.headers.get("accept", "*/*")}

@@ -26,7 +26,7 @@ class ImageReference:
 
     @property
     def exact(self) -> str:
-        """The full name, with the digest if there is one and otherwise with the tag."""
+        """The image's full name, with the digest if there is one and otherwise with the tag."""
         return f"{self.repository}@{self.digest}" if self.digest else f"{self.repository}:{self.tag}"
 
 

@@ -51,9 +51,9 @@ class _Registries(_Section, frozen=True):
 
 
 def configured_endpoints(file: Path, reference: ImageReference) -> list[RegistryEndpoint]:
-    """Return the endpoints to try for an image: its mirrors first, then its registry.
+    """Return the registry endpoints to try for an image, with the mirrors first.
 
-    The list is empty if the file does not exist or has no settings for the image.
+    The list is empty if the registries.yaml `file` does not exist or has no settings for the image.
 
     Raises:
         ImagePullError: The file is unreadable or invalid.

@@ -50,7 +50,10 @@ def _result(choice: DeviceChoice) -> resource_v1.DeviceRequestAllocationResult:
 def _configurations(
     chosen: Sequence[DeviceChoice], classes: Mapping[str, resource_v1.DeviceClass]
 ) -> Iterator[Configuration]:
-    """Yield the driver configuration of the classes and the claim. Later entries take priority."""
+    """Yield the driver configurations from the DeviceClasses and then from the ResourceClaim.
+
+    Later configurations take priority.
+    """
     class_of = {each.request: each.alternative.device_class_name for each in chosen}
     for name in dict.fromkeys(class_of.values()):
         requests = tuple(request for request, used in class_of.items() if used == name)
@@ -65,7 +68,10 @@ def _configurations(
 
 
 def _node_selector(chosen: Sequence[DeviceChoice], node: str) -> core_v1.NodeSelector | None:
-    """Return a selector for the nodes that can use all the devices, or None for all nodes."""
+    """Return a selector for the nodes that can use all the chosen devices.
+
+    Return None if every node can use them.
+    """
     selectors = filter(None, (each.device.node_selector for each in chosen))
     terms = [term for selector in selectors for term in selector.node_selector_terms]
     if any(each.device.node_name or each.device.spec.binds_to_node for each in chosen):

@@ -30,13 +30,14 @@ Allocations = Mapping[tuple[str, str], Sequence[DeviceShare]]
 
 
 class AllocationError(EdgekubeError):
-    """The claims cannot be allocated. The message gives the reason."""
+    """No devices can be allocated for a pod's ResourceClaims. The message gives the reason."""
 
 
 class DeviceChoice(NamedTuple):
-    """A device that was chosen for one request of a claim.
+    """A device that was chosen for one request of a ResourceClaim.
 
-    `request` is `name` or `name/alternative`. `rank` is the index of the alternative, starting at 0.
+    `request` is the request's name, followed by `/<alternative>` if the request lists `firstAvailable`
+    alternatives. `rank` is the index of the chosen alternative, starting at 0.
     """
 
     claim: resource_v1.ResourceClaim
@@ -48,15 +49,19 @@ class DeviceChoice(NamedTuple):
 
     @property
     def admin_access(self) -> bool:
-        """True for admin access, which neither requires a free device nor makes it unavailable."""
+        """Whether the claim requests the device with `adminAccess`.
+
+        Such a request can get a device that is in use, and does not make the device unavailable to other
+        claims.
+        """
         return isinstance(self.alternative, resource_v1.ExactDeviceRequest) and bool(
             self.alternative.admin_access
         )
 
     def is_among(self, requests: Sequence[str]) -> bool:
-        """Return True if a constraint's or configuration's request list includes this request.
+        """Return True if the request for which this device was chosen is named in `requests`.
 
-        An empty list includes all requests.
+        `requests` comes from a constraint or a configuration in the claim. An empty list means all requests.
         """
         return not requests or self.request in requests or self.request.partition("/")[0] in requests
 
@@ -65,7 +70,7 @@ Choices = tuple[DeviceChoice, ...]
 
 
 class Allocator:
-    """Finds devices for the claims of one pod.
+    """Finds devices for the ResourceClaims of one pod.
 
     The constructor and `allocate` raise AllocationError if the claims are invalid or too expensive to
     evaluate.
@@ -90,7 +95,10 @@ class Allocator:
                     )
 
     def allocate(self, devices: Sequence[PoolDevice], taken: Allocations) -> Choices | None:
-        """Return devices for all requests, or None if the requests cannot be satisfied."""
+        """Choose devices for all requests in the pod's ResourceClaims.
+
+        Return None if the requests cannot be satisfied. `taken` holds the existing allocations.
+        """
 
         def extend(number: int, chosen: Choices) -> Choices | None:
             if number == len(self._requests):
@@ -110,7 +118,7 @@ class Allocator:
     def _pick(
         self, free: Sequence[DeviceChoice], count: int, *, chosen: Choices, taken: Allocations
     ) -> Iterator[Choices]:
-        """Yield `chosen` extended by each compatible combination of `count` free devices."""
+        """Yield every valid way to add `count` devices from `free` to the devices in `chosen`."""
         if not count:
             yield chosen
             return
@@ -123,7 +131,11 @@ class Allocator:
     def _options(
         self, number: int, devices: Sequence[PoolDevice]
     ) -> Iterator[tuple[list[DeviceChoice], int]]:
-        """Yield the matching devices and the required count for each alternative of a request."""
+        """Yield the matching devices and the number needed for each way to satisfy a request.
+
+        `number` is the index of the device request among all requests in the pod's ResourceClaims. A request
+        with `firstAvailable` yields one pair per alternative.
+        """
         claim, request = self._requests[number]
         for rank, (name, alternative) in enumerate(_alternatives(request)):
             selectors = (*self._classes[alternative.device_class_name].spec.selectors, *alternative.selectors)

@@ -92,7 +92,7 @@ class ClaimBinder:
         self._queue = queue
 
     async def reserve(self, pod: PodInfo, node: NodeInfo) -> None:
-        """Write the allocations and reservations of a pod's claims.
+        """Write the device allocations and reservations of a pod's ResourceClaims to the API.
 
         The devices count as allocated before the first await, so that no other pod gets them.
 
@@ -118,7 +118,7 @@ class ClaimBinder:
                 self._queue.on_cluster_event(ClusterEvent.DEVICES)
 
     def has_binding_conditions(self, pod: PodInfo) -> bool:
-        """Return True if a driver must prepare one of the pod's devices before it is bound."""
+        """Return True if a driver must prepare one of the pod's devices before the pod is bound."""
         return any(
             result.binding_conditions for claim in self._claims_of(pod) for result in results_of(claim)
         )
@@ -141,9 +141,10 @@ class ClaimBinder:
         return filter(None, map(self._state.claims.get, pod_resource_claims(pod.pod).values()))
 
     async def release(self, pod: PodInfo) -> None:
-        """Remove an unschedulable pod's reservations.
+        """Remove an unschedulable pod's reservations from its ResourceClaims.
 
-        After a failed binding, they would otherwise tie the pod to that node.
+        Otherwise, the reservations left by a failed binding would tie the pod to the node that was chosen
+        then.
         """
         for key in pod_resource_claims(pod.pod).values():
             claim = self._state.claims.get(key)

@@ -16,9 +16,9 @@ from edgekube.scheduler.devices.pools import PoolDevice
 
 
 class DeviceShare(NamedTuple):
-    """One allocation of a device.
+    """The part of a device that one allocation uses.
 
-    `consumed` holds the amount of each capacity that it uses, or None if it uses the whole device.
+    `consumed` maps each capacity of the device to the amount used. It is None if the whole device is used.
     """
 
     id: DeviceID
@@ -26,7 +26,7 @@ class DeviceShare(NamedTuple):
 
 
 def share_of(device: PoolDevice, requirements: resource_v1.CapacityRequirements | None) -> DeviceShare | None:
-    """Return the share of a device that a request would consume.
+    """Return the share of a device's capacity that a ResourceClaim's request would consume.
 
     The result is None if even an unused device could not satisfy the request.
     """
@@ -49,7 +49,10 @@ def share_of(device: PoolDevice, requirements: resource_v1.CapacityRequirements 
 
 
 def _rounded(requested: str, capacity: resource_v1.DeviceCapacity) -> str:
-    """Round a request up to an amount that the device's policy allows, or "" if there is none."""
+    """Round a requested capacity up to an amount that the device's request policy allows.
+
+    Return "" if the policy allows no amount that is large enough.
+    """
     policy = capacity.request_policy or resource_v1.CapacityRequestPolicy()
     if not requested:
         return policy.default or capacity.value

@@ -36,7 +36,7 @@ def usable_claims(pod: PodInfo, state: DeviceState) -> list[resource_v1.Resource
 
 
 def dynamic_resources(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilterRejected | None:
-    """Accept only nodes that can provide the devices for the pod's claims."""
+    """Accept only nodes that can provide the devices for the pod's ResourceClaims."""
     state = snapshot.devices
     try:
         if not (claims := usable_claims(pod, state)):
@@ -64,7 +64,10 @@ def dynamic_resources(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilte
 
 
 def first_available(pod: PodInfo, snapshot: Snapshot) -> NodeScore | None:
-    """Prefer nodes that satisfy a request's earlier alternatives (KEP-4816). Lower is better."""
+    """Score a node by which `firstAvailable` alternatives of the pod's claims it can satisfy.
+
+    An earlier alternative gives a lower score, and a lower score is better (KEP-4816).
+    """
     if not pod.pod.spec.resource_claims:
         return None
     state = snapshot.devices

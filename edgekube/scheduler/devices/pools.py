@@ -18,7 +18,7 @@ Counters = Mapping[tuple[str, str], Decimal]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolDevice:
-    """A device together with the relevant settings of its ResourceSlice and pool."""
+    """A device from a ResourceSlice, with its node selector, taints and shared counters."""
 
     id: DeviceID
     spec: resource_v1.Device
@@ -44,7 +44,7 @@ class PoolDevice:
 def pool_devices(
     slices: Sequence[resource_v1.ResourceSliceSpec], rules: Collection[resource_v1.DeviceTaintRule] = ()
 ) -> Iterator[PoolDevice]:
-    """Yield the devices of a pool's newest generation.
+    """Yield the devices in the newest generation of a pool of ResourceSlices.
 
     Nothing is yielded while slices are missing or a device name appears twice.
     """

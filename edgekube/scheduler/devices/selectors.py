@@ -31,7 +31,7 @@ _DOMAIN = re.compile(r"""(?:attributes|capacity)\s*\[\s*["']([-\w.]{1,63})["']""
 
 
 class DeviceSelectors:
-    """Evaluates the selectors of one pod, and caches the results for identical devices."""
+    """Evaluates one pod's CEL device selectors, and caches the results for identical devices."""
 
     def __init__(self) -> None:
         self._budget = Budget(MAX_CEL_STEPS, seconds=MAX_CEL_SECONDS, clock_steps=1)
@@ -41,10 +41,10 @@ class DeviceSelectors:
         """The latest error from evaluating a selector. The affected device is not selected."""
 
     def selects(self, selector: resource_v1.DeviceSelector, device: PoolDevice) -> bool:
-        """Return True if a selector matches a device.
+        """Return True if a CEL selector matches a device.
 
         Raises:
-            CostExceeded: The pod's selectors have used up their budget.
+            CostExceeded: Evaluating the pod's selectors has exceeded the CEL cost limit.
         """
         text = selector.cel.expression if selector.cel else ""
         spec = device.spec
@@ -80,9 +80,10 @@ class DeviceSelectors:
 
 
 async def precompile_selectors(claims: Iterable[resource_v1.ResourceClaim]) -> None:
-    """Compile the claims' selectors in advance, yielding to the event loop in between.
+    """Compile the CEL device selectors of ResourceClaims before they are needed.
 
-    The scheduling decision itself runs in a single event loop iteration.
+    This function yields to the event loop between selectors. The later scheduling decision cannot yield,
+    because it runs in a single event loop iteration.
     """
     requests = (each for claim in claims if claim.spec.devices for each in claim.spec.devices.requests)
     alternatives = (

@@ -1,4 +1,4 @@
-"""Cache the devices, pools, classes and allocations that the scheduler works with."""
+"""Cache the devices, pools, DeviceClasses and allocations of Dynamic Resource Allocation."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

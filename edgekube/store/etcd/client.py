@@ -34,16 +34,20 @@ class EtcdRefused(StoreUnavailable):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFiles:
-    """The PEM files for mutual TLS: the peer's CA, and this side's certificate and key."""
+    """The PEM files for mutual TLS with etcd or another server.
+
+    They hold the other side's CA, and this side's certificate and key.
+    """
 
     authority: Path
     certificate: Path
     key: Path
 
     def context(self, purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH) -> ssl.SSLContext:
-        """Load the files into a new TLS context. Raise OSError if they cannot be read.
+        """Load the CA, certificate and key files into a new TLS context.
 
-        The context is for a client by default, and for a server if `purpose` is CLIENT_AUTH.
+        The context is for a client by default, and for a server if `purpose` is CLIENT_AUTH. Raise OSError if
+        the files cannot be read.
         """
         context = ssl.create_default_context(purpose, cafile=self.authority)
         context.verify_mode = ssl.CERT_REQUIRED
@@ -112,7 +116,7 @@ class EtcdClient:
             raise self._handle_failure(channel, error) from error
 
     def close(self) -> None:
-        """Close the connection and abort all calls on it."""
+        """Close the connection to etcd, and abort all gRPC calls on it."""
         if self._channel is not None:
             self._channel.close()
             self._channel = None
@@ -157,16 +161,17 @@ class EtcdClient:
                 context = self.tls.context()
             except OSError as error:
                 raise EtcdRefused(
-                    f"{self.tls.certificate}, its key or {self.tls.authority}: {error}"
+                    f"cannot load the etcd client certificate {self.tls.certificate}, its key or "
+                    f"the CA certificate {self.tls.authority}: {error}"
                 ) from error
             context.set_alpn_protocols(["h2"])
             self._channel = grpc.TrustedChannel(*self.endpoints[self._endpoint_index], ssl=context)
         return self._channel
 
     def _handle_failure(self, channel: grpc.TrustedChannel, error: Exception) -> StoreUnavailable:
-        """Switch to the next member after a failure, and return the error to raise.
+        """Switch to the next etcd member after a failed call, and return the error to raise.
 
-        If there is only one member and it is merely slow, the connection is kept.
+        If etcd has only one member and that member is merely slow, the connection is kept.
         """
         host, port = self.endpoints[self._endpoint_index]
         if channel is not self._channel:
@@ -174,14 +179,15 @@ class EtcdClient:
         elif len(self.endpoints) > 1 or _is_connection_broken(error):
             self.close()
             self._endpoint_index = (self._endpoint_index + 1) % len(self.endpoints)
-        return StoreUnavailable(f"etcd at {host} port {port}: {_reason(error)}")
+        return StoreUnavailable(f"a request failed on etcd at {host} port {port}: {_reason(error)}")
 
 
 def _metadata(method: str) -> dict[str, str]:
-    """Return the request headers for a method.
+    """Return the gRPC request headers for an etcd method.
 
-    With `hasleader`, a member that has no leader rejects a call before it proposes anything, and ends a
-    watch. The member list and the status are exempt, because they matter most when there is no leader.
+    Most calls carry the `hasleader` header. An etcd member without a Raft leader then rejects the call
+    without applying it, and ends open watches. Requests for the member list and the status omit the header,
+    because they are needed most when there is no leader.
     """
     return {} if method in {"Cluster/MemberList", "Maintenance/Status"} else {"hasleader": "true"}
 

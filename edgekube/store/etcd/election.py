@@ -53,7 +53,11 @@ class _Lease:
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """One server's period as the leader. `token` is the fencing token for its writes."""
+    """The period during which one server is the elected leader.
+
+    `token` is the etcd record that names the leader. The leader's writes succeed only while that record is
+    unchanged (fencing).
+    """
 
     token: Record
     is_valid: Callable[[], bool]
@@ -83,21 +87,21 @@ class Election:
 
     @property
     def known(self) -> list[ServerIdentity]:
-        """All servers that have ever run and have not left the cluster."""
+        """All servers that have ever run in this cluster and have not been removed from it."""
         return self._servers_under(KNOWN_PREFIX)
 
     @property
     def alive(self) -> list[ServerIdentity]:
-        """The servers that currently hold a lease."""
+        """The servers that currently hold an etcd lease, and therefore count as running."""
         return self._servers_under(ALIVE_PREFIX)
 
     @property
     def leader(self) -> ServerIdentity | None:
-        """The leader that this server last observed, or None if there is none."""
+        """The leading server that this server last observed in etcd, or None if there is none."""
         return next(iter(self._servers_under(LEADER_KEY)), None)
 
     async def observe(self) -> None:
-        """Watch etcd and keep `known`, `alive` and `leader` up to date until the task is canceled."""
+        """Watch etcd until canceled, to track which servers exist, which run and which is the leader."""
         while True:
             with suppress(Compacted, StoreUnavailable):
                 page = await self._store.list(SERVERS_PREFIX)
@@ -112,9 +116,10 @@ class Election:
             await asyncio.sleep(RENEW_SECONDS)
 
     async def campaign(self, lead: Lead) -> None:
-        """Hold a lease and compete for leadership until the task is canceled.
+        """Hold an etcd lease and compete to become the leading server until canceled.
 
-        `lead` runs with fenced writes whenever this server is the leader, and is canceled when the term ends.
+        `lead` runs whenever this server is the leader, and is canceled when the leadership ends. etcd accepts
+        the writes of `lead` only while this server is still the leader (fencing).
         """
         while True:
             retry_at = time.monotonic() + RENEW_SECONDS
@@ -125,7 +130,7 @@ class Election:
             await asyncio.sleep(max(0, retry_at - time.monotonic()))
 
     async def remember(self, server: ServerIdentity) -> None:
-        """Add a server to `known`. Raise StoreError if the write fails."""
+        """Record in etcd that a server belongs to the cluster. Raise StoreError if the write fails."""
         key = KNOWN_PREFIX + server.name
         value = msgspec.json.encode(server)
         old = await self._store.get(key)
@@ -133,7 +138,7 @@ class Election:
             await self._store.put(key, value, expected=old.revision if old else 0)
 
     async def forget(self, name: str) -> None:
-        """Remove a server from `known`. Raise StoreUnavailable if the write fails."""
+        """Delete a server from etcd's list of known servers. Raise StoreUnavailable on failure."""
         if record := await self._store.get(KNOWN_PREFIX + name):
             with suppress(RevisionMismatch):
                 await self._store.delete(record.key, expected=record.revision)
@@ -158,14 +163,17 @@ class Election:
                     await self._store.client.call("Lease/LeaseRevoke", LeaseRequest(lease.id), reply=Message)
 
     async def _renew(self, lease: _Lease) -> None:
-        """Keep renewing the lease. Raise StoreUnavailable as soon as it may have expired."""
+        """Keep renewing this server's etcd lease.
+
+        Raise StoreUnavailable as soon as the lease may have expired.
+        """
         # Each attempt runs in its own task. A request to a dying etcd leader gets no response and must not
         # delay the next one.
         async with asyncio.TaskGroup() as group:
             while (remaining := lease.valid_until - time.monotonic()) > 0:
                 group.create_task(self._keep_alive(lease))
                 await asyncio.sleep(min(RENEW_SECONDS, remaining))
-            raise StoreUnavailable(f"the lease was not renewed within {self._lease_seconds} s")
+            raise StoreUnavailable(f"this server's etcd lease was not renewed within {self._lease_seconds} s")
 
     async def _keep_alive(self, lease: _Lease) -> None:
         requested_at = time.monotonic()
@@ -177,7 +185,10 @@ class Election:
             lease.valid_until = max(lease.valid_until, requested_at + seconds) if seconds > 0 else 0
 
     async def _run_for_leader(self, lease: _Lease, lead: Lead) -> None:
-        """Register this server as alive, wait to become the leader, and run `lead` for the term."""
+        """Register this server as alive, and wait until it is elected as the leader.
+
+        Then run `lead` until the leadership ends.
+        """
         await self.remember(self.identity)
         old = await self._store.get(key := ALIVE_PREFIX + self.identity.name)
         await self._store.put(key, self._value, expected=old.revision if old else 0, lease=lease.id)

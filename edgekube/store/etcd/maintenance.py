@@ -1,7 +1,9 @@
-"""Compacts and defragments etcd and clears its space alarm (see "Maintenance" in etcd's operations guide).
+"""Compacts and defragments etcd, and clears etcd's NOSPACE alarm.
 
-Every server runs this, not only the leader. While the alarm is active etcd grants no leases, so there may be
-no leader.
+See "Maintenance" in etcd's operations guide.
+
+Every edgekube server runs this maintenance. While the alarm is active, etcd grants no leases, so the servers
+may be unable to elect a leader to do it.
 """
 
 import asyncio
@@ -25,7 +27,10 @@ DEFRAGMENT_SECONDS = 120.0
 
 
 class Maintenance:
-    """Keeps the databases of a client's etcd members small, without writing to an idle cluster."""
+    """Compacts and defragments etcd, so that its databases stay small.
+
+    It causes no writes while the cluster is idle.
+    """
 
     def __init__(self, client: EtcdClient) -> None:
         self._client = client
@@ -33,7 +38,7 @@ class Maintenance:
         self._next_compaction_at = 0.0
 
     async def run(self) -> None:
-        """Check etcd periodically until the task is canceled."""
+        """Periodically compact and defragment etcd as necessary, until the task is canceled."""
         while True:
             # Defragmentation blocks a member, so the members must not all be defragmented at the same time.
             await asyncio.sleep(CHECK_INTERVAL_SECONDS * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
@@ -43,7 +48,7 @@ class Maintenance:
                 log.debug("etcd maintenance failed: %s", error)
 
     async def reconcile(self, now: float) -> None:
-        """Run the maintenance that is due at `now`, which is a monotonic time in seconds.
+        """Compact or defragment etcd if necessary. `now` is a monotonic time in seconds.
 
         Raises:
             StoreUnavailable: etcd could not be reached.

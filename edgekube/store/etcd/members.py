@@ -30,13 +30,16 @@ class Member:
 
     @property
     def address(self) -> str:
-        """The host in the member's peer URL."""
+        """The host in the etcd member's peer URL."""
         return endpoint_of(self.peer_url)[0]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
-    """The status that a member reports. `leader` is the ID of the Raft leader, or 0 if there is none."""
+    """The status that an etcd member reports.
+
+    `leader` is the ID of the Raft leader, or 0 if there is none.
+    """
 
     id: int
     leader: int
@@ -48,13 +51,16 @@ class MemberStatus:
 
 
 async def list_members(client: EtcdClient) -> list[Member]:
-    """Return the members that the responding member knows about. This works without a quorum."""
+    """Return the members of the etcd cluster, as known to the member that responds.
+
+    This works without a quorum.
+    """
     response = await client.call("Cluster/MemberList", Message(), reply=messages.MemberListResponse)
     return [_member(each) for each in response.members]
 
 
 async def add_learner(client: EtcdClient, peer_url: str) -> list[Member]:
-    """Add a non-voting member and return all members.
+    """Add a learner (a non-voting member) to the etcd cluster, and return all members.
 
     A learner does not count toward the quorum, so it does no harm if it never starts.
     """
@@ -69,17 +75,20 @@ async def promote(client: EtcdClient, member: Member) -> None:
 
 
 async def remove(client: EtcdClient, member: Member) -> None:
-    """Remove a member permanently. etcd refuses if the remaining members would have no quorum."""
+    """Remove a member from the etcd cluster permanently.
+
+    etcd refuses if the remaining members would have no quorum.
+    """
     await client.call_once("Cluster/MemberRemove", messages.MemberRequest(member.id), reply=Message)
 
 
 async def move_leader(client: EtcdClient, member: Member) -> None:
-    """Make `member` the Raft leader. The client must be connected to the current leader."""
+    """Make `member` the Raft leader of etcd. The client must be connected to the current leader."""
     await client.call_once("Maintenance/MoveLeader", messages.MemberRequest(member.id), reply=Message)
 
 
 async def status(client: EtcdClient) -> MemberStatus:
-    """Return the status of the member that the client is connected to."""
+    """Return the status of the etcd member that the client is connected to."""
     response = await client.call("Maintenance/Status", Message(), reply=messages.StatusResponse)
     return MemberStatus(
         id=response.header.member_id,

@@ -1,7 +1,7 @@
 """Defines the messages of etcd's gRPC API, limited to the fields that edgekube uses.
 
-The names and numbers come from `etcdserverpb/rpc.proto` and `mvccpb/kv.proto`. All revisions are etcd's own,
-without the offset that the store adds.
+The names and field numbers come from `etcdserverpb/rpc.proto` and `mvccpb/kv.proto`. All revisions in these
+messages are etcd's own. edgekube's store adds an offset to them before it returns them to callers.
 """
 
 from typing import Annotated
@@ -18,14 +18,14 @@ ALARM_DEACTIVATE = 2
 
 
 class ResponseHeader(Message, frozen=True):
-    """Identifies the member that responded, and its revision at that time."""
+    """Identifies the etcd member that responded, and its revision at that time."""
 
     member_id: Annotated[UInt64, 2] = 0
     revision: Annotated[int, 3] = 0
 
 
 class KeyValue(Message, frozen=True):
-    """One version of a key."""
+    """One version of an etcd key and its value."""
 
     key: Annotated[bytes, 1] = b""
     create_revision: Annotated[int, 2] = 0
@@ -43,7 +43,10 @@ class RangeRequest(Message, frozen=True):
 
 
 class RangeResponse(Message, frozen=True):
-    """The keys in order. `count` is the number of keys in the range, regardless of the limit."""
+    """etcd's response to a read of a key range, with the keys in order.
+
+    `count` is the number of keys in the range, regardless of the request's limit.
+    """
 
     header: Annotated[ResponseHeader, 1] = ResponseHeader()
     kvs: Annotated[tuple[KeyValue, ...], 2] = ()
@@ -51,7 +54,7 @@ class RangeResponse(Message, frozen=True):
 
 
 class PutRequest(Message, frozen=True):
-    """Writes a key. If `lease` is set, the key is deleted when that lease expires."""
+    """A request to write an etcd key. If `lease` is set, the key expires with that lease."""
 
     key: Annotated[bytes, 1] = b""
     value: Annotated[bytes, 2] = b""
@@ -60,26 +63,26 @@ class PutRequest(Message, frozen=True):
 
 
 class PutResponse(Message, frozen=True):
-    """The version that a write replaced, if the request set `prev_kv`."""
+    """etcd's response to a write. It has the replaced value if the request set `prev_kv`."""
 
     prev_kv: Annotated[KeyValue | None, 2] = None
 
 
 class DeleteRangeRequest(Message, frozen=True):
-    """Deletes one key."""
+    """A request to delete one etcd key."""
 
     key: Annotated[bytes, 1] = b""
     prev_kv: Annotated[bool, 3] = False
 
 
 class DeleteRangeResponse(Message, frozen=True):
-    """The deleted versions, if the request set `prev_kv`."""
+    """etcd's response to a delete. It has the deleted values if the request set `prev_kv`."""
 
     prev_kvs: Annotated[tuple[KeyValue, ...], 3] = ()
 
 
 class Compare(Message, frozen=True):
-    """A condition of a transaction. A key that does not exist has the `mod_revision` 0."""
+    """A condition of an etcd transaction. A key that does not exist has the `mod_revision` 0."""
 
     target: Annotated[int, 2] = 0
     key: Annotated[bytes, 3] = b""
@@ -87,7 +90,7 @@ class Compare(Message, frozen=True):
 
 
 class RequestOp(Message, frozen=True):
-    """One operation of a transaction. Exactly one field is set."""
+    """One operation of an etcd transaction. Exactly one field is set."""
 
     range: Annotated[RangeRequest | None, 1] = None
     put: Annotated[PutRequest | None, 2] = None
@@ -95,7 +98,7 @@ class RequestOp(Message, frozen=True):
 
 
 class ResponseOp(Message, frozen=True):
-    """The result of one operation of a transaction."""
+    """The result of one operation of an etcd transaction."""
 
     range: Annotated[RangeResponse, 1] = RangeResponse()
     put: Annotated[PutResponse, 2] = PutResponse()
@@ -103,7 +106,7 @@ class ResponseOp(Message, frozen=True):
 
     @property
     def key_value(self) -> KeyValue | None:
-        """The version that the operation read, replaced or deleted, or None if the key did not exist."""
+        """The key-value pair that the etcd operation read, replaced or deleted, or None."""
         return self.put.prev_kv or next(iter(self.range.kvs or self.delete_range.prev_kvs), None)
 
 
@@ -116,7 +119,10 @@ class TxnRequest(Message, frozen=True):
 
 
 class TxnResponse(Message, frozen=True):
-    """Reports whether all comparisons held, and the result of each operation that ran."""
+    """etcd's response to a transaction.
+
+    It reports whether all comparisons held, and the result of each operation that ran.
+    """
 
     header: Annotated[ResponseHeader, 1] = ResponseHeader()
     succeeded: Annotated[bool, 2] = False
@@ -124,7 +130,10 @@ class TxnResponse(Message, frozen=True):
 
 
 class CompactionRequest(Message, frozen=True):
-    """Discards the history before `revision`. With `physical`, the call waits until it is removed."""
+    """A request that etcd discard its history before `revision`.
+
+    With `physical`, the call waits until that history is removed from etcd's database.
+    """
 
     revision: Annotated[int, 1] = 0
     physical: Annotated[bool, 2] = False
@@ -140,7 +149,7 @@ class WatchCreateRequest(Message, frozen=True):
 
 
 class WatchRequest(Message, frozen=True):
-    """A message from the client on a watch stream."""
+    """A message from the client to etcd on a gRPC watch stream."""
 
     create_request: Annotated[WatchCreateRequest | None, 1] = None
 
@@ -154,7 +163,10 @@ class Event(Message, frozen=True):
 
 
 class WatchResponse(Message, frozen=True):
-    """The events of whole revisions. `compact_revision` is set if the requested history is gone."""
+    """A message from etcd on a watch stream, with all events of one or more revisions.
+
+    `compact_revision` is set if etcd has already discarded the requested history.
+    """
 
     canceled: Annotated[bool, 4] = False
     compact_revision: Annotated[int, 5] = 0
@@ -162,13 +174,13 @@ class WatchResponse(Message, frozen=True):
 
 
 class LeaseGrantRequest(Message, frozen=True):
-    """Creates a lease that lasts for `ttl` seconds."""
+    """A request to create an etcd lease that lasts for `ttl` seconds."""
 
     ttl: Annotated[int, 1] = 0
 
 
 class LeaseRequest(Message, frozen=True):
-    """The request of LeaseKeepAlive and of LeaseRevoke."""
+    """The request of etcd's LeaseKeepAlive and LeaseRevoke calls."""
 
     id: Annotated[int, 1] = 0
 
@@ -181,7 +193,7 @@ class LeaseResponse(Message, frozen=True):
 
 
 class Member(Message, frozen=True):
-    """A member of the cluster. `name` and `client_urls` are empty until it has started once."""
+    """A member of the etcd cluster. `name` and `client_urls` are empty until it has started once."""
 
     id: Annotated[UInt64, 1] = 0
     name: Annotated[str, 2] = ""
@@ -191,32 +203,32 @@ class Member(Message, frozen=True):
 
 
 class MemberListResponse(Message, frozen=True):
-    """All members of the cluster."""
+    """etcd's response that lists all members of the etcd cluster."""
 
     members: Annotated[tuple[Member, ...], 2] = ()
 
 
 class MemberAddRequest(Message, frozen=True):
-    """Adds a member to the cluster."""
+    """A request to add a member to the etcd cluster."""
 
     peer_urls: Annotated[tuple[str, ...], 1] = ()
     is_learner: Annotated[bool, 2] = False
 
 
 class MemberAddResponse(Message, frozen=True):
-    """All members of the cluster, including the new one."""
+    """etcd's response to adding a member, which lists all members including the new one."""
 
     members: Annotated[tuple[Member, ...], 3] = ()
 
 
 class MemberRequest(Message, frozen=True):
-    """The request of MemberPromote, MemberRemove and MoveLeader."""
+    """The request of etcd's MemberPromote, MemberRemove and MoveLeader calls."""
 
     id: Annotated[UInt64, 1] = 0
 
 
 class StatusResponse(Message, frozen=True):
-    """The status of one member. The sizes are in bytes."""
+    """The status of one etcd member. The database sizes are in bytes."""
 
     header: Annotated[ResponseHeader, 1] = ResponseHeader()
     version: Annotated[str, 2] = ""
@@ -227,7 +239,7 @@ class StatusResponse(Message, frozen=True):
 
 
 class AlarmRequest(Message, frozen=True):
-    """Changes an alarm. The default action lists the active alarms."""
+    """A request to list or change etcd's alarms. The default action lists the active alarms."""
 
     action: Annotated[int, 1] = 0
     member_id: Annotated[UInt64, 2] = 0
@@ -235,13 +247,13 @@ class AlarmRequest(Message, frozen=True):
 
 
 class AlarmMember(Message, frozen=True):
-    """An alarm that one member has raised."""
+    """An alarm, such as NOSPACE, that one etcd member has raised."""
 
     member_id: Annotated[UInt64, 1] = 0
     alarm: Annotated[int, 2] = 0
 
 
 class AlarmResponse(Message, frozen=True):
-    """The active alarms."""
+    """etcd's response that lists its active alarms, such as NOSPACE."""
 
     alarms: Annotated[tuple[AlarmMember, ...], 2] = ()

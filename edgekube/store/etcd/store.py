@@ -132,13 +132,16 @@ class EtcdStore:
         return Record(key, last.value, revision, last.create_revision)
 
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
-        """Yield batches of changes after revision `after`, which must come from this store object."""
+        """Yield batches of changes after revision `after`.
+
+        `after` must be a revision that this EtcdStore instance has returned.
+        """
         return self._history.watch(prefix, after=after)
 
     async def revision(self) -> int:
-        """Return the current revision.
+        """Return the store's current revision.
 
-        Before this returns, watchers receive every write that any server acknowledged before the call.
+        Before this method returns, watchers receive every write that any server acknowledged before the call.
         """
         self._check_open()
         return await self._newest()
@@ -152,7 +155,7 @@ class EtcdStore:
         return page.revision
 
     async def close(self) -> None:
-        """End all watches and close the connection."""
+        """End all watches and close the connection to etcd."""
         self._closed = True
         await self._newest.cancel()
         if self._watch_task is not None:
@@ -162,14 +165,15 @@ class EtcdStore:
 
     @property
     def is_fenced(self) -> bool:
-        """Whether the current task's writes are fenced, which means that it writes as the leader."""
+        """Whether the current task's writes succeed only while this server is the elected leader."""
         return self._fence.get() is not None
 
     @contextmanager
     def fenced(self, token: Record) -> Iterator[None]:
         """Make the writes of this task and its child tasks conditional on a fencing token.
 
-        A write succeeds only while `token` is still the current record of its key.
+        `token` is a record in the store, such as the record that names the leading server. A write succeeds
+        only while that record is unchanged.
         """
         before = self._fence.set(token)
         try:
@@ -178,12 +182,15 @@ class EtcdStore:
             self._fence.reset(before)
 
     async def count(self) -> int:
-        """Return the number of keys. This can be called before the store has been used."""
+        """Return the number of keys. Unlike other reads, this does not start the store's etcd watch."""
         request = RangeRequest(self._root, self._root + b"\xff", limit=1)
         return (await self._read(request)).count
 
     async def load(self, page: RecordPage) -> None:
-        """Import another store's records into this unused store, at higher revisions than they had."""
+        """Import the records of another store into this one, which must not have been used yet.
+
+        The records get higher revisions than they had in the other store.
+        """
         assert self._watch_task is None, (
             "load changes the revision offset, so it must run before the store is used"
         )
@@ -214,7 +221,10 @@ class EtcdStore:
             raise
 
     async def _write(self, key: str, operation: RequestOp, *, expected: int) -> tuple[int, Record | None]:
-        """Run a conditional write, and return its revision and the record that it replaced."""
+        """Write to a key if it has the expected revision.
+
+        Return the revision of the write and the record that the write replaced.
+        """
         await self._start()
         fence = self._fence.get()
         response = await self._transact(
@@ -228,7 +238,7 @@ class EtcdStore:
         if response.succeeded:
             return revision, found
         if fence is not None and token != [fence]:
-            raise StoreUnavailable("this server is no longer the leader")
+            raise StoreUnavailable("this server is no longer the leader of the control plane")
         raise KeyExists(found) if found and not expected else RevisionMismatch(key, found)
 
     async def _transact(self, expected: Sequence[tuple[str, int]], operation: RequestOp) -> TxnResponse:
@@ -327,5 +337,5 @@ class EtcdStore:
 
 
 def _put_operation(key: bytes, value: bytes, *, lease: int = 0) -> RequestOp:
-    """Return a write whose result includes the version that it replaced."""
+    """Build an etcd put operation whose response includes the key's previous value."""
     return RequestOp(put=messages.PutRequest(key, value, lease=lease, prev_kv=True))

@@ -27,7 +27,7 @@ def parse_url(url: str) -> tuple[list[Endpoint], TlsFiles, str]:
 
 
 def endpoint_of(url: str) -> Endpoint:
-    """Return the host and port in a member's URL. Raise ValueError if it is invalid."""
+    """Return the host and port in an etcd member's URL. Raise ValueError if the URL is invalid."""
     parts = urlsplit(url)
     if not parts.hostname:
         raise ValueError("the etcd URL has no host")

@@ -1,7 +1,8 @@
-"""The default, embedded store. SQLite holds the current state, and the watch history is kept in memory.
+"""The default, embedded store. SQLite holds the current state, and memory holds recent events.
 
-Read `store` first. It queues writes for the `writer` thread, which plans each commit with `batch` and runs
-the SQL in `rows`. `database_file` locks the file, and `backup` creates and restores backups.
+Read `store` first. It queues writes for the `writer` thread, which computes the rows of each commit with
+`batch` and runs the SQL in `schema`. `database_file` locks the file, and `backup` creates and restores
+backups.
 """
 
 from edgekube.store.sqlite.backup import restore

@@ -20,7 +20,7 @@ for `--bump-revision`.
 
 
 def copy_to(source: sqlite3.Connection, path: Path) -> None:
-    """Copy the database that `source` sees to `path` atomically, and close `source`.
+    """Atomically copy the database of the connection `source` to `path`, and close `source`.
 
     Raises:
         StoreUnavailable: The file could not be written.
@@ -96,7 +96,9 @@ def read(path: Path, key: str) -> bytes | None:
 
 
 def read_all(path: Path) -> RecordPage:
-    """Return all records of a closed store, at a revision above any that the store has assigned.
+    """Return all records of a store file that is not in use.
+
+    The revision of the result is higher than any revision that the store has assigned.
 
     Raises:
         StoreError: The file is missing, damaged or not a store.
@@ -124,7 +126,10 @@ def bump(path: Path, target: Path) -> None:
 
 
 def _checkpoint(target: Path) -> int:
-    """Merge a store's WAL into its file. Return its reserved revision, or 0 if it is damaged."""
+    """Merge a store's write-ahead log into its database file.
+
+    Return the highest revision that the store may have assigned, or 0 if the file is damaged.
+    """
     try:
         with closing(schema.open_connection(target)) as connection:
             connection.execute("PRAGMA journal_mode = DELETE")
@@ -134,7 +139,11 @@ def _checkpoint(target: Path) -> int:
 
 
 def _preserve(target: Path, keep: Path) -> None:
-    """Hard-link the store's file as `keep`, replacing any old file. A damaged store's WAL moves too."""
+    """Keep the database file `target` under the name `keep` by creating a hard link.
+
+    An existing file `keep` is replaced. If a damaged store has left a write-ahead log, that log is moved next
+    to `keep`.
+    """
     for suffix in ("-wal", "-shm"):
         keep.with_name(keep.name + suffix).unlink(missing_ok=True)
         log = target.with_name(target.name + suffix)
@@ -159,7 +168,7 @@ def _copy_and_bump(source: sqlite3.Connection, target: sqlite3.Connection, floor
 def _open_verified(path: Path) -> sqlite3.Connection:
     """Open a backup and verify its integrity."""
     if not path.is_file():
-        raise StoreError(f"{path}: no such file")
+        raise StoreError(f"cannot open the backup {path}: no such file")
     connection = schema.open_connection(path)
     try:
         schema.check_layout(connection, path)

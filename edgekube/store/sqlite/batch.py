@@ -1,4 +1,4 @@
-"""Plans the writes of one commit by computing all results and rows before anything is written."""
+"""Computes the results and rows of all writes in a commit before anything is written."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -23,7 +23,7 @@ class PendingWrite(msgspec.Struct, frozen=True):
 
 
 class WriteOutcome(msgspec.Struct):
-    """The result of one write, which is either an event or an error."""
+    """The result of one write to the store, which is a watch event on success or else an error."""
 
     write: PendingWrite
     change: StoreEvent | None = None
@@ -46,7 +46,7 @@ class WriteBatch(msgspec.Struct):
     """Whether the commit must be synced to flash before the writes are acknowledged."""
 
     def changes(self) -> Sequence[StoreEvent]:
-        """Return the events of the successful writes in revision order."""
+        """Return the watch events of the batch's successful writes, in revision order."""
         return [outcome.change for outcome in self.outcomes if outcome.change is not None]
 
 
@@ -106,7 +106,7 @@ def _put(batch: WriteBatch, write: PendingWrite, record: Record) -> None:
 
 
 def _delete(batch: WriteBatch, write: PendingWrite, *, stored: bool) -> None:
-    """Plan a deletion. A key that was never written to the file causes no disk write."""
+    """Add a deletion to the batch. A key that exists only in memory causes no disk write."""
     batch.memory[write.key] = None
     if stored:
         batch.disk[write.key] = None

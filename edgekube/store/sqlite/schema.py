@@ -1,10 +1,11 @@
 """Defines the SQL schema and statements of the SQLite store.
 
-The `kv` table has one row per key with its current value. The `meta` table records the highest reserved
-revision. To see all data, run `sqlite3 <file> 'select key, value from kv'`.
+The `kv` table has one row per key with its current value. The `meta` table records the highest revision that
+the store may assign. To see all data, run `sqlite3 <file> 'select key, value from kv'`.
 
-Flash wears out with every byte written, so the store uses small pages and keeps no history. `kv` has rowids,
-because such a table keeps more of each value on its leaf page and writes a third less.
+Flash storage wears out with every byte written, so the store uses small pages and keeps no history. `kv` is
+not a WITHOUT ROWID table. A table with rowids keeps more of each value on its leaf page, which reduces the
+bytes written by a third.
 """
 
 import os
@@ -94,7 +95,7 @@ def open_connection(path: Path) -> sqlite3.Connection:
 
 
 def create(connection: sqlite3.Connection) -> None:
-    """Create the tables."""
+    """Create the SQLite store's tables in a new database."""
     connection.executescript(
         f"BEGIN IMMEDIATE; {SCHEMA}"
         f"PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {VERSION}; COMMIT;"
@@ -121,9 +122,10 @@ def read(connection: sqlite3.Connection, key: str) -> Record | None:
 
 
 def read_many(connection: sqlite3.Connection, keys: Collection[str]) -> dict[str, Record]:
-    """Return the records of those keys that exist, by key.
+    """Read several keys, and return a map from each existing key to its record.
 
-    A single statement is used, because each statement releases the GIL and must then wait for it.
+    A single SQL statement is used, because every statement releases the GIL and must then wait to acquire it
+    again.
     """
     if len(keys) == 1:
         found = [row for key in keys if (row := read(connection, key))]
@@ -154,9 +156,10 @@ def count_range(connection: sqlite3.Connection, prefix: str, *, after: str) -> i
 
 
 def _span(prefix: str, after: str) -> tuple[str, str]:
-    """Return the inclusive start and the exclusive end of a key range.
+    """Return the inclusive start and the exclusive end of the keys under `prefix`.
 
-    The end assumes that keys contain only assigned Unicode characters.
+    The range begins after the key `after`. The end is correct only if no key contains the highest Unicode
+    code point, which is not an assigned character.
     """
     return (f"{after}\0" if after >= prefix and after else prefix), prefix + MAX_CHARACTER
 
@@ -179,10 +182,13 @@ def write(connection: sqlite3.Connection, rows: Mapping[str, Record | None]) -> 
 
 
 def reserved(connection: sqlite3.Connection) -> int:
-    """Return the highest revision that a user of this file may have assigned."""
+    """Return the highest revision that the store may have assigned, as recorded in the database."""
     return int(connection.execute("SELECT value FROM meta WHERE name = 'reserved'").fetchone()[0])
 
 
 def reserve(connection: sqlite3.Connection, revision: int) -> None:
-    """Reserve all revisions up to `revision`, in the caller's transaction."""
+    """Record `revision` as the highest revision that the store may assign.
+
+    After a restart, the store continues above it. The write is part of the caller's transaction.
+    """
     connection.execute("UPDATE meta SET value = ? WHERE name = 'reserved'", (revision,))

@@ -33,8 +33,9 @@ def open_store(url: str) -> Store:
 class SqliteStore:
     """A store in a SQLite file, which only one process may have open.
 
-    `changes` and `size` limit the watch history, in events and in bytes. `flush` is the number of seconds for
-    which a SOFT write may stay unsynced.
+    `changes` is the maximum number of events in the watch history, and `size` is their maximum size in bytes.
+    `flush` is the number of seconds for which a write with `Durability.SOFT` may wait before it is synced to
+    disk.
     """
 
     def __init__(
@@ -124,7 +125,7 @@ class SqliteStore:
         return self._history.revision
 
     async def snapshot(self, path: Path) -> int:
-        """Write a backup without blocking writes. Volatile values are not included."""
+        """Write a backup without blocking writes. Values that exist only in memory are not included."""
         pinned, revision = await self._run_on_writer(
             lambda writer: (_open_snapshot(self._path), writer.revision)
         )
@@ -179,7 +180,7 @@ class SqliteStore:
         self._call_on_loop(self._deliver, batch)
 
     def _deliver(self, batch: WriteBatch) -> None:
-        """Publish a batch's events to the watchers, and then wake up the callers of the writes."""
+        """Publish the events of committed writes to the watchers, and then wake up the writers' callers."""
         self._waiting -= len(batch.outcomes)
         changes = batch.changes()
         if changes:
@@ -200,7 +201,10 @@ def _resolve_future(future: "asyncio.Future[Any]", result: Any, error: StoreErro
 
 
 def _page(writer: WriterThread, prefix: str, *, after: str, limit: int) -> RecordPage:
-    """Build a page from the stored rows and the volatile values. This runs on the writer thread."""
+    """Build one page of a key listing from the database rows and the memory-only values.
+
+    This function runs on the thread that writes to the database.
+    """
     found = schema.read_range(writer.connection, prefix, after=after, limit=limit + 1 if limit else 0)
     volatile = {
         key: value for key, value in writer.volatile.items() if key.startswith(prefix) and key > after

@@ -1,19 +1,21 @@
-"""The writer thread of the SQLite store, which commits all waiting writes as one batch (group commit).
+"""The writer thread of the SQLite store, which commits all waiting writes as one batch.
 
 The next batch accumulates while a commit is syncing, so concurrent writers share one sync without any added
-delay. The durability of a commit depends on the writes in it:
+delay (group commit). Each write has one of the `Durability` levels below. The strongest level in a batch
+determines how the batch is committed:
 
-- With any DURABLE write, the commit uses `synchronous=FULL`. The log is on flash before the writes are
-  acknowledged.
-- With only SOFT writes, it uses `synchronous=NORMAL`. The log is written but not synced, so killing the
-  process loses nothing. The next durable commit syncs the log, or this thread does after `flush` seconds. A
-  power cut loses at most the unsynced end of the log. WAL frames are chained by checksum, so SQLite then
-  recovers a consistent earlier state.
-- With only VOLATILE or DEFERRED writes, there is no commit. The newest DEFERRED values are committed every
-  DEFER_SECONDS.
+- DURABLE (must survive a power cut): The commit uses `synchronous=FULL`. SQLite's write-ahead log (WAL) is on
+  disk before the writes are acknowledged.
+- SOFT (must survive a killed process): The commit uses `synchronous=NORMAL`, so the WAL is written but not
+  synced. The next durable commit syncs it, or this thread does after `flush` seconds. A power cut loses at
+  most the unsynced end of the WAL. WAL frames are chained by checksum, so SQLite then recovers a consistent
+  earlier state.
+- DEFERRED (written later) or VOLATILE (memory only): There is no commit. The newest DEFERRED values are
+  committed every DEFER_SECONDS.
 
-Revisions are assigned only up to a reserved limit that is already on flash, and a reopened store starts above
-that limit. A crash therefore never causes a revision to be reused, even that of a lost or volatile write.
+The database records an upper limit for revisions in advance. The store assigns revisions only up to that
+limit, and starts above it when it is reopened. A crash therefore never causes a revision to be reused, even
+that of a write that never reached the disk.
 """
 
 import logging
@@ -59,7 +61,7 @@ class WriterTask:
 
 
 class _Stop:
-    """A queue item that makes the thread exit."""
+    """An item in the writer thread's queue that makes that thread exit."""
 
 
 Item = list[PendingWrite] | WriterTask | _Stop
@@ -82,9 +84,10 @@ class WriteCounters:
 
 
 class WriterThread(threading.Thread):
-    """The thread that owns the write connection and the volatile values.
+    """The thread that performs all writes of the SQLite store.
 
-    It calls `deliver` with each finished batch, on this thread and in revision order.
+    It owns the database connection for writing and the values that are kept only in memory. It calls
+    `deliver` with each finished batch of writes, on this thread and in revision order.
     """
 
     def __init__(
@@ -112,15 +115,18 @@ class WriterThread(threading.Thread):
         self._synchronous = True
 
     def submit(self, item: list[PendingWrite] | WriterTask) -> None:
-        """Queue a task or a list of at most MAX_BATCH writes. Results are delivered in the same order."""
+        """Queue work for the writer thread, either a function to run or a list of writes.
+
+        A list may hold at most MAX_BATCH writes. Results are delivered in the order of submission.
+        """
         self._queue.put(item)
 
     def stop(self) -> None:
-        """Make the thread exit after it has processed the queue."""
+        """Make the writer thread exit after it has processed all queued writes."""
         self._queue.put(_Stop())
 
     def run(self) -> None:
-        """Process the queue until `stop` is called."""
+        """Commit queued writes and run queued functions on the writer thread until it is stopped."""
         group: list[PendingWrite] = []
         while True:
             item = self._next(wait=not group)
@@ -142,7 +148,10 @@ class WriterThread(threading.Thread):
         self._close()
 
     def _next(self, *, wait: bool) -> Item | None:
-        """Return the next queue item, or None if the queue is empty or a flush is due."""
+        """Return the next item from the writer thread's queue, or None if there is none.
+
+        With `wait`, block until an item arrives or it is time to flush earlier writes to disk.
+        """
         try:
             if not wait:
                 return self._queue.get_nowait()
@@ -163,7 +172,10 @@ class WriterThread(threading.Thread):
             call.on_done(result, None)
 
     def _commit(self, group: list[PendingWrite]) -> None:
-        """Plan and commit a group of writes. If the file is not writable, in-memory writes still succeed."""
+        """Check a group of writes, assign their revisions and commit them.
+
+        If the database file is not writable, the writes that are kept only in memory still succeed.
+        """
         batch = WriteBatch(self.revision)
         try:
             batch = self._plan(group)
@@ -187,7 +199,10 @@ class WriterThread(threading.Thread):
     def _fail_disk_writes(
         self, group: list[PendingWrite], batch: WriteBatch, error: StoreUnavailable
     ) -> None:
-        """Fail the writes that need the file and retry the rest. If none needs the file, fail them all."""
+        """Handle a failed commit by failing the writes that had to reach the database file.
+
+        The memory-only writes in `group` are retried. If the group has only such writes, they all fail.
+        """
         failed = [write for write in group if write.key in batch.disk] or group
         if len(failed) < len(group):
             self._commit([write for write in group if write.key not in batch.disk])
@@ -209,9 +224,10 @@ class WriterThread(threading.Thread):
         self._apply_to_memory(batch)
 
     def _revision_to_reserve(self, batch: WriteBatch) -> int:
-        """Return the revision to reserve in this commit, or 0 if no reservation is needed.
+        """Return the new upper limit for revisions to record in this commit, or 0 to keep the limit.
 
-        A commit that is synced anyway renews the reservation early.
+        The store never assigns a revision above the limit that is on disk. If the commit must be synced
+        anyway, the limit is raised early to avoid an extra sync later.
         """
         if not batch.changes():
             return 0
@@ -248,7 +264,7 @@ class WriterThread(threading.Thread):
             if self.connection.in_transaction:
                 self.connection.execute("ROLLBACK")
         except sqlite3.Error:
-            log.exception("rolling back failed")
+            log.exception("rolling back the SQLite transaction failed")
 
     def _write_deferred(self) -> None:
         waiting = {key: self.volatile.get(key) for key in self._deferred if key in self.volatile}
@@ -269,7 +285,11 @@ class WriterThread(threading.Thread):
             self._flush()
 
     def _flush(self) -> None:
-        """Sync the log. Its locks are on other files, so that opening and closing it here is safe."""
+        """Sync SQLite's write-ahead log file to disk.
+
+        Closing a file releases the process's POSIX locks on it. That is safe here, because SQLite holds its
+        locks on other files.
+        """
         try:
             handle = os.open(self._wal, os.O_RDONLY | os.O_CLOEXEC)
             try:
@@ -277,7 +297,11 @@ class WriterThread(threading.Thread):
             finally:
                 os.close(handle)
         except OSError:
-            log.exception("%s cannot be synced; trying again in %g s", self._wal, self._flush_after)
+            log.exception(
+                "the SQLite write-ahead log %s cannot be synced to disk; trying again in %g s",
+                self._wal,
+                self._flush_after,
+            )
             self._unsynced_since = time.monotonic()
         else:
             self.counters.flushes += 1

@@ -117,7 +117,7 @@ class FakeMachine:
         self.failures.setdefault(method, deque()).append(error)
 
     def check(self, method: str) -> None:
-        """Raise an error if the service is down or `fail` has queued one for this method."""
+        """Raise an error if the fake runtime is down or a test has queued a failure for `method`."""
         if self._down:
             raise RuntimeUnavailable("the runtime's service does not answer")
         planned = self.failures.get(method)
@@ -170,7 +170,10 @@ class FakeMachine:
             return image_id
 
     def tag(self, image_id: str, name: str) -> None:
-        """Move a full name to the image with this ID, and create that image if it does not exist."""
+        """Give a fully qualified image name to the image with this ID.
+
+        The name is removed from any other image. The image is created if it does not exist.
+        """
         self.untag(name)
         image = self.images.get(image_id) or FakeImage(
             ImageInfo(id=image_id, names=(), size=1 << 20), default_command(name)
@@ -178,7 +181,7 @@ class FakeMachine:
         self._set_names(image, (*image.info.names, name))
 
     def untag(self, name: str) -> None:
-        """Remove a full name from the image that has it, if there is one."""
+        """Remove a fully qualified image name from the image that has it, if there is one."""
         for image in tuple(self.images.values()):
             if name in image.info.names:
                 self._set_names(image, tuple(each for each in image.info.names if each != name))
@@ -219,7 +222,7 @@ class FakeMachine:
             process.signal("SIGKILL")
 
     def end(self, key: str, code: int) -> None:
-        """Make a running container's process exit with `code`."""
+        """Make a running container's process exit with `code`. `key` is the container's ID or name."""
         process = self.container(key).process
         if process is not None:
             process.finish(code)
@@ -231,18 +234,21 @@ class FakeMachine:
                 container.process.finish(137)
 
     def publish(self, container: FakeContainer, action: str) -> None:
-        """Send an event to every subscriber."""
+        """Send a container event with the given `action` to every subscriber."""
         for queue in self._subscribers:
             _put(queue, ContainerEvent(container.info.id, action, container.info.labels))
 
     def subscribe(self) -> "asyncio.Queue[ContainerEvent | None]":
-        """Return a queue that receives all future events. None in the queue means that the stream broke."""
+        """Return a queue that receives all future container events.
+
+        None in the queue means that the event stream broke.
+        """
         queue: asyncio.Queue[ContainerEvent | None] = asyncio.Queue(maxsize=MAX_QUEUED_EVENTS)
         self._subscribers.append(queue)
         return queue
 
     def unsubscribe(self, queue: "asyncio.Queue[ContainerEvent | None]") -> None:
-        """Remove a subscriber's queue."""
+        """Stop sending container events to a subscriber's queue."""
         self._subscribers.remove(queue)
 
     def _died(self, container: FakeContainer) -> None:
@@ -266,7 +272,7 @@ class FakeMachine:
 
 
 def process_context(spec: ContainerSpec, image: ImageInfo) -> ProcessContext:
-    """Return the context of a process in a container of `spec`."""
+    """Return the environment, user, mounts and limits for a process in the container `spec`."""
     mounts: Mapping[str, tuple[Path, bool]] = {m.target: (Path(m.source), m.read_only) for m in spec.mounts}
     return ProcessContext(
         env=spec.env,
@@ -279,7 +285,11 @@ def process_context(spec: ContainerSpec, image: ImageInfo) -> ProcessContext:
 
 
 def _put(queue: "asyncio.Queue[ContainerEvent | None]", event: ContainerEvent | None) -> None:
-    """Queue an event. If the queue is full, break the stream so that the subscriber lists again."""
+    """Queue a container event for a subscriber.
+
+    If the queue is full, its contents are replaced with None, which makes the subscriber list all containers
+    again.
+    """
     if queue.full():
         while not queue.empty():
             queue.get_nowait()

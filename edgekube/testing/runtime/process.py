@@ -92,7 +92,7 @@ class FakeProcess:
             self._task.cancel()
 
     async def next_signal(self) -> str:
-        """Wait for the next trapped signal and return the script of its trap."""
+        """Wait for a signal that has a shell `trap`, and return the commands of that trap."""
         return self.traps[await self._signals.get()]
 
     async def _run(self, program: Program) -> None:

@@ -65,7 +65,7 @@ class FakeSession:
             self._process.feed(data)
 
     async def read(self) -> tuple[int, bytes] | None:
-        """Return the next (channel, data) chunk, or None when the output has ended."""
+        """Return the process's next output as (channel number, data), or None at the end."""
         item = await self._output.get()
         if item is None:
             self._output.put_nowait(None)
@@ -76,12 +76,12 @@ class FakeSession:
         self._process.size = (width, height)
 
     async def wait(self) -> int:
-        """Wait for the process to exit and return its exit code, which is always 0 for attach."""
+        """Wait for the process to exit and return its exit code. An attach session always returns 0."""
         code = await asyncio.shield(self._process.ended)
         return code if self._owner else 0
 
     async def close(self) -> None:
-        """Stop receiving output. The process keeps running."""
+        """Stop receiving the output of this exec or attach session. The process keeps running."""
         if self._on_output in self._process.sinks:
             self._process.sinks.remove(self._on_output)
         self._output.put_nowait(None)
@@ -333,7 +333,7 @@ class FakeImages:
         """Do nothing, because a simulated pull never leaves partial data."""
 
     async def untag(self, name: str) -> None:
-        """Remove a name and keep the image."""
+        """Remove a name from an image without deleting the image."""
         self._machine.check("remove_image")
         self._machine.untag(name)
 
@@ -368,7 +368,7 @@ class FakeRuntime:
         return RuntimeInfo("fake", "1.0", 2)
 
     async def close(self) -> None:
-        """Do nothing. Containers keep running."""
+        """Do nothing. The fake containers keep running after the runtime client is closed."""
 
 
 def open_runtime(_url: str) -> FakeRuntime:

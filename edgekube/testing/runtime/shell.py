@@ -29,7 +29,10 @@ class ShellExit(Exception):
 
 
 async def run(process: FakeProcess, programs: Mapping[str, Builtin]) -> int:
-    """Run a process's command line and return its exit code. Run its traps when signals arrive."""
+    """Run a simulated process's command line and return its exit code.
+
+    When a signal arrives, the commands that the shell's `trap` registered for it are run.
+    """
     main = asyncio.ensure_future(_command(process, process.argv, programs))
     try:
         while True:
@@ -209,7 +212,7 @@ NOWHERE = Path("/nonexistent/in-image")
 
 
 def _resolve_path(process: FakeProcess, target: str) -> tuple[Path, bool]:
-    """Map a path in the container to a path on the node, and return whether it is read-only."""
+    """Return the node's path for a path in the container, and whether that path is read-only."""
     mounts = process.context.mounts
     for mount in sorted(mounts, key=len, reverse=True):
         if target == mount or target.startswith(f"{mount.rstrip('/')}/"):

@@ -1,5 +1,5 @@
-"""Lets a board find a server on the LAN and request to join its cluster, using CoAP (RFC 7252).
+"""Lets a new node find a server on the LAN and request to join, using CoAP (RFC 7252).
 
-`search` runs on the board, `responder` runs on the server, and `link` contains the shared formats. These
+`search` runs on the node, `responder` runs on the server, and `protocol` contains the shared formats. These
 messages are neither encrypted nor authenticated.
 """

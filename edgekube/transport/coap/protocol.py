@@ -1,6 +1,6 @@
-"""Contains the parts of CoAP discovery that the server and the board share.
+"""Contains the parts of CoAP discovery that the server and a joining node share.
 
-These are the link that describes a server (CoRE Link Format, RFC 6690), message decoding, and UDP sockets
+These are the description of a server (in the CoRE Link Format, RFC 6690), message decoding, and UDP sockets
 that are limited to the local network.
 """
 
@@ -51,14 +51,17 @@ class ServerOffer:
     url: str
 
     def encode(self) -> bytes:
-        """Encode the offer in the CoRE Link Format."""
+        """Encode this description of a server in the CoRE Link Format (RFC 6690)."""
         path = "/" + "/".join(JOIN_PATH)
         link = linkformat.Link(path, rt=RESOURCE_TYPE, title=self.cluster, ca=self.authority, api=self.url)
         return str(link).encode()
 
     @classmethod
     def decode(cls, payload: bytes) -> "ServerOffer | None":
-        """Return the first valid offer among the links in `payload`, or None if there is none."""
+        """Decode a server's discovery response, which is in the CoRE Link Format (RFC 6690).
+
+        Return the first valid description of a server, or None if there is none.
+        """
         if b"  " in payload:
             # aiocoap parses repeated spaces in cubic time, which would block the real server's answer.
             return None
@@ -85,9 +88,10 @@ def decode_message(datagram: bytes) -> aiocoap.Message | None:
 
 
 def _has_common_options(datagram: bytes) -> bool:
-    """Return True if all option numbers and content formats in the datagram are small.
+    """Return True if all CoAP option numbers and content format numbers in a datagram are small.
 
-    aiocoap caches each one that it sees forever, so arbitrary values could exhaust the memory.
+    aiocoap permanently caches every such number that it decodes, so arbitrary numbers could exhaust the
+    memory.
 
     Raises:
         IndexError: The datagram is empty.

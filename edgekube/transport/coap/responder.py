@@ -1,8 +1,8 @@
 """Answers CoAP discovery requests on the server, and passes join requests to a handler.
 
-This module uses aiocoap's messages but not its server. That server remembers every request for 247 seconds
-(RFC 7252, 4.5) and reassembles blocks of any length, so unauthenticated clients could consume its memory.
-Both requests here are idempotent, so they do not need to be remembered.
+This module uses aiocoap's message classes, but not aiocoap's server. That server remembers every request for
+247 seconds (RFC 7252, 4.5) and reassembles blocks of any length, so unauthenticated clients could consume its
+memory. Discovery and join requests are idempotent, so they do not need to be remembered.
 """
 
 import asyncio
@@ -30,7 +30,10 @@ ApplicationHandler = Callable[[bytes, str], Awaitable[tuple[int, bytes]]]
 
 
 class JoinResponder:
-    """Serves `/.well-known/core` and the join resource to hosts on directly connected networks."""
+    """Serves CoAP discovery (`/.well-known/core`) and requests to join the cluster.
+
+    Only hosts on directly connected networks are served.
+    """
 
     def __init__(self, offer: Callable[[], protocol.ServerOffer], handle: ApplicationHandler) -> None:
         self._offer = offer
@@ -44,7 +47,10 @@ class JoinResponder:
         self._applications = SourceRateLimit(each=TokenBucket(1.0, 10), total=TokenBucket(10.0, 100))
 
     def set_interfaces(self, interfaces: protocol.Interfaces) -> None:
-        """Listen on exactly these interfaces, and close the sockets on all others."""
+        """Listen for CoAP requests on exactly these network interfaces.
+
+        The sockets on all other interfaces are closed.
+        """
         loop = asyncio.get_running_loop()
         previous = self._interfaces
         self._interfaces = interfaces
@@ -68,7 +74,7 @@ class JoinResponder:
                 loop.add_reader(sock.fileno(), self._receive, sock, index)
 
     async def run(self) -> None:
-        """Handle join requests until canceled, and then close the sockets."""
+        """Handle nodes' requests to join the cluster until canceled, then close the CoAP sockets."""
         try:
             async with asyncio.TaskGroup() as group:
                 for _ in range(WORKERS):

@@ -1,4 +1,7 @@
-"""Lets a board search its local networks for servers and send a join request. The functions block."""
+"""Lets a new node search its local networks for servers and send a request to join.
+
+The functions in this module do blocking I/O.
+"""
 
 import contextlib
 import secrets
@@ -23,13 +26,14 @@ JOIN_TIMEOUTS_SECONDS = (2.0, 6.0)
 
 
 def find_servers(interfaces: Iterable[int]) -> dict[protocol.ServerOffer, str]:
-    """Search for servers on the network interfaces with these indexes.
+    """Search for edgekube servers on the network interfaces with these indexes.
 
     This function uses its own sockets, because an aiocoap request ends at the first answer and uses only one
     interface.
 
     Returns:
-        Each offer with the address that it came from, formatted as the host of a URI.
+        A map from each server's discovery response to that server's IP address, formatted as the host of a
+        URI.
     """
     request = aiocoap.Message(
         code=aiocoap.GET, uri_path=protocol.CORE_PATH, uri_query=(f"rt={protocol.RESOURCE_TYPE}",)
@@ -99,4 +103,4 @@ def post_application(host: str, application: bytes) -> tuple[int, bytes]:
                         return (answer.code >> 5) * 100 + (answer.code & 31), answer.payload
     except OSError as error:
         raise Disconnected(f"coap://{host}: {error}") from error
-    raise Disconnected(f"coap://{host}: no answer")
+    raise Disconnected(f"the join request failed at coap://{host}: no answer")

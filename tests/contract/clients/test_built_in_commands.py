@@ -222,7 +222,7 @@ async def test_repeated_apply_changes_nothing(programs):
     assert await programs.request("GET", WEB.format(BUILT_IN_SIDE)) == before
 
 
-async def test_apply_accepts_generated_manifests_and_prints_warnings(programs):
+async def test_edgekube_apply_accepts_a_kubectl_generated_manifest_and_prints_api_warnings(programs):
     generated = await programs.kubectl("create deployment web --image=x --dry-run=client -o json")
     manifest = json.loads(generated.stdout)
     manifest["metadata"]["annotations"] = None

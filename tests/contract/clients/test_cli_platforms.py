@@ -95,7 +95,9 @@ async def run_on_platform(cluster, platform, *lines):
 
 
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
-async def test_client_commands_work_on_simulated_macos_and_windows(controlled_cluster, tmp_path, platform):
+async def test_edgekube_cli_client_commands_work_on_simulated_macos_and_windows(
+    controlled_cluster, tmp_path, platform
+):
     manifest = tmp_path / "app.yaml"
     manifest.write_text(APP)
     results = await run_on_platform(

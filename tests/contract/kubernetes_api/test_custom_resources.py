@@ -230,7 +230,7 @@ async def test_strict_validation_reports_unknown_and_duplicate_custom_resource_f
     assert 'duplicate field "spec.cronSpec"' in status["message"]
 
 
-async def test_strict_validation_still_checks_duplicates_and_metadata_with_preserve_unknown_fields(
+async def test_strict_validation_rejects_duplicates_and_unknown_metadata_if_crd_keeps_unknown_fields(
     api, custom
 ):
     noxu = await custom()

@@ -366,7 +366,9 @@ async def test_setting_active_deadline_counts_pod_against_quota_with_terminating
         await wait_terminating(1)
 
 
-async def test_pvc_counts_toward_volume_attributes_class_quotas_and_blocks_class_deletion(api, unique):
+async def test_used_volume_attributes_class_counts_toward_scoped_quota_and_is_protected_from_deletion(
+    api, unique
+):
     gold = f"{unique}-gold"
     silver = f"{unique}-silver"
     uses = {

@@ -156,7 +156,7 @@ async def test_paginated_list_stays_consistent_while_objects_change(api):
 # ---- Servers with support for Table transformation ----
 
 
-async def test_table_request_returns_406_for_a_resource_without_table_support(api):
+async def test_request_for_meta_v1_table_format_returns_406_if_the_resource_does_not_support_it(api):
     body = {
         "apiVersion": "authorization.k8s.io/v1",
         "kind": "SelfSubjectAccessReview",
@@ -167,7 +167,7 @@ async def test_table_request_returns_406_for_a_resource_without_table_support(ap
     assert response.status == 406
 
 
-async def test_pod_can_be_fetched_as_a_table(api, pod):
+async def test_pod_can_be_fetched_in_meta_v1_table_format(api, pod):
     await api.post(f"{api.base}/pods", pod("a", schedulingGates=[{"name": "x.io/wait"}]))
     table = await api.get(f"{api.base}/pods/a", accept=TABLE)
     assert (table["kind"], table["apiVersion"]) == ("Table", "meta.k8s.io/v1")
@@ -179,7 +179,7 @@ async def test_pod_can_be_fetched_as_a_table(api, pod):
     assert row["object"]["kind"] == "PartialObjectMetadata"
 
 
-async def test_table_lists_support_pagination(api):
+async def test_list_in_meta_v1_table_format_supports_pagination(api):
     path = await templates(api, 20)
     first = await api.get(f"{path}?limit=10", accept=TABLE)
     assert len(first["rows"]) == 10
@@ -192,7 +192,7 @@ async def test_table_lists_support_pagination(api):
     }
 
 
-async def test_node_table_rows_include_object_metadata(api):
+async def test_rows_of_a_node_list_in_meta_v1_table_format_include_object_metadata(api):
     table = await api.get("/api/v1/nodes", accept=TABLE)
     assert table["rows"]
     for row in table["rows"]:

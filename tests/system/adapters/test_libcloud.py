@@ -27,7 +27,7 @@ def disks(aws):
     return open_cloud(aws.url).volumes, ZONE, [f"libcloud://ec2/{REGION}/{each}" for each in machines]
 
 
-async def test_cloud_instance_is_reported_deleted_only_if_this_provider_knows_it_as_terminated(aws):
+async def test_libcloud_provider_reports_node_as_deleted_only_if_its_ec2_instance_is_terminated(aws):
     def get_instance(node, url=aws.url):
         return open_cloud(url).instances.instance(node)
 
@@ -53,7 +53,7 @@ async def test_cloud_instance_is_reported_deleted_only_if_this_provider_knows_it
     assert await get_instance(node) is None
 
 
-async def test_load_balancer_tracks_service_changes_across_provider_restarts(aws):
+async def test_libcloud_load_balancer_follows_service_changes_across_cloud_provider_restarts(aws):
     def observed():
         (found,) = aws.balancers()
         (group,) = aws.ec2.describe_security_groups(GroupIds=found["SecurityGroups"])["SecurityGroups"]

@@ -207,7 +207,7 @@ def test_upgrade_playbook_causes_no_failed_requests_or_container_restarts(laptop
     print(f"{old} to {new}: {len(responses)} requests, 0 failed")
 
 
-def test_changing_agent_setting_restarts_agent_but_not_server(laptop):
+def test_changing_an_agent_setting_with_ansible_restarts_the_agent_but_not_the_server(laptop):
     server = invocation(SERVER, "server")
     agent = invocation(SERVER, "agent")
     change = {"server_config_yaml": "kubelet-arg: [max-pods=20]"}
@@ -229,7 +229,7 @@ def test_ansible_inventory_plugin_lists_and_groups_cluster_nodes(laptop):
     assert "pong" in laptop.run("ansible", "-i", "edgekube.yml", "pi2", "-m", "ping")
 
 
-def test_playbooks_remove_node_cleanly_and_add_it_again(laptop, baseline):
+def test_ansible_playbooks_remove_a_node_cleanly_and_add_it_again(laptop, baseline):
     laptop.play("remove_node", node=PI2.address)
     assert laptop.nodes().keys() == {"pi0", "pi1"}
     assert baseline.differences(PI2) == []
@@ -270,7 +270,7 @@ def test_restore_playbook_recovers_objects_and_volume_data_on_reflashed_machines
     assert eventually(lambda: LAN.attempt(read, **laptop.options).stdout, "the pod runs", 180) == "precious\n"
 
 
-def test_reset_playbook_returns_machines_to_their_initial_state(laptop, baseline):
+def test_ansible_reset_playbook_returns_machines_to_their_state_before_installation(laptop, baseline):
     laptop.play("reset")
     assert {machine.name: baseline.differences(machine) for machine in MACHINES} == {
         name: [] for name in ALL_READY

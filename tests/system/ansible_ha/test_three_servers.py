@@ -61,7 +61,7 @@ def test_main_ansible_playbook_creates_three_voting_etcd_members(laptop):
     assert laptop.nodes() == ALL_READY
 
 
-def test_upgrade_restarts_one_server_at_a_time_and_loses_no_write(laptop):
+def test_ansible_upgrade_restarts_one_server_at_a_time_and_loses_no_api_write(laptop):
     with laptop.popen(
         sys.executable, Path(__file__).with_name("writer.py"), *(each.address for each in SERVERS)
     ) as writer:
@@ -84,7 +84,7 @@ def test_upgrade_to_broken_version_stops_after_first_server(laptop, tmp_path):
     laptop.kubectl(f"--server=https://{SECOND.address}:6443", "create", "configmap", "meanwhile")
 
 
-def test_reflashed_first_server_rejoins_existing_cluster(laptop):
+def test_ansible_rejoins_first_server_to_existing_cluster_after_its_os_is_reinstalled(laptop):
     FIRST.destroy()
     flash(FIRST)
     assert laptop.play("site", edgekube_replace=True).changed.keys() == {FIRST.address}

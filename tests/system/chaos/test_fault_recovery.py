@@ -8,5 +8,5 @@ from tests.system.chaos.scenario import run_scenario
 
 
 @pytest.mark.timeout(0)
-def test_cluster_recovers_from_every_fault_injected_by_the_chaos_scenario():
+def test_cluster_recovers_from_every_fault_that_the_chaos_test_injects():
     assert run_scenario("--boards", os.environ.get("NODES", "3")) == 0

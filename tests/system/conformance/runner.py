@@ -63,6 +63,11 @@ CONFORMANCE = r"\[Conformance\]"
 SERIAL = r"\[Serial\]|\[Disruptive\]"
 SKEW = (
     results.Skew(
+        "run through the lifecycle of Pods and PodStatus",
+        "failed to update PodStatus .*the object has been modified",
+        "later versions of this test retry a status update that conflicts with the node's",
+    ),
+    results.Skew(
         "relevant information for rc and pods",
         "failed to find Kube-Proxy Version:",
         "nodes have no kube-proxy version since v1.33",

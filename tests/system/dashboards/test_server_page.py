@@ -140,7 +140,7 @@ async def test_dashboard_marks_data_stale_during_server_outage_and_recovers_with
         await expect(page.locator(".meters:has(dd)")).to_have_count(2)
 
 
-async def test_dashboard_log_view_keeps_following_and_keeps_scroll_position_across_outages(cluster, browser):
+async def test_dashboard_pod_log_view_resumes_without_missing_lines_after_an_outage(cluster, browser):
     start_pod(cluster, "counter", COUNTER_SCRIPT)
     async with visit(browser, dashboard_url(cluster), failing_requests=True) as page:
         await page.locator("h1").focus()

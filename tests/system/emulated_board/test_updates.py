@@ -45,7 +45,7 @@ def slots(emulator, first):
     return [each.kernel.parent.name for each in emulator.boots[first:]]
 
 
-def test_working_boot_file_update_is_kept_after_power_cut_without_server_or_correct_clock(
+def test_good_boot_file_update_survives_power_cut_while_server_is_down_and_clock_is_wrong(
     board, emulator, laptop
 ):
     laptop.kubectl("run", "sleeper", f"--image={demo.IMAGE}", "--", "sleep", "86399")
@@ -91,7 +91,7 @@ def test_broken_initramfs_is_rolled_back_after_two_attempts_despite_power_cut(bo
     assert slots(emulator, first) == ["slot-b", "slot-a", "slot-b", "slot-a"]
 
 
-def test_boot_file_update_is_rolled_back_if_boot_never_reaches_health_check(board, emulator):
+def test_boot_file_update_is_rolled_back_if_the_board_never_finishes_booting(board, emulator):
     first = len(emulator.boots)
     stage(board, add_kernel_parameter("systemd.unit=local-fs.target"), "--timeout 2s --reboot")
     await_boots(emulator, first + 2)

@@ -36,7 +36,7 @@ async def hold_in_reload(broker, held=None):
             await asyncio.sleep(0.02)
 
 
-async def test_broker_reload_requested_during_another_reload_is_not_lost(tmp_path):
+async def test_mqtt_broker_reload_requested_during_another_reload_is_not_lost(tmp_path):
     options = ServerOptions(
         data_dir=tmp_path, advertise="127.0.0.1", bind=("127.0.0.1",), broker_port=free_port()
     )

@@ -35,7 +35,7 @@ def assert_runs_new_pod(control_plane, node, name):
     )
 
 
-def test_logs_services_and_metrics_work_when_nodes_connect_to_different_servers(control_plane):
+def test_pod_logs_and_services_and_metrics_work_when_nodes_connect_to_different_servers(control_plane):
     assert [cells_of(control_plane, node) for node in control_plane.lab.names] == [["master"], ["master2"]]
     control_plane.wait_logs()
     eventually(
@@ -51,7 +51,7 @@ def test_logs_services_and_metrics_work_when_nodes_connect_to_different_servers(
         )
 
 
-def test_nodes_connect_to_another_server_when_their_server_fails(control_plane):
+def test_node_connects_to_another_server_when_its_current_server_loses_power(control_plane):
     control_plane.lab.cut_power("master2")
     eventually(lambda: len(cells_of(control_plane, "node2")) > 1, "node2 is in another cell", 120)
     assert_runs_new_pod(control_plane, "node2", "moved")

@@ -19,6 +19,7 @@ from tests.support.waiting import eventually
 from tests.system.high_availability.workload import CONFIG_MAPS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+ELECTED = "is now the leader"
 LIFETIME_SECONDS = 120
 PROGRAM = f"""
 from datetime import timedelta
@@ -65,7 +66,8 @@ def count_in_logs(control_plane, text):
 
 def test_server_certificate_renewal_causes_no_election_restart_or_failed_write(control_plane):
     control_plane.lab.power("node2", "off")
-    terms = count_in_logs(control_plane, "leading")
+    terms = count_in_logs(control_plane, ELECTED)
+    assert sum(terms) > 0
     processes = list(map(control_plane.processes, control_plane.names))
     end = time.monotonic() + LIFETIME_SECONDS
     while (
@@ -74,7 +76,7 @@ def test_server_certificate_renewal_causes_no_election_restart_or_failed_write(c
         for name in control_plane.names:
             control_plane.call(name, CONFIG_MAPS, "POST", {"metadata": {"generateName": "c-"}})
         time.sleep(2)
-    assert count_in_logs(control_plane, "leading") == terms
+    assert count_in_logs(control_plane, ELECTED) == terms
     assert list(map(control_plane.processes, control_plane.names)) == processes
 
 
@@ -91,8 +93,10 @@ def test_node_with_expired_certificates_rejoins_with_same_key_after_approval(con
 
 def test_failover_works_after_running_servers_renewed_their_certificates(control_plane):
     leader = control_plane.leader()
+    elections = sum(count_in_logs(control_plane, ELECTED))
     os.kill(control_plane.processes(leader)["server"], signal.SIGKILL)
-    eventually(lambda: set(control_plane.holders()) - {leader}, "another server is the leader")
+    # The killed server restarts at once and may win the election itself.
+    eventually(lambda: sum(count_in_logs(control_plane, ELECTED)) > elections, "a leader is elected")
     control_plane.wait_healthy()
     control_plane.wait_logs()
 

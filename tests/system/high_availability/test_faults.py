@@ -99,7 +99,7 @@ def one_round(workload, kind, victim, seconds):
     return takeover, breaks
 
 
-def test_three_servers_stay_consistent_and_available_under_each_kind_of_fault(control_plane):
+def test_three_server_cluster_stays_consistent_and_available_under_randomly_timed_faults(control_plane):
     seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
     rng = random.Random(seed)
     kinds = (os.environ.get("FAULTS") or ",".join(FAULTS)).split(",")

@@ -123,7 +123,7 @@ def test_crd_created_on_one_server_is_immediately_served_by_the_others(control_p
         eventually(lambda: not control_plane.call("master3", path)["items"], "the CRD is deleted")
 
 
-def test_every_server_serves_exec_metrics_and_events_for_nodes(control_plane):
+def test_each_of_three_servers_serves_pod_exec_and_node_metrics_and_events(control_plane):
     for name in control_plane.names:
         assert checked_stdout(control_plane.edgekube(name, "exec", "node1", "--", "hostname")) == "node1\n"
         for path in (
@@ -154,7 +154,9 @@ def test_secrets_encryption_key_is_rotated_on_all_servers(control_plane):
     assert_cluster_intact(control_plane)
 
 
-def test_joining_server_is_refused_if_its_token_name_or_settings_are_unsuitable(control_plane):
+def test_joining_server_is_refused_for_wrong_token_role_or_duplicate_name_or_different_settings(
+    control_plane,
+):
     token = checked_stdout(control_plane.edgekube("master2", "token", "create", "--role", "server")).strip()
     request = {"name": "new", "address": "10.50.0.77", "settings": {}, "isExternal": False, "token": token}
     for change, expected_message in (
@@ -171,7 +173,7 @@ def test_joining_server_is_refused_if_its_token_name_or_settings_are_unsuitable(
     control_plane.wait_healthy()
 
 
-def test_wiped_server_rejoins_with_its_original_command_line(control_plane):
+def test_server_whose_data_was_deleted_rejoins_the_cluster_with_unchanged_flags(control_plane):
     def endpoints():
         found = control_plane.attempt("master3", f"{CORE}/endpoints/kubernetes")
         return found and [each["ip"] for each in found["subsets"][0]["addresses"]]
@@ -182,7 +184,7 @@ def test_wiped_server_rejoins_with_its_original_command_line(control_plane):
         "the kubernetes Service lists only the running servers",
     )
     assert "server master2: its etcd" in control_plane.edgekube("master", "doctor", "--fleet").stdout
-    assert "start master2" in control_plane.edgekube("master", "secrets-encrypt", "rotate-keys").stderr
+    assert "Start master2" in control_plane.edgekube("master", "secrets-encrypt", "rotate-keys").stderr
     assert "no majority" in control_plane.edgekube("master", "etcd", "leave", "master3").stderr
     shutil.rmtree(control_plane.lab.paths_of("master2").root)
     control_plane.lab.power("master2", "on")
@@ -221,7 +223,7 @@ def test_replacing_a_server_at_a_new_address_causes_no_failed_writes_and_updates
     checked_stdout(lab.run("node1", ["nft", "delete table ip fault"]))
 
 
-def test_cluster_reset_recovers_from_losing_two_servers_and_both_rejoin(control_plane):
+def test_cluster_reset_flag_recovers_from_losing_two_of_three_servers_which_then_rejoin(control_plane):
     before = create(control_plane, "master3", "before-reset")
     for name in ("master", "master2"):
         control_plane.lab.power(name, "off")

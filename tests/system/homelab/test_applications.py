@@ -81,7 +81,7 @@ def cut_power(cluster):
 
 
 @pytest.mark.parametrize("app", APPS)
-def test_home_lab_app_responds_through_ingress_and_fluent_bit_collects_its_log(cluster, app):
+def test_self_hosted_app_responds_through_ingress_and_fluent_bit_collects_its_log(cluster, app):
     fetch_app_id(cluster, app)
     collected = ("-n", "kube-system", "logs", "ds/fluent-bit", "--tail=40")
     line = rf"/{app}-\S+_default_{app}-[0-9a-f]{{64}}.log:\S+ stdout F started {app}"
@@ -130,7 +130,7 @@ def test_exec_in_stopped_container_reports_that_it_is_not_running(cluster, monke
     assert not any("Traceback" in file.read_text() for file in cluster.log_files)
 
 
-def test_applications_keep_data_devices_and_volumes_after_power_cut(cluster):
+def test_applications_keep_their_data_and_devices_and_volumes_after_power_cut(cluster):
     cluster.inside("sh", "-c", "mkdir /var/log/nas; echo film > /var/log/nas/a")
     parts = (
         (

@@ -99,7 +99,7 @@ def delete(board, *names):
     assert "kubernetes.io" not in Path("/proc/self/mountinfo").read_text()
 
 
-def test_nfs_server_lists_its_export(servers):
+def test_nfs_server_fixture_exports_its_directory(servers):
     assert "/tmp/nfs *" in subprocess.check_output(["showmount", "-e", NAS], text=True)
 
 

@@ -76,7 +76,7 @@ def test_first_connection_to_a_pod_on_another_lan_opens_the_tunnel_and_succeeds(
     assert sites.answers("node1", "web", family=1) == ALL
 
 
-def test_large_transfers_logs_and_port_forward_work_between_separate_lans(sites):
+def test_large_downloads_and_pod_logs_and_port_forward_work_between_separate_lans(sites):
     name = sites.pod_names["node2"]
     sites.cluster.kubectl(
         "exec", name, "--", "sh", "-c", "head -c 20000000 /dev/zero > /www/big; echo made > /proc/1/fd/1"
@@ -97,7 +97,7 @@ def test_large_transfers_logs_and_port_forward_work_between_separate_lans(sites)
             forward.kill()
 
 
-def test_node_data_usage_limit_counts_tunnel_traffic_but_not_lan_traffic(sites):
+def test_node_data_usage_limit_counts_traffic_between_lans_but_not_within_a_lan(sites):
     kubectl = sites.cluster.kubectl
     names = sites.pod_names
     for node in ("node3", "node2"):
@@ -177,7 +177,7 @@ def test_image_is_downloaded_only_once_for_two_nodes_on_the_same_lan(sites, tmp_
     assert LAYER_BYTES < counted < 1.2 * LAYER_BYTES
 
 
-def test_service_avoids_endpoint_on_a_lan_whose_firewall_blocks_the_tunnel(sites):
+def test_service_avoids_endpoint_on_another_lan_whose_firewall_blocks_the_wireguard_tunnel(sites):
     url = f"http://{sites.services['web']['clusterIP']}/"
     with forwarding_rule(sites, "nat2", "meta l4proto udp drop"):
         with timed("a connection to the blocked site is served by a local endpoint"):
@@ -215,7 +215,7 @@ def test_service_uses_only_reachable_endpoints_on_its_own_lan_while_server_is_do
         sites.wait_for("node1", "web", ALL, 180)
 
 
-def test_idle_tunnel_between_lans_is_closed(sites):
+def test_idle_wireguard_tunnel_between_lans_is_closed(sites):
     started_at = time.monotonic()
     with forwarding_rule(sites, "nat2", "meta l4proto udp counter"):
         eventually(
@@ -226,7 +226,7 @@ def test_idle_tunnel_between_lans_is_closed(sites):
     print(f"\n  closed after {seconds:.0f} s; until then {counted / seconds:.1f} B/s with headers")
 
 
-def test_deleted_node_loses_tunnel_access_to_nodes_on_other_lans(sites):
+def test_deleted_node_loses_its_wireguard_tunnel_to_nodes_on_other_lans(sites):
     url = f"http://{sites.pods['node1'].address}:8080/"
     removed_node = TrafficSource(sites.lab, "node2")
     assert removed_node.ask("knock", 20, url) == ["node1"]

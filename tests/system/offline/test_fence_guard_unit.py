@@ -19,7 +19,7 @@ START = f"mkdir -p /run/f; echo 1e12 > /run/f/uid; {shlex.join(AS_SERVICE)} pyth
 
 
 @pytest.mark.timeout(1200)
-def test_machine_reboots_only_when_the_pod_fencing_process_hangs():
+def test_machine_reboots_if_the_pod_fencing_process_hangs_but_not_if_it_exits_normally():
     with Lan(f"fence{os.getpid()}") as lan:
         machine = lan.create("m11", Image("bookworm"), host=11, repository=False)
         machine.put(Path(fence_guard.__file__), "/opt/guard.py")

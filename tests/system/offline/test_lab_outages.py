@@ -49,7 +49,7 @@ def deploy(cluster, kind, name, *arguments, **options):
     cluster.kubectl("rollout", "status", f"{kind}/{name}", timeout=120)
 
 
-def test_disconnected_node_is_not_ready_within_15_seconds_despite_pending_messages(cluster):
+def test_disconnected_node_becomes_not_ready_within_15_seconds_despite_undelivered_mqtt_messages(cluster):
     lab = cluster.lab
     lab.link("node2", "down")
     started_at = time.monotonic()
@@ -66,7 +66,7 @@ def test_disconnected_node_is_not_ready_within_15_seconds_despite_pending_messag
     assert took <= 15
 
 
-def test_outage_of_node_on_metered_connection_is_detected_in_two_minutes_without_keepalives(cluster):
+def test_outage_of_node_on_metered_network_is_detected_within_two_minutes_without_tcp_keepalive(cluster):
     lab = cluster.lab
     cluster.kubectl("annotate", "node", "node2", "edgekube.io/link=metered", "edgekube.io/data-budget=50M")
 
@@ -91,7 +91,7 @@ def test_outage_of_node_on_metered_connection_is_detected_in_two_minutes_without
     assert "MB/50MB" in table
 
 
-def test_fencing_process_stops_pod_on_offline_node_before_deadline_when_agent_hangs(cluster):
+def test_pod_on_offline_node_is_stopped_by_its_fencing_deadline_even_if_the_agent_hangs(cluster):
     lab = cluster.lab
     deploy(cluster, "StatefulSet", "db", "exec sleep 77777", cut_off="stop", seconds=30)
     original_node = cluster.json("get", "pod", "db-0")["spec"]["nodeName"]

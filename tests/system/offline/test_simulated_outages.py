@@ -105,7 +105,7 @@ class UnreliableBroker(MemoryBroker):
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_cluster_converges_despite_dropped_duplicated_and_reordered_messages(
+async def test_cluster_converges_despite_dropped_duplicated_and_reordered_mqtt_messages(
     api_server, tmp_path, seed
 ):
     broker = UnreliableBroker(seed)

@@ -137,7 +137,7 @@ def test_pod_is_ready_again_without_a_restart_after_its_node_reconnects(cluster)
         ("node2", "main agent", signal.SIGTERM),
     ],
 )
-def test_pods_stay_ready_when_broker_server_or_agent_restarts(cluster, machine, program, number):
+def test_pods_stay_ready_when_mqtt_broker_or_server_or_agent_restarts(cluster, machine, program, number):
     with assert_never_not_ready(cluster):
         process = processes(cluster.lab, machine, program)[0]
         process.send_signal(number)

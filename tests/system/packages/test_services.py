@@ -133,7 +133,7 @@ class TestInstalled:
         assert "not permitted" not in machine.journal("edgekube-server")
         assert machine.run("systemd-analyze verify /etc/systemd/system/edgekube* 2>&1") == ""
 
-    def test_server_can_serve_ingress_and_save_snapshot_under_systemd_sandboxing(self, machine):
+    def test_server_can_serve_ingress_and_save_a_snapshot_inside_its_hardened_systemd_unit(self, machine):
         spec = {"defaultBackend": {"service": {"name": "demo", "port": {"number": 80}}}}
         apply(
             machine,
@@ -149,7 +149,9 @@ class TestInstalled:
         )
         machine.run("edgekube snapshot save /tmp/snapshot")
 
-    def test_reinstall_restarts_only_changed_services_and_keeps_pods_running(self, machine, installation):
+    def test_reinstall_restarts_only_reconfigured_systemd_services_and_keeps_pods_running(
+        self, machine, installation
+    ):
         pods = machine.run(LIST_HTTPD_PIDS)
         assert not install(machine)["changed"]
         assert install(machine, "--max-pods 20")["restarted"] == ["edgekube-agent.service"]
@@ -227,7 +229,7 @@ class TestInstalled:
         machine.wait_until(f"edgekube get nodes -o wide | grep ' Ready .*{machine.address}'")
         assert [unit_property(machine, service, "NRestarts") for service in ("agent", "server")] == ["0", "0"]
 
-    def test_cluster_data_survives_removing_and_reinstalling_package(self, machine, installation):
+    def test_cluster_data_survives_removing_and_reinstalling_the_debian_package(self, machine, installation):
         machine.run(f"dpkg --remove edgekube && ! {LIST_HTTPD_PIDS} && test ! -e /usr/lib/edgekube")
         machine.run("dpkg --install /mnt/*/edgekube_*.deb")
         machine.wait_until(installation[1])
@@ -241,7 +243,7 @@ class TestInstalled:
         machine.run("cp -a /tmp/settings /etc/edgekube && edgekube install --wait 180s")
         machine.wait_until(installation[1])
 
-    def test_uninstall_leaves_no_files_units_or_processes(self, machine, installation):
+    def test_uninstall_leaves_no_files_or_systemd_units_or_processes(self, machine, installation):
         assert "--yes" in machine.attempt("edgekube uninstall").stderr
         machine.run("edgekube uninstall --yes && rm -rf /root/.kube /root/.cache")
         assert machine.attempt("pgrep -a 'httpd|conmon|mosquitto|haproxy|podman|python'").stdout == ""
@@ -313,7 +315,9 @@ def test_missing_memory_cgroup_is_reported_until_the_cmdline_txt_fix_takes_effec
     assert (tmp_path / "cmdline.txt").read_text() == "rootwait  quiet\n"
 
 
-def test_node_given_only_the_ca_hash_shows_a_code_and_joins_after_admin_approval(lan, bundle, tmp_path):
+def test_node_with_only_the_ca_hash_shows_an_approval_code_and_joins_once_admin_approves_it(
+    lan, bundle, tmp_path
+):
     for name in ("config.txt", "start4.elf", "cmdline.txt"):
         (tmp_path / name).touch()
     image = Image("bookworm", RUNTIME)

@@ -123,7 +123,7 @@ def machine(request, served):
                 process.terminate()
 
 
-def test_release_is_complete_and_signed():
+def test_release_files_are_signed_and_each_deb_package_has_a_bill_of_materials():
     bundle.verify(RELEASE, RELEASE / "edgekube.gpg")
     assert len(list(RELEASE.glob("*.whl"))) == 1
     locked = {f"pkg:pypi/{pin.name}@{pin.version}" for pin in read_pins(RELEASE / "requirements.txt")}
@@ -139,7 +139,7 @@ def test_release_is_complete_and_signed():
             assert f"/site-packages/{unused}/" not in files
 
 
-def test_installer_accepts_only_untampered_release_repositories(machine, served):
+def test_install_script_rejects_a_tampered_apt_repository_and_accepts_the_genuine_one(machine, served):
     for tamper, reason in ATTACKS.items():
         publish(served, tamper)
         assert_refused(machine.attempt(INSTALL), reason)
@@ -176,7 +176,7 @@ def test_installer_accepts_only_untampered_release_repositories(machine, served)
     machine.wait_until("systemctl is-active edgekube-server && edgekube get namespace default")
 
 
-def test_installing_package_keeps_previously_enabled_mosquitto_service(machine):
+def test_installing_the_debian_package_leaves_an_existing_mosquitto_service_enabled(machine):
     machine.run("apt-get install -y --no-install-recommends mosquitto")
     assert unwanted_units(machine) == {"mosquitto.service"}
     machine.put(package_in(RELEASE), "/root/edgekube.deb")

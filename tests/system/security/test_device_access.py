@@ -122,7 +122,7 @@ def test_only_pod_that_requests_device_can_open_it(site, record_property):
     assert "No such file" in output and "not permitted" in output
 
 
-def test_claimed_device_stays_exclusive_after_node_reboots_without_server(site):
+def test_dra_device_stays_exclusive_to_its_claim_when_node_reboots_while_server_is_down(site):
     plug(site, "hailo0")
     selector = {"cel": {"expression": 'device.attributes["edgekube.io"].kind.startsWith("hai")'}}
     request = {"name": "npu", "exactly": {"deviceClassName": "hailo.edgekube.io", "selectors": [selector]}}

@@ -83,7 +83,9 @@ def wait_until_joined(card):
     return membership.load(card.membership)
 
 
-def test_insecure_join_needs_one_approval_and_removed_node_cannot_rejoin(site, record_property):
+def test_node_with_insecure_join_flag_joins_after_approval_and_cannot_rejoin_after_removal(
+    site, record_property
+):
     card = site.boot_agent("node3", "--insecure-join", serial="10000000c0ffee00")
     line = wait_for_join_status(card, "board approve .*")
     record_property("join status", join_status.read(card).splitlines()[1:])
@@ -137,7 +139,9 @@ def test_join_token_is_rejected_when_expired_exhausted_or_deleted(site, record_p
     assert "thief" not in site.kubectl("get", "nodes")
 
 
-def test_node_joining_with_taken_name_is_renamed_and_does_not_disturb_original(site, record_property):
+def test_node_that_joins_with_the_name_of_an_existing_node_is_renamed_and_leaves_it_running(
+    site, record_property
+):
     run_pod(site, "default", "db-0", "node1")
     before = site.containers("node1")
     disconnects = site.log("master", "server").count("node1 disconnected")

@@ -80,7 +80,7 @@ def test_anonymous_client_cannot_read_secrets_snapshots_or_metrics(cluster, vict
         assert victim_secret not in result.stdout
 
 
-def test_broker_rejects_client_without_certificate(cluster):
+def test_mqtt_broker_rejects_client_without_certificate(cluster):
     assert_broker_refuses(cluster, [], alert="alert certificate required")
 
 

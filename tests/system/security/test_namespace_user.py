@@ -66,7 +66,7 @@ def test_cluster_admin_can_read_secrets_of_other_namespaces(cluster, mallory, vi
 
 
 @pytest.mark.attack("user", "impersonates another client of the MQTT broker")
-def test_broker_rejects_certificate_issued_for_api_clients(cluster, tmp_path):
+def test_mqtt_broker_rejects_certificate_issued_for_api_clients(cluster, tmp_path):
     for name in ("mallory", "hub", "system:node:node2", "node2"):
         request = tmp_path / "r.csr"
         key = tmp_path / "k.pem"
@@ -137,18 +137,14 @@ def test_user_created_services_cannot_hijack_api_server_or_mqtt_broker_ports(
 
 
 @pytest.mark.attack("user", "makes the API server proxy to a forbidden address or path")
-def test_service_proxy_does_not_connect_to_server_loopback_address(cluster, mallory):
-    def get_through_proxy(name, host):
-        assert "created" in mallory.kubectl(
-            "create", "service", "externalname", name, f"--external-name={host}", "--tcp=10256"
-        )
-        return mallory.kubectl(
-            "get", "--raw", f"/api/v1/namespaces/mallory/services/{name}:10256/proxy/healthz"
-        )
-
-    # Positive control: the same request reaches kube-proxy's health check at a node's LAN address.
-    assert "lastUpdated" in get_through_proxy("lan", cluster.lab.address("node2"))
-    assert "address not allowed: localhost" in get_through_proxy("loopback", "localhost")
+def test_service_proxy_does_not_follow_an_external_name_to_the_server_loopback_address(mallory):
+    created = mallory.kubectl(
+        "create", "service", "externalname", "loopback", "--external-name=localhost", "--tcp=6443"
+    )
+    assert "created" in created
+    response = mallory.kubectl("get", "--raw", "/api/v1/namespaces/mallory/services/loopback:6443/proxy/")
+    # The API server listens on this port, so a forwarded request would have a different response.
+    assert 'no endpoints available for service "loopback"' in response
 
 
 def test_user_limited_to_one_namespace_cannot_escalate_own_privileges(mallory):

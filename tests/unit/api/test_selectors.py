@@ -245,7 +245,7 @@ def test_field_selector_exposes_its_keys_and_exact_match_values():
         max_size=4,
     )
 )
-def test_field_selector_keeps_its_terms_when_formatted_and_parsed_again(terms):
+def test_field_selector_is_unchanged_when_formatted_and_parsed_again(terms):
     parsed = parse_fields(",".join(map(str, terms)))
     assert set(parsed.terms) == set(terms)
     assert parse_fields(str(parsed)) == parsed

@@ -113,7 +113,7 @@ async def test_unusual_http_request_on_a_reused_connection_gets_the_expected_sta
     assert int((await client.reader.readuntil(b"\r\n")).split()[1]) == code
 
 
-async def test_first_request_with_oversized_headers_is_rejected(connect):
+async def test_oversized_headers_in_the_first_request_of_a_connection_get_431(connect):
     client = await connect()
     client.writer.write((b"GET / HTTP/1.1\r\n" + LONG_FIELDS)[: MAX_HEAD_BYTES + 1])
     assert (await client.answer())[0] == 431
@@ -161,7 +161,9 @@ class BlockingStore(MemoryStore):
         return await super().put(key, value, **more)
 
 
-async def test_write_completes_after_client_disconnects_or_request_times_out(make_server, start, monkeypatch):
+async def test_api_server_finishes_a_started_write_after_client_disconnects_or_request_times_out(
+    make_server, start, monkeypatch
+):
     store = BlockingStore()
     async with start(make_server(store)) as api:
         await api.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
@@ -184,7 +186,9 @@ async def test_write_completes_after_client_disconnects_or_request_times_out(mak
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET / HTTP/1.1\r\nHost", request("GET", "/version")])
-async def test_connection_without_a_complete_request_is_closed(make_server, start, store, monkeypatch, sent):
+async def test_api_server_closes_connection_that_sends_no_complete_request_within_the_idle_timeout(
+    make_server, start, store, monkeypatch, sent
+):
     monkeypatch.setattr(f"{SERVER}.IDLE_TIMEOUT_SECONDS", 0.2)
     async with start(make_server(store)) as api, listening(api.server) as connect:
         client = await connect()
@@ -244,7 +248,9 @@ async def test_concurrent_large_uploads_are_limited_per_user(api, connect):
         await asyncio.sleep(0.001)
 
 
-async def test_connection_limit_closes_only_idle_unauthenticated_connections(api, connect, monkeypatch):
+async def test_api_server_closes_only_idle_unauthenticated_connections_at_its_connection_limit(
+    api, connect, monkeypatch
+):
     monkeypatch.setattr(api.server.http.limits.unauthenticated, "_limit", 20)
     authenticated = await connect()
     waiting = await connect("127.0.0.2")
@@ -278,7 +284,7 @@ def test_connection_limits_count_addresses_in_one_ipv6_subnet_as_one_client():
     assert network_of("::ffff:10.0.0.1") == network_of("10.0.0.1") != network_of("10.0.0.2")
 
 
-async def test_long_paths_from_unauthenticated_clients_are_not_cached(api, connect):
+async def test_flow_control_does_not_cache_long_url_paths_from_unauthenticated_clients(api, connect):
     name = "a" * 1000
     for path in (f"/{name}", f"/api/v1/namespaces/{name}/pods"):
         client = await connect()
@@ -333,7 +339,9 @@ async def test_large_trailers_from_unauthenticated_client_are_rejected(connect):
         assert (await client.reader.read())[:12] in {b"", b"HTTP/1.1 413"}
 
 
-async def test_slow_upload_succeeds_while_clients_with_large_headers_are_disconnected(api, connect):
+async def test_slow_upload_survives_while_unauthenticated_clients_with_large_headers_are_disconnected(
+    api, connect
+):
     unauthenticated = [await connect() for _ in range(BULKY_CONNECTIONS + 1)]
     user = await connect()
     sent = request("POST", MAPS, named_object("slow").ljust(200_000))

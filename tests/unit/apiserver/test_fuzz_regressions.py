@@ -103,7 +103,7 @@ def test_json_patch_that_removes_the_whole_object_is_rejected(api):
 @pytest.mark.parametrize(
     "change", [{"apiVersion": []}, {"apiVersion": ".."}, {"kind": "X"}, {"metadata": "b"}]
 )
-def test_patch_through_another_api_version_rejects_invalid_kind_version_or_metadata(api, change):
+def test_patch_in_a_non_storage_api_version_rejects_invalid_kind_or_api_version_or_metadata(api, change):
     path = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers"
     (seed,) = (seed for seed in SEEDS if seed["apiVersion"] == "autoscaling/v1")
     api.send("POST", path, seed)
@@ -165,7 +165,7 @@ def test_custom_resource_with_number_beyond_64_bits_is_rejected(api, number, cod
     assert response.code == code, response
 
 
-def test_event_with_only_an_event_time_is_rejected(api):
+def test_event_object_with_no_field_except_event_time_is_rejected(api):
     events = "/apis/events.k8s.io/v1/namespaces/default/events"
     response = api.send("POST", events, {"eventTime": "2000-01-01T00:00:00Z"})
     assert response.code == 422, response

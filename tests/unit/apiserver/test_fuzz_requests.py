@@ -31,7 +31,7 @@ def test_fuzzing_with_requests_generated_from_openapi_finds_no_failure(api):
     assert codes.total() >= 300
 
 
-def test_fuzzer_reports_injected_server_errors(api):
+def test_api_request_fuzzer_detects_injected_http_500_responses(api):
     class Broken:
         def send(self, method, path, *rest, **more):
             response = api.send(method, path, *rest, **more)

@@ -126,7 +126,9 @@ async def session(cluster):
         yield found
 
 
-async def test_connections_without_tls_handshake_evict_each_other_at_the_limit(cluster, session, monkeypatch):
+async def test_api_server_closes_oldest_connections_without_tls_handshake_at_its_connection_limit(
+    cluster, session, monkeypatch
+):
     monkeypatch.setattr(cluster.server.http.limits.unauthenticated, "_limit", 10)
     port = int(cluster.url.rpartition(":")[2])
     idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(12)]
@@ -159,7 +161,7 @@ async def test_anonymous_client_gets_only_public_paths_and_invalid_token_gets_40
         assert (response.status, (await response.json())["message"]) == (401, "Unauthorized")
 
 
-async def test_typed_client_creates_patches_and_watches_over_https(cluster):
+async def test_edgekube_api_client_can_create_and_patch_and_watch_objects_over_https(cluster):
     async with HttpsTransport(cluster.certificate("ann", "system:masters")) as transport:
         client = Client(transport)
         meta = meta_v1.ObjectMeta(namespace="default", name="a")
@@ -176,7 +178,7 @@ async def test_body_over_the_size_limit_is_rejected_with_413(session):
         assert (response.status, (await response.json())["reason"]) == (413, "RequestEntityTooLarge")
 
 
-async def test_malformed_requests_are_not_logged(cluster, session, caplog):
+async def test_api_server_does_not_log_malformed_http_requests(cluster, session, caplog):
     """Otherwise unauthenticated clients could fill the disk with one traceback per request."""
     async with session.post(MAPS, data=b"abc", headers={"Content-Encoding": "gzip"}) as response:
         assert (response.status, (await response.json())["reason"]) == (400, "BadRequest")

@@ -133,7 +133,9 @@ def _count_answered(clients):
 
 
 @pytest.mark.parametrize("early_bytes", [0, 1, 100])
-def test_connections_without_a_client_hello_hold_no_slot(run, monkeypatch, early_bytes):
+def test_connections_without_a_client_hello_do_not_count_toward_the_tls_handshake_limit(
+    run, monkeypatch, early_bytes
+):
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 600)
 
     async def scenario(server):
@@ -147,7 +149,7 @@ def test_connections_without_a_client_hello_hold_no_slot(run, monkeypatch, early
     run(scenario)
 
 
-def test_address_holds_its_handshake_slots_until_the_handshakes_end(run, monkeypatch):
+def test_api_server_runs_at_most_8_concurrent_tls_handshakes_per_client_address(run, monkeypatch):
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 600)
 
     async def scenario(server):
@@ -163,7 +165,9 @@ def test_address_holds_its_handshake_slots_until_the_handshakes_end(run, monkeyp
 
 
 @pytest.mark.parametrize("addresses", [1, 40])
-def test_client_hellos_that_end_together_are_answered_one_at_a_time(run, monkeypatch, addresses):
+def test_simultaneous_tls_client_hellos_are_answered_one_per_event_loop_iteration(
+    run, monkeypatch, addresses
+):
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 600)
 
     async def scenario(server):

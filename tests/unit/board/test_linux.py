@@ -14,7 +14,7 @@ from tests.support.boards import file_trees
 from tests.support.boards.linux import NOW, board
 
 
-def test_board_reports_facts_and_temperature_of_a_pi_4(tmp_path):
+def test_hardware_details_and_temperature_are_read_from_a_raspberry_pi_4(tmp_path):
     facts = board(file_trees.pi4(tmp_path)).facts()
     assert (facts.hostname, facts.architecture, facts.cpus, facts.memory) == (
         "pi4",
@@ -36,7 +36,7 @@ def test_board_reports_facts_and_temperature_of_a_pi_4(tmp_path):
     assert (usage.temperature, usage.throttled, usage.undervoltage) == (48.312, True, True)
 
 
-def test_board_reports_labels_and_temperature_of_a_pi_5(tmp_path):
+def test_hardware_labels_and_temperature_are_read_from_a_raspberry_pi_5(tmp_path):
     facts = board(file_trees.pi5(tmp_path)).facts()
     assert facts.labels == {
         "edgekube.io/model": "raspberry-pi-5-model-b-rev-1.0",

@@ -45,7 +45,7 @@ def run(group, program, *args):
     return subprocess.Popen([sys.executable, "-c", enter + program, *map(str, args)])
 
 
-async def test_memory_notifier_fires_only_when_usage_crosses_the_threshold(group, tmp_path):
+async def test_kernel_memory_notification_fires_only_when_cgroup_usage_crosses_the_threshold(group, tmp_path):
     (tmp_path / "sys/fs/cgroup").mkdir(parents=True)
     (tmp_path / "sys/fs/cgroup/memory").symlink_to(group)
     notification = asyncio.create_task(memory_notifier.wait_for_memory_growth(SystemFiles(tmp_path), 64 * MB))
@@ -59,7 +59,7 @@ async def test_memory_notifier_fires_only_when_usage_crosses_the_threshold(group
             program.wait()
 
 
-async def test_memory_notifier_fires_on_memory_pressure_stalls(group, tmp_path, monkeypatch):
+async def test_kernel_memory_notification_fires_on_memory_pressure_stalls(group, tmp_path, monkeypatch):
     monkeypatch.setattr(
         memory_notifier, "PSI_TRIGGERS", (b"some 20000 2000000\0",)
     )  # Use a lower threshold, because a test machine's disk is faster than an SD card.

@@ -49,7 +49,7 @@ def test_all_supported_peripherals_are_discovered_and_labeled(tmp_path):
     assert feature_labels(files, find_peripherals(files)) == expected
 
 
-def test_device_names_do_not_depend_on_plug_in_order(tmp_path):
+def test_names_of_usb_serial_devices_do_not_depend_on_the_order_in_which_they_were_plugged_in(tmp_path):
     for root, nodes in ((tmp_path / "a", "0123"), (tmp_path / "b", "3210")):
         for port, (number, serial) in enumerate(zip(nodes, ("", "same", "same", "x" * 200), strict=True)):
             file_trees.plug(root, f"1-{port}", f"ttyUSB{number}", serial=serial)

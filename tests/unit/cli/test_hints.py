@@ -21,7 +21,7 @@ def installed_program(monkeypatch):
     [(1000, None, "sudo edgekube down"), (0, "1000", "sudo edgekube down"), (0, None, "edgekube down")],
     ids=["user", "user-with-sudo", "root"],
 )
-def test_suggested_command_keeps_sudo_unless_the_shell_runs_as_root(
+def test_command_suggested_by_the_cli_keeps_sudo_unless_the_shell_runs_as_root(
     monkeypatch, effective_uid, sudo_uid, expected
 ):
     monkeypatch.setattr("os.geteuid", lambda: effective_uid)

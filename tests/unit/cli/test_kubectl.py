@@ -119,7 +119,7 @@ def test_kubectl_lookup_skips_symlinks_and_wrappers_that_run_edgekube(tmp_path):
     assert (result.returncode, "requires kubectl" in result.stderr) == (1, True)
 
 
-def test_kubectl_is_a_child_process_on_windows(installed, tmp_path, monkeypatch):
+def test_cli_runs_kubectl_as_a_child_process_on_windows(installed, tmp_path, monkeypatch):
     script(tmp_path / "bin/kubectl.exe", "exit 7")
     monkeypatch.setattr("sys.platform", "win32")
     assert run(["get", "pods"]) == 7
@@ -145,7 +145,7 @@ def test_kubectl_in_the_working_directory_is_ignored(tmp_path, monkeypatch):
         "delete pod a --dry-run=server",
     ],
 )
-def test_cli_explains_how_to_install_kubectl_when_it_cannot_handle_the_input_itself(line, monkeypatch):
+def test_cli_explains_how_to_install_kubectl_when_a_command_requires_it(line, monkeypatch):
     monkeypatch.setenv("PATH", "")
     with pytest.raises(UsageError, match="To install kubectl"):
         run(line.split())

@@ -162,14 +162,14 @@ def test_common_user_errors_are_printed_without_a_traceback(tmp_path):
         (
             ["apply", "-f", tmp_path / "latin"],
             closed_port_env,
-            f"error: {tmp_path}/latin: not a UTF-8 text: unexpected end of data at byte 3\n",
+            f"error: {tmp_path}/latin: not a UTF-8 text file: unexpected end of data at byte 3\n",
         ),
         (["get", "pods"], {"KUBECONFIG": str(tmp_path / "latin")}, f"error: {tmp_path}/latin: "),
         (["get", "pods"], {"KUBECONFIG": str(tmp_path)}, f"error: {tmp_path}: Is a directory\n"),
         (
             ["get", "pods"],
             {"HOME": str(tmp_path), "KUBECONFIG": str(tmp_path / "no")},
-            f"error: no kubeconfig at {tmp_path}/no\n",
+            f"error: no kubeconfig at {tmp_path}/no\nIf this machine is a server",
         ),
     ):
         result = run_edgekube(*args, env=env)

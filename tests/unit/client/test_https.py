@@ -242,7 +242,7 @@ def test_exec_plugin_returns_credentials_or_raises_kubeconfig_error(tmp_path):
         run_plugin({"command": "/bin/echo", "args": ["hi"]}, {}, folder=tmp_path)
 
 
-def test_malformed_ca_certificate_raises_kubeconfig_error():
+def test_malformed_ca_certificate_in_the_api_client_configuration_raises_kubeconfig_error():
     with pytest.raises(KubeconfigError):
         ClientConfig(server="https://x", authority=b"no pem").ssl_context()
 

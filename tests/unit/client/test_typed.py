@@ -3,7 +3,7 @@
 from edgekube.api.kinds.core_v1 import NAMESPACES
 
 
-async def test_bookmark_event_is_decoded_with_a_resource_version_and_no_object(api_client):
+async def test_watch_bookmark_event_is_decoded_with_a_resource_version_and_no_object(api_client):
     options = {"sendInitialEvents": "true", "resourceVersionMatch": "NotOlderThan"}
     async for event in api_client.watch(NAMESPACES, options=options):
         if event.type == "BOOKMARK":

@@ -119,10 +119,26 @@ def test_dual_stack_load_balancer_without_pools_uses_node_addresses_of_both_fami
 @pytest.mark.parametrize(
     ("balancer", "assignments", "message"),
     [
-        (load_balancer(pool="nowhere"), {}, "there is no address pool 'nowhere'"),
-        (load_balancer(requested_ip="192.0.2.5"), {}, "192.0.2.5 is not in address pool 'default'"),
-        (load_balancer(requested_ip="attic"), {}, "attic is not an IP address"),
-        (load_balancer(requested_ip="fd00::1"), {}, "fd00::1 is not in address pool 'default'"),
+        (
+            load_balancer(pool="nowhere"),
+            {},
+            "there is no address pool 'nowhere' in ConfigMap kube-system/cloud-config",
+        ),
+        (
+            load_balancer(requested_ip="192.0.2.5"),
+            {},
+            "the requested load balancer IP 192.0.2.5 is not in address pool 'default'",
+        ),
+        (
+            load_balancer(requested_ip="attic"),
+            {},
+            "the requested load balancer IP attic is not an IP address",
+        ),
+        (
+            load_balancer(requested_ip="fd00::1"),
+            {},
+            "the requested load balancer IP fd00::1 is not in address pool 'default'",
+        ),
         (
             load_balancer(pool="both", requested_ip="2001:db8::1"),
             {},
@@ -132,17 +148,23 @@ def test_dual_stack_load_balancer_without_pools_uses_node_addresses_of_both_fami
         (
             load_balancer(pool="both", families=("IPv4", "IPv6")),
             {"o": assignment("198.51.100.7")},
-            "address pool 'both' has no address left",
+            (
+                "address pool 'both' has no address left. "
+                "Add addresses to it in ConfigMap kube-system/cloud-config"
+            ),
         ),
         (
             load_balancer(requested_ip="192.0.2.1"),
             {"o": assignment("192.0.2.1")},
-            "192.0.2.1 is taken by default/other",
+            "the requested load balancer IP 192.0.2.1 is taken by default/other",
         ),
         (
             load_balancer(pool="public"),
             {"o": assignment("203.0.113.0", "203.0.113.1")},
-            "address pool 'public' has no address left",
+            (
+                "address pool 'public' has no address left. "
+                "Add addresses to it in ConfigMap kube-system/cloud-config"
+            ),
         ),
     ],
 )
@@ -186,7 +208,8 @@ def test_address_pool_never_assigns_the_address_of_a_node_or_server():
         "192.0.2.1",
     )
     with pytest.raises(
-        AddressUnavailable, match=r"^192.0.2.1 is the address of a node or server of the cluster"
+        AddressUnavailable,
+        match=r"^the requested load balancer IP 192.0.2.1 is the address of a node or server",
     ):
         assign_addresses(replace(balancer, requested_ip="192.0.2.1"), NODES, POOLS, {})
 
@@ -209,13 +232,13 @@ def test_invalid_cloud_config_error_names_the_invalid_setting(data):
         parse_config(data)
 
 
-async def test_node_zone_is_derived_from_its_address():
+async def test_cloud_provider_derives_the_zone_of_a_node_from_its_ip_address():
     cloud = EdgeCloud()
     cloud.configure({"zone.attic": "10.0.0.8/31"})
     assert [(await cloud.instance(node)).zone for node in NODES] == ["", "attic"]
 
 
-async def test_instance_type_is_the_board_model(tmp_path):
+async def test_cloud_provider_reports_the_raspberry_pi_model_as_the_instance_type(tmp_path):
     labels = LinuxBoard(file_trees.pi4(tmp_path)).facts().labels
     instance = await EdgeCloud().instance(CloudNode(name="pi", addresses=("10.0.0.7",), labels=labels))
     assert instance.type == "raspberry-pi-4-model-b-rev-1.5"
@@ -253,7 +276,7 @@ async def test_no_two_load_balancers_share_the_same_address_and_port(steps):
             assert len(keys) == 1 or set(keys) == {"k"}
 
 
-async def test_load_balancer_uses_a_configured_published_address_in_proxy_mode_instead_of_node_ips():
+async def test_load_balancer_reports_the_configured_published_address_instead_of_node_ips():
     cloud = open_cloud("edge://?published-address=127.0.0.1")
     status = await cloud.load_balancers.ensure(load_balancer(families=("IPv6",)), NODES)
     assert status == LoadBalancerStatus(("127.0.0.1",), proxied=True)

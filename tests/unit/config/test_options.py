@@ -51,5 +51,5 @@ def test_mqtt_broker_url_puts_an_ipv6_address_in_brackets():
     assert ServerOptions(advertise="fd00::2").broker_urls == ("mqtts://[fd00::2]:8883",)
 
 
-def test_store_path_for_a_relative_data_dir_is_below_the_working_directory():
+def test_datastore_path_for_a_relative_data_dir_is_resolved_against_the_working_directory():
     assert ServerPaths(Path("data")).store == Path.cwd() / "data/state.db"

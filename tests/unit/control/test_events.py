@@ -62,7 +62,7 @@ async def test_recorded_event_has_source_object_reason_and_message(api_client, s
     assert event.count == 1
 
 
-async def test_repeated_event_increments_the_count(api_client, sink, time):
+async def test_recording_the_same_kubernetes_event_again_increments_its_count(api_client, sink, time):
     recorder = sink.recorder("kubelet")
     for _ in range(3):
         recorder.normal(POD, "Pulled", "image there")
@@ -73,7 +73,9 @@ async def test_repeated_event_increments_the_count(api_client, sink, time):
     assert event.last_timestamp > event.first_timestamp
 
 
-async def test_event_repeated_after_an_hour_creates_a_new_event(api_client, sink, time):
+async def test_kubernetes_event_repeated_after_an_hour_is_stored_as_a_new_event_object(
+    api_client, sink, time
+):
     recorder = sink.recorder("kubelet")
     recorder.normal(POD, "Pulled", "image there")
     await events(api_client, sink)
@@ -82,7 +84,7 @@ async def test_event_repeated_after_an_hour_creates_a_new_event(api_client, sink
     assert [event.count for event in await events(api_client, sink)] == [1, 1]
 
 
-async def test_many_similar_events_are_combined(api_client, sink):
+async def test_many_similar_kubernetes_events_are_combined_into_one_event_object(api_client, sink):
     recorder = sink.recorder("kubelet")
     for number in range(MAX_SIMILAR + 5):
         recorder.normal(POD, "Failed", f"attempt {number}")
@@ -92,7 +94,9 @@ async def test_many_similar_events_are_combined(api_client, sink):
     assert len(found) == MAX_SIMILAR + 1
 
 
-async def test_event_burst_is_rate_limited_and_later_events_are_accepted(api_client, sink, time):
+async def test_event_recorder_drops_the_excess_of_a_burst_and_accepts_events_again_later(
+    api_client, sink, time
+):
     recorder = sink.recorder("kubelet")
     for number in range(BURST + 20):
         recorder.normal(POD, f"Reason{number}", "text")
@@ -115,7 +119,9 @@ class BarrierTransport:
         return await self.transport.do(call)
 
 
-async def test_queued_events_are_written_concurrently(api_client, api_transport, time):
+async def test_event_recorder_writes_queued_events_to_the_api_server_concurrently(
+    api_client, api_transport, time
+):
     sink = EventBroadcaster(Client(BarrierTransport(api_transport, 5)), time)
     for number in range(5):
         sink.recorder("kubelet").normal(pod(f"p{number}"), "Killing", "text")
@@ -124,14 +130,14 @@ async def test_queued_events_are_written_concurrently(api_client, api_transport,
     task.cancel()
 
 
-async def test_event_queue_drops_events_when_full(api_client, time):
+async def test_event_recorder_drops_kubernetes_events_when_its_queue_is_full(api_client, time):
     sink = EventBroadcaster(api_client, time)
     for number in range(QUEUE_SIZE + 50):
         sink.recorder("kubelet").normal(pod(f"p{number}"), "Killing", "text")
     assert (len(sink._pending), sink.dropped) == (QUEUE_SIZE, 50)
 
 
-async def test_failed_event_write_does_not_block_later_events(api_client, sink):
+async def test_event_recorder_continues_with_later_events_after_one_api_write_fails(api_client, sink):
     gone = core_v1.Pod(
         metadata=meta_v1.ObjectMeta(name="x", namespace="nowhere", uid="x"), spec=core_v1.PodSpec()
     )

@@ -46,7 +46,7 @@ def test_clock_jump_correction_ignores_timestamps_from_before_startup():
     assert clocks.times.parse(format_time(NOW - 10 * DAY)) == NOW - 10 * DAY
 
 
-def test_clock_drift_is_not_a_jump_and_the_jump_history_is_bounded():
+def test_clock_jump_tracker_ignores_slow_drift_and_remembers_a_limited_number_of_jumps():
     clocks = Clocks()
     for _ in range(1000):
         clocks.ticks = clocks.ticks + 10

@@ -116,6 +116,6 @@ async def test_admission_policy_type_check_covers_params_and_every_matched_kind(
         ([rule(["nowhere"])], []),
     ],
 )
-def test_admission_policy_type_check_uses_only_explicitly_named_resources(rules, kinds):
+def test_admission_policy_type_check_covers_only_resources_that_its_rules_name_explicitly(rules, kinds):
     found = matched_resources({"matchConstraints": {"resourceRules": rules}}, Scheme())
     assert [resource.kind for resource in found] == kinds

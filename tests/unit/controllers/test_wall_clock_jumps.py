@@ -109,7 +109,7 @@ async def test_deployment_progress_deadline_is_not_affected_by_a_wall_clock_jump
     assert 590 < await server.reconcile(logic) <= 602
 
 
-async def test_disrupted_pod_timeout_is_not_affected_by_a_wall_clock_jump(server, make):
+async def test_pdb_timeout_for_disrupted_pods_is_not_affected_by_a_wall_clock_jump(server, make):
     logic = DisruptionReconciler(server.context)
     spec = policy_v1.PodDisruptionBudgetSpec(
         min_available=1, selector=meta_v1.LabelSelector(match_labels={"app": "web"})

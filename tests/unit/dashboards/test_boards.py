@@ -60,7 +60,7 @@ async def test_dashboard_shows_a_node_problem_and_its_suggested_fix_until_the_no
         await fleet.client.transport.do(history)
 
 
-async def test_dashboard_rates_an_unexpectedly_offline_node_as_critical_and_recognizes_zone_outages(fleet):
+async def test_dashboard_distinguishes_expected_disconnects_single_node_failures_and_zone_outages(fleet):
     await fleet.add("boat", annotations={"edgekube.io/link": "intermittent"}, ready="Unknown")
     await fleet.add("till1", place="shop", ready="Unknown")
     await fleet.add("till2", place="shop")
@@ -144,7 +144,7 @@ async def test_watching_board_metrics_uses_under_1_kb_per_second_and_status_chan
     assert {board.usage.disk_percent for board in await list_after_settling(fleet)} == {9}
 
 
-async def test_hostile_node_data_yields_a_small_dashboard_object_without_control_characters(fleet):
+async def test_dashboard_limits_size_and_removes_control_characters_in_data_from_a_hostile_node(fleet):
     await fleet.add("pi", **{f"{{name.x}}{number}": "\x1b[2J" * 1000 for number in range(30)})
     fleet.measure("pi", temperatureCelsius=1e300, cpu=1e9)
     await list_after_settling(fleet)
@@ -188,7 +188,9 @@ async def test_node_outage_history_is_bounded_and_a_flapping_node_displaces_only
     assert len(log) == 1000
 
 
-async def test_usage_history_covers_one_day_and_has_gaps_while_the_board_is_offline(background):
+async def test_dashboard_resource_usage_history_covers_one_day_with_gaps_while_the_node_is_offline(
+    background,
+):
     usage = BoardUsage(
         time="",
         cpu_percent=7,

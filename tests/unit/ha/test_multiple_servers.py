@@ -54,7 +54,7 @@ def test_joined_server_uses_the_settings_of_the_cluster_and_keeps_its_own_ip_add
         effective_options(ServerOptions(advertise="10.9.9.9"), state)
 
 
-def test_agent_discovers_the_brokers_of_servers_that_join_later():
+def test_agent_discovers_the_mqtt_brokers_of_servers_that_are_added_to_the_cluster():
     slices = ObjectCache()
     transport = open_transport(TransportOptions(brokers=(), client_id="n"))
     BrokerList(["mqtts://10.0.0.2:8883"], slices, transport=transport)

@@ -110,7 +110,7 @@ async def test_server_refuses_to_start_with_a_join_token_of_another_cluster(opti
 
 
 @pytest.mark.usefixtures("member")
-async def test_peer_server_is_considered_ready_only_if_it_reports_ready(options):
+async def test_health_check_of_another_server_reports_ready_only_while_that_server_is_running(options):
     assert not (await health_of(options, ADDRESS)).is_ready
     async with running_peer(options, GENERATION):
         assert (await health_of(options, ADDRESS)).is_ready

@@ -203,7 +203,7 @@ async def test_expensive_messages_exhaust_only_the_sending_nodes_rate_limit(kind
     assert handled[-1] == "n2"
 
 
-async def test_server_does_not_decode_a_node_report_with_too_many_objects():
+async def test_server_drops_a_message_from_a_node_that_contains_too_many_json_objects():
     raw = b'{"spec":{"containers":[' + b"{}," * 100_000 + b"{}]}}"
     assert not handled_senders(MessageKind.MIRROR_POD, MirrorPod(raw), ["n1"])
 

@@ -17,7 +17,7 @@ from tests.support.hub.topics import TOPICS
 from tests.support.waiting import until
 
 
-async def test_simultaneous_node_reports_are_bundled_into_one_message(cluster):
+async def test_pod_status_and_event_that_a_node_reports_together_are_sent_in_one_message(cluster):
     uid = (await cluster.pod("a")).metadata.uid
     async with cluster.hub_running(), cluster.node_running() as link:
         await until(lambda: cluster.settled("n1"))
@@ -75,7 +75,7 @@ def test_nodes_that_flood_events_do_not_block_events_of_other_nodes():
     assert flood < 3000
 
 
-def test_flood_protection_drops_all_messages_until_the_message_rate_falls():
+def test_server_flood_protection_drops_all_messages_until_the_message_rate_falls():
     gate = FloodGate(10, 5)
     assert sum(gate.take(tick / 100) for tick in range(1000)) == 5
     assert all(gate.take(11 + tick / 5) for tick in range(100))
@@ -107,7 +107,7 @@ async def test_node_stays_ready_after_moving_to_another_shard_of_the_control_pla
         assert (await node_of(cluster)).status.conditions[0].status == "True"
 
 
-async def test_control_plane_shard_is_notified_about_its_nodes_and_expires_when_it_stops_reporting(
+async def test_control_plane_shard_receives_notifications_for_its_nodes_until_its_node_list_expires(
     monkeypatch,
 ):
     cells = OtherCells()

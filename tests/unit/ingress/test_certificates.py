@@ -39,5 +39,5 @@ def test_ingress_certificate_check_reports_the_problem_and_whether_the_certifica
     assert problem.usable is usable
 
 
-def test_valid_certificate_with_chain_passes_check():
+def test_ingress_certificate_check_accepts_a_valid_certificate_with_a_chain():
     assert check_certificate(GOOD[0] + OTHER[0], GOOD[1]) is None

@@ -232,7 +232,7 @@ async def test_haproxy_reload_keeps_websockets_open_and_loses_no_requests(proxy)
         writer.close()
 
 
-async def test_haproxy_keeps_its_previous_routing_table_when_it_rejects_a_new_table(proxy):
+async def test_haproxy_keeps_serving_the_previous_ingress_routes_when_new_routes_are_invalid(proxy):
     async with server("one") as one:
         await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), "", {"one": (one,)}))
         await wait_until_listening(proxy)
@@ -285,7 +285,7 @@ async def test_haproxy_startup_error_names_port_in_use(proxy):
 
 
 @pytest.mark.attack("LAN host", "bypasses an Ingress allowlist with crafted paths or headers")
-async def test_haproxy_rejects_alternate_spellings_of_restricted_path_and_proxy_loops(proxy):
+async def test_haproxy_rejects_proxy_loops_and_obfuscated_urls_for_an_ip_restricted_path(proxy):
     async with server("one") as one:
         sites = (
             site("a", (1, "/", "all"), (1, "/admin", "few"), (0, "/A%20b", "few")),

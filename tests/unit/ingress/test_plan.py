@@ -79,11 +79,11 @@ def test_older_ingress_wins_path_conflict():
         (
             ("/", "Prefix", networking_v1.IngressBackend()),
             "BadBackend",
-            "resource backends are not supported",
+            "resource backends are not supported. Set backend.service with a name and a port in the Ingress",
         ),
     ],
 )
-def test_invalid_ingress_backend_or_path_is_reported_as_problem(item, reason, message):
+def test_invalid_ingress_backend_or_path_is_reported_with_a_reason_and_message(item, reason, message):
     (problem,) = plan(ingress_inputs(ingress(rule("h", item)))).problems
     assert (problem.ingress, problem.reason, problem.message) == (Key("default", "i"), reason, message)
 

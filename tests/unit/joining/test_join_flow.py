@@ -173,7 +173,7 @@ def join_request(name="unknown", **kwargs):
     return msgspec.json.encode(JoinRequest(pki.request(pki.new_key(), subject).decode()))
 
 
-async def test_node_without_a_join_token_joins_only_after_an_administrator_approves_its_join_code(fleet):
+async def test_node_without_a_join_token_joins_only_after_an_administrator_approves_its_request(fleet):
     board = fleet.board("pi", "10000000aa")
     twin = fleet.board("pi", "10000000aa")
     (code,) = (await board.try_join()).codes
@@ -251,7 +251,7 @@ async def test_join_token_enforces_its_use_count_serial_number_and_node_name(fle
     assert len(await fleet.keys()) == 3
 
 
-async def test_only_one_of_several_concurrently_joining_boards_gets_the_same_name(fleet):
+async def test_only_one_board_gets_a_node_name_that_several_joining_boards_request_at_once(fleet):
     token = await fleet.token()
     three = [fleet.board("raspberrypi", f"1000000{n}") for n in range(3)]
     answers = await asyncio.gather(*(board.try_join(token) for board in three))
@@ -348,7 +348,7 @@ async def test_renewing_an_expired_node_certificate_requires_approval_and_keeps_
     assert await fleet.keys() == keys
 
 
-async def test_csr_with_forged_join_annotations_is_not_listed_and_replaces_no_node(fleet):
+async def test_csr_annotated_to_imitate_a_join_request_cannot_replace_an_existing_node(fleet):
     await fleet.joined_board("shed", "aa")
     before = await fleet.keys()
     harness = SignerHarness(fleet.client)
@@ -381,7 +381,7 @@ async def test_tokenless_join_requests_are_limited_per_address_and_refused_from_
     assert await fleet.waiting() == []
 
 
-def test_join_status_limits_repeated_updates_and_escapes_console_sequences(tmp_path, capsys):
+def test_join_progress_output_is_rate_limited_and_escaped_for_the_login_console(tmp_path, capsys):
     boot = tmp_path / "boot/firmware"
     paths = AgentPaths(tmp_path / "agent")
     boot.mkdir(parents=True)

@@ -150,7 +150,9 @@ def test_node_with_a_damaged_membership_file_still_refuses_to_join_another_clust
 
 
 @pytest.mark.parametrize(("authority", "are_kept"), [(OWN, True), (OTHER, False)], ids=["own", "other"])
-def test_joining_another_cluster_discards_the_stored_pods(tmp_path, authority, are_kept):
+def test_node_that_joins_another_cluster_discards_the_pods_saved_from_its_previous_cluster(
+    tmp_path, authority, are_kept
+):
     paths = joined(tmp_path)
     write_atomic(paths.key, pki.new_key())
     paths.desired_state.mkdir()

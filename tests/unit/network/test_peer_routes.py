@@ -30,7 +30,7 @@ LAN_PEER = Peer("192.168.1.11", "10.244.2.0/24")
 REMOTE_PEER = Peer("172.16.0.9", "10.244.3.0/24")
 
 
-def test_node_on_the_same_lan_gets_a_direct_route_and_a_remote_node_gets_a_tunnel():
+def test_pod_traffic_is_routed_to_nodes_on_the_same_lan_and_tunneled_to_remote_nodes():
     plan = plan_routes(
         {"near": LAN_PEER, "far": REMOTE_PEER}, [LAN], mode=RoutingMode.AUTO, own="192.168.1.10"
     )
@@ -42,7 +42,7 @@ def test_node_on_the_same_lan_gets_a_direct_route_and_a_remote_node_gets_a_tunne
     assert plan.unreachable == {}
 
 
-def test_routing_mode_forces_vxlan_or_direct_routes():
+def test_routing_mode_setting_can_force_or_forbid_vxlan_tunnels_between_nodes():
     peers = {"near": LAN_PEER, "far": REMOTE_PEER}
     forced = plan_routes(peers, [LAN], mode=RoutingMode.VXLAN)
     assert forced.routes == {}
@@ -53,7 +53,7 @@ def test_routing_mode_forces_vxlan_or_direct_routes():
     assert routed.unreachable == {"far": "the nodes share no LAN"}
 
 
-def test_vxlan_device_is_created_without_remote_peers_only_in_vxlan_mode():
+def test_vxlan_device_is_created_when_no_tunnel_is_needed_only_if_the_routing_mode_is_vxlan():
     assert not plan_routes({"near": LAN_PEER}, [LAN], mode=RoutingMode.AUTO).device
     assert plan_routes({}, [LAN], mode=RoutingMode.VXLAN).device
 
@@ -79,7 +79,7 @@ def test_pod_mtu_is_smallest_interface_mtu_minus_tunnel_overhead(peers, lans, mo
     assert (plan.pod_mtu, plan.device_mtu) == (pods, device)
 
 
-def test_direct_routes_use_only_the_lan_of_the_advertised_node_address():
+def test_node_routes_without_a_tunnel_only_to_nodes_on_the_lan_of_its_advertised_address():
     peer = Peer("192.168.7.20", "10.244.4.0/24")
     # The peer would not treat this node as a neighbor, so this node must use a tunnel too.
     assert plan_routes({"p": peer}, [LAN, SECOND_LAN], mode=RoutingMode.AUTO, own=LAN.address).tunnels
@@ -88,7 +88,7 @@ def test_direct_routes_use_only_the_lan_of_the_advertised_node_address():
     assert plan_routes({"p": peer}, [LAN, SECOND_LAN], mode=RoutingMode.AUTO, own="192.168.1.99").routes
 
 
-def test_node_with_32_bit_prefix_reaches_peers_only_by_tunnel():
+def test_node_whose_ipv4_address_has_prefix_length_32_reaches_other_nodes_only_by_tunnel():
     lone = LanAddress(4, "100.64.0.1", 32, 1420)
     plan = plan_routes({"p": Peer("100.64.0.1", "10.244.4.0/24")}, [lone], mode=RoutingMode.AUTO)
     assert plan.unreachable == {"p": "100.64.0.1 is this node's own address"}
@@ -105,7 +105,7 @@ def test_node_with_32_bit_prefix_reaches_peers_only_by_tunnel():
         (LAN_PEER, [], "no address on a LAN"),
     ],
 )
-def test_route_planning_reports_why_a_peer_node_is_unreachable(peer, lans, reason):
+def test_route_computation_gives_the_reason_why_another_node_is_unreachable(peer, lans, reason):
     plan = plan_routes({"p": peer}, lans, mode=RoutingMode.AUTO, pod_cidr="10.244.1.0/24")
     assert reason in plan.unreachable["p"]
     assert not plan.routes
@@ -117,7 +117,7 @@ LAN_PEER6 = replace(LAN_PEER, address6="fd60::11", pod_cidr6="fd00:0:0:2::/64")
 REMOTE_PEER6 = replace(REMOTE_PEER, pod_cidr6="fd00:0:0:3::/64")
 
 
-def test_ipv6_pod_cidr_uses_direct_route_on_shared_lan_and_tunnel_otherwise():
+def test_ipv6_pod_traffic_is_routed_on_a_shared_lan_and_tunneled_otherwise():
     peers = {"near": LAN_PEER6, "far": REMOTE_PEER6, "four": Peer("192.168.1.12", "10.244.4.0/24")}
     plan = plan_routes(
         peers, [LAN, LAN6], mode=RoutingMode.AUTO, own=LAN.address, pod_cidr6="fd00:0:0:1::/64"
@@ -156,7 +156,7 @@ NODES = st.lists(ADDRESSES, min_size=2, max_size=6, unique=True)
 
 
 @given(addresses=NODES, mode=st.sampled_from(RoutingMode), prefix=st.sampled_from([8, 16, 24, 27]))
-def test_each_pair_of_nodes_agrees_on_whether_to_use_a_direct_route_or_a_tunnel(addresses, mode, prefix):
+def test_each_pair_of_nodes_agrees_on_whether_to_tunnel_their_pod_traffic(addresses, mode, prefix):
     nodes = {f"n{number}": Peer(address, f"10.244.{number}.0/24") for number, address in enumerate(addresses)}
     chosen = {}
     for name, node in nodes.items():

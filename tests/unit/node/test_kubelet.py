@@ -455,7 +455,7 @@ async def test_force_deleted_pod_is_killed_and_cleaned_up(harness, pod_factory):
     await harness.until(lambda: not list((harness.folder / "pods").iterdir()))
 
 
-async def test_pod_briefly_missing_from_cache_is_not_restarted(harness, pod_factory):
+async def test_pod_briefly_missing_from_the_agent_pod_cache_is_not_restarted(harness, pod_factory):
     harness.start()
     await run_pod(harness, pod_factory())
     pod = harness.cache.pods.get(Key("default", "web"))

@@ -32,7 +32,7 @@ async def run_until_phase(harness, pod, phase):
     )
 
 
-async def test_rejected_pod_has_no_container_statuses(harness, pod_factory):
+async def test_pod_rejected_by_its_node_has_no_container_statuses(harness, pod_factory):
     await run_until_phase(harness, pod_factory(FORWARDING), "Failed")
     assert (harness.reporter.last().reason, harness.reporter.last().container_statuses) == (
         "SysctlForbidden",
@@ -96,7 +96,7 @@ async def test_dns_policy_default_lists_only_nameservers_reachable_from_pod(
     assert parse(text).nameservers == servers
 
 
-async def test_failed_agent_component_is_reported_in_its_system_pod_status(harness):
+async def test_agent_reports_a_failure_of_its_dns_server_in_the_status_of_the_kube_dns_mirror_pod(harness):
     failures = [OSError("the address is taken")]
 
     async def dns():

@@ -152,7 +152,9 @@ SCENARIOS = {s.__name__: s for s in (plain, ordered, filled, hooked, flaky, resi
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("scenario", SCENARIOS)
-async def test_pod_recovers_from_agent_crash_at_every_state_changing_runtime_call(tmp_path, scenario, after):
+async def test_pod_recovers_from_an_agent_crash_at_any_state_changing_call_to_the_container_runtime(
+    tmp_path, scenario, after
+):
     for crash_point in itertools.count(1):
         if not await run_with_crash(
             SCENARIOS[scenario], tmp_path / str(crash_point), CrashInjector(crash_point, after=after), CHANGES
@@ -161,7 +163,7 @@ async def test_pod_recovers_from_agent_crash_at_every_state_changing_runtime_cal
     assert crash_point > 6
 
 
-async def test_pod_recovers_from_agent_crash_at_every_read_only_runtime_call(tmp_path):
+async def test_pod_recovers_from_an_agent_crash_at_any_read_only_call_to_the_container_runtime(tmp_path):
     for crash_point in itertools.count(1):
         if not await run_with_crash(
             ordered, tmp_path / str(crash_point), CrashInjector(crash_point, after=False), READS
@@ -171,7 +173,7 @@ async def test_pod_recovers_from_agent_crash_at_every_read_only_runtime_call(tmp
 
 
 @pytest.mark.parametrize("scenario", ["plain", "filled", "resized", "job"])
-async def test_pod_recovers_from_agent_crash_at_every_file_change(tmp_path, monkeypatch, scenario):
+async def test_pod_recovers_from_an_agent_crash_at_any_file_system_write(tmp_path, monkeypatch, scenario):
     for crash_point in itertools.count(1):
         folder = tmp_path / str(crash_point)
         injector = CrashInjector(crash_point, after=False)
@@ -183,7 +185,7 @@ async def test_pod_recovers_from_agent_crash_at_every_file_change(tmp_path, monk
 
 
 @pytest.mark.root
-async def test_agent_crash_at_any_file_change_leaks_no_mounts(tmp_path, monkeypatch):
+async def test_agent_crash_at_any_file_system_write_leaks_no_volume_mounts(tmp_path, monkeypatch):
     for crash_point in itertools.count(1):
         folder = tmp_path / str(crash_point)
         injector = CrashInjector(crash_point, after=False)

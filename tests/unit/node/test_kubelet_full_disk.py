@@ -60,7 +60,7 @@ def names(folder):
     return {d.name for d in DesiredStateFile(folder).load().deltas}
 
 
-def test_agent_discards_a_desired_state_update_that_does_not_fit_on_disk(disk):
+def test_agent_state_file_stays_intact_when_an_update_does_not_fit_on_disk(disk):
     folder = disk.folder / "desired-state"
     state_file = DesiredStateFile(folder)
     state_file.append(Record((delta("a"),), complete=True))
@@ -75,7 +75,7 @@ def test_agent_discards_a_desired_state_update_that_does_not_fit_on_disk(disk):
     assert DesiredStateFile(folder).load().complete
 
 
-def test_damaged_desired_state_file_on_full_disk_keeps_readable_records(disk):
+def test_agent_loads_the_readable_objects_from_a_damaged_state_file_when_the_disk_is_full(disk):
     folder = disk.folder / "desired-state"
     DesiredStateFile(folder).append(Record((delta("a", 20_000),), complete=True))
     DesiredStateFile(folder).append(Record((delta("b"),)))

@@ -107,7 +107,7 @@ async def test_huge_grace_period_does_not_delay_eviction_or_later_deletion(harne
 
 @pytest.mark.attack("pod", "blocks other pods from pulling or using their images")
 @pytest.mark.looptime
-async def test_stalled_image_pull_blocks_only_its_own_namespace(harness, pod_factory):
+async def test_stalled_image_pull_does_not_block_pods_in_other_namespaces(harness, pod_factory):
     started_pulls = []
 
     def wrap(runtime):

@@ -66,7 +66,7 @@ async def test_unavailable_image_is_pulled_about_twelve_times_per_hour(counted, 
     assert sum((missing - idle).values()) <= 13 * 4
 
 
-async def test_idle_node_makes_only_periodic_runtime_calls(counted, pod_factory):
+async def test_idle_node_makes_only_periodic_calls_to_the_container_runtime(counted, pod_factory):
     harness = counted
     harness.start()
     for number in range(30):

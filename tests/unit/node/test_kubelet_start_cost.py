@@ -81,7 +81,7 @@ async def test_late_events_of_a_removed_container_cause_no_call_to_the_container
     assert calls == []
 
 
-async def test_pod_start_sends_two_status_reports(harness, pod_factory):
+async def test_agent_reports_only_the_pending_and_running_statuses_when_it_starts_a_pod(harness, pod_factory):
     await recorded_start(harness, pod_factory())
     await asyncio.sleep(5)
     reported = [(status.phase, bool(status.pod_ip)) for status in harness.reporter.statuses["uid-web"]]

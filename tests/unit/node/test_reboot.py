@@ -12,7 +12,7 @@ def node(name, boot):
     return core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, annotations={"edgekube.io/reboot": boot}))
 
 
-async def test_reboot_command_runs_only_for_matching_node_and_boot_id():
+async def test_reboot_annotation_takes_effect_only_on_its_own_node_and_for_the_current_boot_id():
     nodes = ObjectCache([node("pi", "earlier"), node("other", "now")])
     messages = asyncio.Queue()
     task = asyncio.create_task(

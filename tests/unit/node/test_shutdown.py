@@ -45,7 +45,9 @@ def test_shutdown_stops_regular_pods_before_critical_pods():
     st.integers(1, 60),
     st.integers(0, 60),
 )
-def test_shutdown_groups_never_exceed_total_grace_period(pod_specs, grace, critical):
+def test_node_shutdown_grace_periods_of_regular_and_critical_pods_never_exceed_the_total(
+    pod_specs, grace, critical
+):
     critical = min(critical, grace)
     pods = [
         FakeWorker(make_pod({"priority": 2_000_000_000 if c else 0, "terminationGracePeriodSeconds": g}))
@@ -141,7 +143,7 @@ async def test_static_pods_restart_after_shutdown_and_reboot(harness):
 
 
 @pytest.mark.looptime
-async def test_suspended_pods_stop_in_order_and_restart_after_reboot(harness):
+async def test_pods_stopped_for_a_node_reboot_stop_in_priority_order_and_restart_afterward(harness):
     harness.start()
     await running(harness, make_pod({"containers": [{"name": "main", "image": "fake/stubborn"}]}))
     await running(harness, make_pod(SYSTEM, name="system", uid="uid-system"))

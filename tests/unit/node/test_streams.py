@@ -119,7 +119,7 @@ async def run_script_pod(harness, pod_factory, script, **spec):
     await harness.until(lambda: harness.reporter.statuses and harness.reporter.last().phase != "Pending")
 
 
-async def test_logs_return_output_and_support_timestamps_and_tail(harness, pod_factory):
+async def test_container_logs_support_the_timestamps_and_tail_options(harness, pod_factory):
     await run_script_pod(harness, pod_factory, "echo one; echo two >&2; sleep infinity")
     pipe = Pipe()
     await serve(harness, pipe, kind="logs")

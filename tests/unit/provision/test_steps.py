@@ -9,7 +9,7 @@ import os
 from edgekube.provision.steps import FileChange
 
 
-def test_file_change_syncs_the_file_under_its_final_name_and_its_directory(tmp_path, monkeypatch):
+def test_provisioning_fsyncs_a_changed_file_after_renaming_it_and_then_its_directory(tmp_path, monkeypatch):
     synced = []
     file = tmp_path / "config.txt"
     monkeypatch.setattr(

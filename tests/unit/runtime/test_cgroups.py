@@ -91,7 +91,7 @@ async def test_container_exits_without_an_oom_kill_are_not_reported_as_oom_kille
     assert not await tracker.killed("unknown", 137)
 
 
-async def test_new_container_start_resets_oom_kill_state(tmp_path, v2):
+async def test_starting_a_container_again_clears_its_recorded_oom_kill(tmp_path, v2):
     tracker = OomWatcher(tmp_path / "state", v2)
     tracker.arm("c", "/p/libpod-c")
     record_oom_kill(v2)

@@ -92,7 +92,7 @@ def test_incomplete_image_archive_is_rejected(tmp_path):
             read_image_names(tmp_path / name)
 
 
-def test_oci_archive_names_are_read_only_if_all_blobs_are_present(tmp_path):
+def test_image_names_are_read_from_an_oci_archive_only_if_all_its_blobs_are_present(tmp_path):
     def blob(value):
         data = json.dumps(value).encode()
         digest = hashlib.sha256(data).hexdigest()

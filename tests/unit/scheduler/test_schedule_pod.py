@@ -281,7 +281,7 @@ PREFERENCES = [
 @pytest.mark.parametrize(
     ("pod", "better", "worse"), [row[1:] for row in PREFERENCES], ids=[row[0] for row in PREFERENCES]
 )
-def test_scheduler_scores_prefer_the_better_node(make, pod, better, worse):
+def test_each_scheduler_scoring_rule_selects_the_expected_node_of_two_candidates(make, pod, better, worse):
     # The better node has the name that would lose a tie.
     assert schedule(make.info(**pod), make.cache(make.node("a", **better), make.node("z", **worse))) == "a"
 

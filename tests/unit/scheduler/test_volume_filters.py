@@ -141,7 +141,7 @@ def test_pod_is_scheduled_to_node_of_its_bound_volume(make):
         ),
     ],
 )
-def test_unusable_claim_makes_pod_unschedulable_with_kube_scheduler_message(
+def test_unusable_pvc_makes_a_pod_unschedulable_with_the_same_message_as_kube_scheduler(
     make, claims, volumes, storage_classes, reason
 ):
     cache = build_cache(make, claims=claims, volumes=volumes, storage_classes=storage_classes)
@@ -151,7 +151,7 @@ def test_unusable_claim_makes_pod_unschedulable_with_kube_scheduler_message(
     assert found.preemption == "0/2 nodes are available: 2 Preemption is not helpful for scheduling."
 
 
-def test_two_claims_are_never_bound_to_same_volume(make):
+def test_scheduler_never_binds_two_pvcs_to_the_same_persistent_volume(make):
     claims = [claim("a"), claim("b", size="2Gi")]
     fits = build_cache(
         make,
@@ -170,7 +170,7 @@ def test_two_claims_are_never_bound_to_same_volume(make):
     )
 
 
-def test_claim_without_a_volume_is_provisioned_and_respects_the_selected_node_annotation(make):
+def test_scheduler_requests_provisioning_for_an_unbound_pvc_and_honors_its_selected_node(make):
     storage_classes = classes(provisioner="edgekube.io/local-path")
     cache = build_cache(make, claims=[claim()], storage_classes=storage_classes)
     found = bindings_for_node(pod_with_claims(make), cache.node("n1"), cache.storage)
@@ -181,7 +181,7 @@ def test_claim_without_a_volume_is_provisioned_and_respects_the_selected_node_an
     assert schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins()).node == "n2"
 
 
-def test_volume_reserved_for_claim_is_preferred_over_smaller_volume(make):
+def test_scheduler_prefers_a_volume_reserved_for_a_pvc_over_a_smaller_volume(make):
     reserved = volume("kept", size="5Gi")
     reserved = msgspec.structs.replace(
         reserved,

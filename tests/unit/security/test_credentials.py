@@ -53,7 +53,7 @@ def test_cluster_membership_file_round_trips_and_a_damaged_file_raises_not_joine
         load(tmp_path / "m.json")
 
 
-def test_server_credentials_persist_and_the_certificate_follows_a_new_address(tmp_path):
+def test_server_reuses_its_credentials_and_reissues_its_certificate_when_its_address_changes(tmp_path):
     paths = ServerPaths(tmp_path)
     first = credentials.prepare(ServerOptions(data_dir=tmp_path, advertise="10.0.0.1"), paths)
     certificate = (paths.tls / "apiserver.crt").read_bytes()

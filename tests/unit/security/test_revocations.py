@@ -18,7 +18,9 @@ from edgekube.store.sqlite import SqliteStore
 pytestmark = pytest.mark.attack("stolen board", "regains access after its node is removed")
 
 
-async def test_snapshot_restore_deletes_only_nodes_that_were_removed_and_did_not_rejoin(api_client, tmp_path):
+async def test_snapshot_restore_deletes_restored_nodes_only_if_they_were_removed_and_did_not_rejoin(
+    api_client, tmp_path
+):
     for name in ("kept", "rejoined", "stolen"):
         meta = meta_v1.ObjectMeta(name=name, annotations={KEY_ANNOTATION: name})
         await api_client.create(NODES, core_v1.Node(metadata=meta))

@@ -81,7 +81,9 @@ async def test_only_administrators_can_access_encryption_keys_and_snapshots(path
     await encryption.store.close()
 
 
-async def test_snapshot_can_be_restored_after_key_rotation_and_on_another_machine(paths, tmp_path, capsys):
+async def test_snapshot_can_be_restored_after_encryption_key_rotation_and_on_another_machine(
+    paths, tmp_path, capsys
+):
     encryption = open_encryption(paths)
     snapshots = Snapshots(encryption, paths.snapshot_key)
     await encryption.store.put(SECRET, b"saved-value", expected=0)

@@ -146,17 +146,17 @@ def test_snapshot_command_needs_no_data_dir_if_the_machine_has_only_one_cluster(
     merged = tmp_path / ".kube" / "config"
     merged.parent.mkdir()
     merged.touch()
-    with pytest.raises(UsageError, match="does not identify"):
+    with pytest.raises(UsageError, match="cannot determine"):
         server_directory(None, "")
     local.touch()
     assert server_directory(None, "") == local.parent
-    with pytest.raises(UsageError, match="does not identify"):
+    with pytest.raises(UsageError, match="cannot determine"):
         server_directory(None, str(tmp_path / "pis"))
     (tmp_path / "RUN").mkdir()
     for name in ("edgekube", "second"):
         (tmp_path / "RUN" / f"{name}.json").touch()
     (tmp_path / "LABS" / "mine").mkdir(parents=True)
-    with pytest.raises(UsageError, match=r"too: second, the lab mine\. Use --data-dir"):
+    with pytest.raises(UsageError, match=r"too: second, the test cluster mine\. Use --data-dir"):
         server_directory(None, "")
 
 

@@ -11,7 +11,7 @@ UNDERVOLTAGE_SAMPLE = (
 )
 
 
-def test_one_bad_sensor_sample_among_good_ones_is_reported_as_a_fault():
+def test_hardware_test_reports_a_fault_if_even_one_sensor_sample_shows_under_voltage():
     assert not Readings(HEALTHY_SAMPLE).faults
     readings = Readings(HEALTHY_SAMPLE + UNDERVOLTAGE_SAMPLE + HEALTHY_SAMPLE)
     assert readings.faults == ["under-voltage", "throttled"]

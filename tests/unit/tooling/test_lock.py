@@ -61,7 +61,7 @@ def test_dependency_lock_files_can_be_installed_together():
         assert sorted(dict(pins).items()) == sorted(pins)
 
 
-def test_runtime_lock_file_contains_exactly_the_libraries_in_use():
+def test_runtime_dependency_lock_file_lists_exactly_the_required_python_packages():
     # edgekube loads only the CEL library's extension module, which has no dependencies.
     environment = {"extra": ""}
     needed = set()

@@ -39,9 +39,7 @@ FUNCTION = 'def read(key, *rest):\n    """Read a key.\n\n    {section}:\n       
         ("a.md", "See {name}.", "edgekube.store.base.Record", "edgekube.store.base.Entry"),
     ],
 )
-def test_lint_for_references_to_missing_names_does_not_report_names_that_exist(
-    path, template, existing, stale
-):
+def test_stale_reference_linter_does_not_report_names_that_exist(path, template, existing, stale):
     assert find_stale_names({**PROJECT, path: template.format(name=existing)}) == []
     found = find_stale_names({**PROJECT, path: template.format(name=stale)})
     assert [(reference.path, reference.name) for reference in found] == [(path, stale)]
@@ -56,18 +54,16 @@ def test_lint_for_references_to_missing_names_does_not_report_names_that_exist(
         ("a.md", "Open edgekube.example.com."),
     ],
 )
-def test_lint_for_references_to_missing_names_ignores_names_from_other_projects(path, text):
+def test_stale_reference_linter_ignores_names_from_other_projects(path, text):
     assert find_stale_names({**PROJECT, path: text}) == []
 
 
-def test_lint_for_references_to_missing_names_does_not_count_comments_as_definitions():
+def test_stale_reference_linter_does_not_count_comments_as_definitions():
     files = {"b.py": "\n# See `old_name`.", "a.py": '"""See `old_name`."""'}
     assert find_stale_names(files) == [Reference("a.py", 1, "old_name"), Reference("b.py", 2, "old_name")]
 
 
-def test_lint_for_references_to_missing_names_prints_findings_and_returns_the_exit_status(
-    tmp_path, monkeypatch, capsys
-):
+def test_stale_reference_linter_prints_a_missing_file_and_exits_with_status_1(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "README.md").write_text("# Title\nSee tools/build.py.\n")
     assert main() == 1

@@ -71,7 +71,7 @@ async def test_server_cannot_publish_mqtt_messages_after_losing_leadership(start
     assert len(sent) == 1
 
 
-async def test_stream_to_a_node_survives_the_disconnect_of_a_gateway_that_it_does_not_use(start):
+async def test_exec_stream_to_a_node_survives_when_another_server_disconnects_from_the_mqtt_broker(start):
     async def echo(_request, stream):
         while frame := await stream.receive():
             await stream.send(*frame)

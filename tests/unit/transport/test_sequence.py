@@ -19,7 +19,7 @@ from edgekube.transport.sequence import (
 from edgekube.transport.wire import VERSION, Envelope, MessageKind, ObjectDelta, Objects, SnapshotEnd
 
 
-def test_only_large_message_bodies_are_compressed():
+def test_only_large_messages_between_server_and_node_are_compressed():
     small = Objects((ObjectDelta("v1/pods", "d", "a", "1", b"{}"),))
     large = Objects((ObjectDelta("v1/pods", "d", "a", "1", b"x" * 5000),))
     plain = encode("e", 1, MessageKind.OBJECTS, small)
@@ -68,7 +68,7 @@ def test_corrupt_truncated_or_oversized_compressed_message_body_is_rejected(body
         decode(msgspec.msgpack.encode(Envelope(VERSION, "e", 1, -1, body)))
 
 
-def test_unknown_protocol_version_and_invalid_body_are_rejected():
+def test_transport_message_with_an_unknown_protocol_version_or_invalid_body_is_rejected():
     with pytest.raises(MalformedMessage):
         decode(msgspec.msgpack.encode(Envelope(VERSION + 1, "e", 1, 1, b"")))
     with pytest.raises(MalformedMessage):

@@ -20,7 +20,7 @@ VALUES = (
 
 
 @given(st.lists(st.tuples(VALUES, VALUES), max_size=4))
-def test_node_stats_delta_round_trip_restores_the_exact_bytes(pairs):
+def test_delta_encoding_of_a_node_stats_summary_restores_the_exact_bytes(pairs):
     before, after = (
         msgspec.json.encode([{"name": "web-1 %b", "a": pair[side]} for pair in pairs]) for side in (0, 1)
     )
@@ -30,7 +30,7 @@ def test_node_stats_delta_round_trip_restores_the_exact_bytes(pairs):
     assert again.text is packed.text
 
 
-def test_node_stats_delta_is_small_for_idle_pods_and_is_not_used_when_pods_are_added():
+def test_delta_encoding_of_node_stats_is_small_for_idle_pods_and_is_skipped_when_pods_are_added():
     def summary(minute, pods=10):
         return msgspec.json.encode(
             [{"time": f"2026-01-01T00:0{minute}:00Z", "ns": 7**12 * each} for each in range(5 * pods)]
@@ -41,7 +41,7 @@ def test_node_stats_delta_is_small_for_idle_pods_and_is_not_used_when_pods_are_a
 
 
 @pytest.mark.parametrize("changes", [[], [0, 0], [1], [[0]], [b"0" * 400_000]], ids=range(5))
-def test_node_stats_delta_is_rejected_if_it_does_not_fit_the_previous_stats_summary(changes):
+def test_incremental_node_stats_update_is_rejected_if_it_does_not_match_the_previous_summary(changes):
     before = b'{"a":1.5}'
     with pytest.raises(MalformedData):
         apply_delta(

@@ -70,7 +70,7 @@ async def echo(_request, stream):
             return
 
 
-async def test_stream_echoes_data_and_closes_cleanly():
+async def test_stream_between_server_and_node_carries_data_both_ways_and_closes_cleanly():
     async with running_pair(echo) as pair:
         stream = await pair.open()
         await stream.send(STDIN, b"hello")
@@ -81,7 +81,7 @@ async def test_stream_echoes_data_and_closes_cleanly():
         assert len(pair.gateway) == len(pair.acceptor) == 0
 
 
-async def test_stream_handler_exception_becomes_close_reason():
+async def test_exception_in_a_stream_handler_on_a_node_reaches_the_server_as_the_close_reason():
     async def broken(_request, _stream):
         raise RuntimeError("no such container")
 
@@ -91,7 +91,7 @@ async def test_stream_handler_exception_becomes_close_reason():
             await receive(stream)
 
 
-async def test_stream_data_sent_before_an_error_is_delivered_first():
+async def test_data_that_a_node_streams_to_the_server_before_an_error_is_delivered_before_the_error():
     async def handler(_request, stream):
         await stream.send(STDOUT, b"some")
         raise RuntimeError("then broken")
@@ -103,7 +103,7 @@ async def test_stream_data_sent_before_an_error_is_delivered_first():
             await receive(stream)
 
 
-async def test_large_stream_to_slow_reader_stays_ordered_and_within_flow_control_window():
+async def test_large_stream_from_a_node_to_a_slow_reader_stays_ordered_and_obeys_flow_control():
     total = 50 << 20
     block = bytes(range(256)) * 400
     ahead = 0
@@ -131,7 +131,7 @@ async def test_large_stream_to_slow_reader_stays_ordered_and_within_flow_control
         assert pair.largest <= MAX_FRAME_BYTES + 100
 
 
-async def test_stalled_stream_reader_blocks_only_its_own_sender():
+async def test_stalled_reader_of_one_stream_from_a_node_does_not_block_other_streams():
     sent = {"a": 0, "b": 0}
 
     async def source(_request, stream):
@@ -153,7 +153,7 @@ async def test_stalled_stream_reader_blocks_only_its_own_sender():
         await stuck.close()
 
 
-async def test_stream_flow_control_also_limits_empty_frames():
+async def test_flow_control_of_a_stream_from_a_node_also_limits_empty_frames():
     sent = 0
 
     async def source(_request, stream):
@@ -179,7 +179,7 @@ async def test_stream_flow_control_also_limits_empty_frames():
     ],
     ids=["more-than-the-window", "channel", "credit", "debt"],
 )
-async def test_stream_is_closed_when_node_violates_protocol(frames):
+async def test_server_closes_a_stream_when_the_node_violates_the_streaming_protocol(frames):
     async def idle(_request, stream):
         await stream.ended.wait()
 
@@ -192,7 +192,7 @@ async def test_stream_is_closed_when_node_violates_protocol(frames):
         assert stream._inbox_bytes <= WINDOW_BYTES + MAX_FRAME_BYTES + 64
 
 
-async def test_closing_stream_cancels_unresponsive_handler(monkeypatch):
+async def test_closing_a_stream_on_the_server_cancels_its_unresponsive_handler_on_the_node(monkeypatch):
     monkeypatch.setattr("edgekube.transport.streams.HANDLER_GRACE_SECONDS", 0.01)
     cancelled = asyncio.Event()
 
@@ -227,7 +227,7 @@ async def test_mqtt_broker_disconnect_closes_both_ends_of_a_stream(client_id):
         assert len(pair.gateway) == len(pair.acceptor) == 0
 
 
-async def test_lost_frame_closes_stream_instead_of_corrupting_it():
+async def test_stream_between_server_and_node_is_closed_when_a_frame_is_lost():
     ended = asyncio.Queue()
 
     async def handler(_request, stream):
@@ -256,7 +256,7 @@ async def test_lost_frame_closes_stream_instead_of_corrupting_it():
         assert "lost" in await asyncio.wait_for(ended.get(), TIMEOUT_SECONDS)
 
 
-async def test_sending_to_stream_that_peer_has_closed_fails_with_unknown_stream():
+async def test_node_gets_an_unknown_stream_error_when_it_sends_on_a_stream_that_the_server_closed():
     ended = asyncio.Queue()
 
     async def handler(_request, stream):

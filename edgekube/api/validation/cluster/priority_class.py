@@ -38,7 +38,10 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def _system_class_error(name: str, value: int, *, global_default: bool) -> str:
-    """Return why a class is not a valid system PriorityClass, or "" if it is one."""
+    """Return an error message if the arguments do not match a built-in system PriorityClass.
+
+    The result is "" if they match one.
+    """
     if name not in SYSTEM_CLASSES:
         return f"{name} is not a known system priority class"
     if value != SYSTEM_CLASSES[name]:

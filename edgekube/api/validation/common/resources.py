@@ -90,7 +90,10 @@ def container_resource(name: str, path: str, errors: FieldErrors) -> None:
 def _request_within_limit(
     name: str, amount: str, limit: str | None, *, path: str, errors: FieldErrors
 ) -> None:
-    """Check a request against its limit. They must be equal if overcommit is not allowed."""
+    """Check that a resource request does not exceed its limit.
+
+    For a resource that cannot be overcommitted, the request must equal the limit.
+    """
     fixed = is_extended(name) or name.startswith("hugepages-")
     if limit is None:
         if fixed:

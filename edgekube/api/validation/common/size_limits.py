@@ -42,7 +42,10 @@ def _objects(field: Any) -> list[JsonObject]:
 
 
 def _peer_queries(spec: JsonObject) -> int:
-    """Return the maximum number of searches through all pods needed to resolve a NetworkPolicy."""
+    """Return the worst-case number of pod list scans needed to resolve a NetworkPolicy.
+
+    The number grows with the peers and the named ports of each rule.
+    """
     return sum(
         max(sum("ipBlock" not in peer for peer in rule.get(peers, ())), 1)
         * (1 + sum(isinstance(port.get("port"), str) for port in rule.get("ports", ())))

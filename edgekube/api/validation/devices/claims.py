@@ -113,7 +113,7 @@ def _device_id(tree: JsonObject) -> str:
 
 
 def driver_name(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check that the required `driver` field is a valid driver name."""
+    """Check that the required `driver` field is a valid name for a DRA device driver."""
     if errors.check_present(tree, "driver", path):
         errors.each(f"{path}.driver", tree["driver"], names.subdomain(tree["driver"].lower()))
 
@@ -156,7 +156,10 @@ def _device_claim(devices: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _request_names(devices: JsonObject) -> set[str]:
-    """Return the names of all requests, and those of subrequests as "request/subrequest"."""
+    """Return the names of the device requests in a ResourceClaim.
+
+    Subrequests are included in the form "request/subrequest".
+    """
     requests = devices.get("requests", ())
     subrequests = (
         f"{request.get('name')}/{subrequest.get('name')}"

@@ -20,7 +20,11 @@ _LISTS = (
 
 
 def check(spec: JsonObject, errors: FieldErrors) -> None:
-    """Report expressions that use undeclared variables or parameters, or have the wrong type."""
+    """Validate the CEL expressions of an admission policy.
+
+    An expression is invalid if it has the wrong result type or uses an undeclared variable. It may use
+    `params` only if the policy has a `paramKind`.
+    """
     declared: dict[str, CelType] = {}
     base_scope = {name: kind for name, kind in SCOPE.items() if name != "params" or "paramKind" in spec}
     for path, text, result_types, name in _expressions(spec):

@@ -18,7 +18,11 @@ _MAX_AFFINITY_SECONDS = 86400
 
 
 def external_traffic(tree: JsonObject, errors: FieldErrors) -> None:
-    """Validate a Service's traffic policies, source ranges, health check and session affinity."""
+    """Validate the Service fields that control how traffic reaches the Service.
+
+    These include the traffic policies, `loadBalancerSourceRanges`, `healthCheckNodePort` and the session
+    affinity.
+    """
     spec = tree.get("spec", {})
     kind = spec.get("type", "")
     _session_affinity(spec, errors)

@@ -69,7 +69,7 @@ def targets(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 def within_pod(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Validate the container fields whose rules depend on other fields of the PodSpec.
 
-    These are sleep hooks, resize policies and block devices.
+    These container fields are the `sleep` lifecycle hooks, `resizePolicy` and `volumeDevices`.
     """
     grace = spec.get("terminationGracePeriodSeconds", 0)
     for field in ("initContainers", "containers"):

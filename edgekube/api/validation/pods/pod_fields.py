@@ -23,7 +23,7 @@ _POLICIES = ("Never", "PreemptLowerPriority")
 
 
 def extras(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the less common fields of a PodSpec, such as gates, host aliases and sysctls."""
+    """Validate less common PodSpec fields, such as scheduling gates, host aliases and sysctls."""
     _gates(spec, path, errors)
     if "hostnameOverride" in spec:
         _hostname_override(spec, f"{path}.hostnameOverride", errors)

@@ -153,7 +153,7 @@ def _changed(spec: JsonObject, before: JsonObject) -> list[str]:
 
 
 def _immutable_fields(spec: JsonObject) -> JsonObject:
-    """Return a copy of the spec without its mutable and empty fields."""
+    """Return a copy of a PodSpec without the fields that are empty or that an update may change."""
     immutable = {
         name: value
         for name, value in spec.items()

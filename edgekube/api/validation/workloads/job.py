@@ -126,7 +126,7 @@ def _completions(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> N
 
 
 def _without_mutable_fields(template: JsonObject) -> JsonObject:
-    """Return a copy of a template without the fields that a suspended Job may change."""
+    """Return a copy of a pod template without the fields that a suspended Job may change."""
     meta = dict(template.get("metadata", {}))
     spec = dict(template.get("spec", {}))
     for field in ("labels", "annotations"):

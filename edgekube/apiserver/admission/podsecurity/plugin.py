@@ -43,7 +43,7 @@ MAX_PODS_CHECKED = 3000
 
 @dataclass(frozen=True, slots=True)
 class Exemptions:
-    """Users, namespaces and runtime classes that are exempt from the standards."""
+    """Users, namespaces and runtime classes that are exempt from the Pod Security Standards."""
 
     users: frozenset[str] = frozenset()
     namespaces: frozenset[str] = frozenset()
@@ -51,7 +51,7 @@ class Exemptions:
 
 
 class PodSecurity:
-    """Checks pods and pod templates against their Namespace's standards."""
+    """Checks pods and pod templates against the Pod Security Standards of their Namespace."""
 
     verbs = frozenset({"create", "update"})
     resources = frozenset({"pods", "namespaces", *TEMPLATE_PATHS})
@@ -140,9 +140,9 @@ class PodSecurity:
 
 
 def _stricter(new: Standard, old: Standard) -> bool:
-    """Return whether pods that met the old standard may violate the new one.
+    """Return whether pods that met the old Pod Security Standard may violate the new one.
 
-    A different version of the same level counts as stricter.
+    A different version of the same level, such as `baseline`, counts as stricter.
     """
     if new.level == LEVELS[0]:
         return False
@@ -154,7 +154,10 @@ def _stricter(new: Standard, old: Standard) -> bool:
 async def _existing_pod_warnings(
     pods: AsyncIterator[JsonObject], standard: Standard, namespace: str, exempt: Exemptions
 ) -> list[str]:
-    """Return warnings about existing pods that violate the standard, grouped by violation."""
+    """Return warnings about existing pods that violate a Pod Security Standard.
+
+    Pods with the same violations share one warning.
+    """
     pods_by_violation: dict[str, list[str]] = {}
     async for pod in pods:
         if pod["spec"].get("runtimeClassName") in exempt.runtime_classes:
@@ -185,7 +188,7 @@ def _security_unchanged(new: JsonObject, old: JsonObject) -> bool:
 
 
 def _security_fields(pod: JsonObject) -> tuple[Any, ...]:
-    """Return the fields of a pod that can affect its compliance with a standard."""
+    """Return the fields of a pod that can affect its compliance with a Pod Security Standard."""
     spec = pod["spec"]
     containers = [
         [

@@ -50,11 +50,15 @@ class PolicyInvocation:
         return self.policy.name, self.binding.name, meta.get("namespace", ""), meta.get("name", "")
 
     def evaluate(self, program: Program) -> Any:
-        """Evaluate one expression with this invocation's variables. Raise CelError if it fails."""
+        """Evaluate a CEL expression with the variables of this policy evaluation.
+
+        Raises:
+            CelError: The expression failed.
+        """
         return program.evaluate(self.variables, self.functions, budget=self.budget)
 
     def refresh_variables(self, attributes: Attributes) -> None:
-        """Recompute the CEL variables after the object has changed."""
+        """Recompute a policy's CEL variables after a mutation has changed the admitted object."""
         self.variables.update(request_variables(attributes))
         self.variables["variables"] = evaluate_variables(
             self.policy, self.variables, self.functions, self.budget
@@ -117,7 +121,11 @@ class PolicyDispatcher:
         params_and_namespace: tuple[JsonObject | None, JsonObject | None],
         budget: Budget,
     ) -> PolicyInvocation | None:
-        """Build an invocation. Return None if a match condition is false or cannot be evaluated."""
+        """Build the inputs for one evaluation of an admission policy.
+
+        Returns:
+            The inputs, or None if one of the policy's `matchConditions` is false or cannot be evaluated.
+        """
         params, namespace = params_and_namespace
         variables: dict[str, Any] = {
             **request_variables(attributes),
@@ -185,7 +193,10 @@ class PolicyDispatcher:
         row = self._scheme.by_kind(kind.get("apiVersion", ""), kind.get("kind", ""))
         if row is None:
             self._fail(
-                policy, binding, attributes, f"failed to configure policy: no kind {kind.get('kind')!r}"
+                policy,
+                binding,
+                attributes,
+                (f"failed to configure policy: paramKind refers to the unknown kind {kind.get('kind')!r}"),
             )
             return ()
         namespace = (ref.get("namespace") or attributes.target.namespace) if row.namespaced else ""

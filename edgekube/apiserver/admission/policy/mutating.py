@@ -54,7 +54,7 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
         self._renew = renew
 
     async def admit(self, attributes: Attributes) -> None:
-        """Apply the mutations of every matching policy, in order."""
+        """Apply the mutations of every MutatingAdmissionPolicy that matches the request, in order."""
         if attributes.kind is not None:
             return
         reinvocation = ReinvocationContext()
@@ -103,14 +103,20 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
     def _mutated(
         self, kind: str, program: Program, invocation: PolicyInvocation, attributes: Attributes
     ) -> JsonObject | None:
-        """Return a mutated copy of the object, or None if the expression evaluates to null."""
+        """Apply a policy's CEL mutation to a copy of the admitted object, and return the copy.
+
+        The result is None if the mutation's expression evaluates to null.
+        """
         found = invocation.evaluate(program)
         if kind == "JSONPatch":
             if not isinstance(found, list):
                 raise CelError("must evaluate to a list of JSONPatch")
             tree: Any = patch.json_patch(copy.deepcopy(attributes.obj), found)
             if not isinstance(tree, dict) or not isinstance(tree.get("metadata"), dict):
-                raise CelError("the patched result is not a valid object")
+                raise CelError(
+                    "the patched result is not a valid object: the policy's JSONPatch must produce "
+                    "an object with metadata"
+                )
             return tree
         if found is None:
             return None

@@ -40,7 +40,7 @@ class Policy:
 
     @property
     def fails_open(self) -> bool:
-        """Whether evaluation errors are ignored (failurePolicy Ignore)."""
+        """Whether errors in the policy's CEL expressions are ignored (failurePolicy Ignore)."""
         return self.spec.get("failurePolicy") == "Ignore"
 
 
@@ -54,7 +54,7 @@ class Binding:
 
     @property
     def actions(self) -> Sequence[str]:
-        """The binding's validationActions, which are Deny, Warn or Audit. The default is Deny."""
+        """The policy binding's validationActions, which are Deny (the default), Warn or Audit."""
         return self.spec.get("validationActions") or ("Deny",)
 
 

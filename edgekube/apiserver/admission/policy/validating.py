@@ -22,7 +22,7 @@ VERBS = frozenset({"create", "update", "delete", "connect"})
 
 
 class ValidatingAdmissionPolicies(PolicyDispatcher):
-    """Evaluates the validations of matching policies."""
+    """Evaluates the CEL validations of the ValidatingAdmissionPolicies that match a request."""
 
     verbs = VERBS
     resources = frozenset[str]()

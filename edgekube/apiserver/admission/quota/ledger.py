@@ -69,7 +69,7 @@ class QuotaRequest:
 
 @dataclass(slots=True)
 class _NamespaceAccount:
-    """The pending charges and refunds of one namespace."""
+    """The pending increases and decreases of ResourceQuota usage in one namespace."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     waiting: list[QuotaRequest] = field(default_factory=list)
@@ -78,7 +78,7 @@ class _NamespaceAccount:
 
 
 class QuotaLedger:
-    """Applies charges and refunds to quotas, and batches concurrent writes into one update."""
+    """Updates the usage in ResourceQuotas, and batches concurrent changes into one write."""
 
     def __init__(self, storage: QuotaStorage) -> None:
         self._storage = storage
@@ -119,7 +119,7 @@ class QuotaLedger:
         request.paid = {}
 
     async def _process_batch(self, namespace: str, account: _NamespaceAccount) -> None:
-        """Evaluate and charge all waiting requests, and retry after a conflict."""
+        """Charge all waiting writes to a namespace's ResourceQuotas, and retry after a conflict."""
         batch = account.waiting
         account.waiting = []
         try:
@@ -134,7 +134,8 @@ class QuotaLedger:
             account.waiting = [r for r in batch if r.refusal is None] + account.waiting
             raise
         raise Conflict(
-            f"cannot update the resource quotas of namespace {namespace} because they change too often",
+            f"cannot update the resource quotas of namespace {namespace} because they change too "
+            "often. Retry the request",
             retry_after=1,
         )
 

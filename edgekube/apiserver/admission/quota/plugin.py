@@ -27,7 +27,7 @@ class ResourceQuota:
         return self._storage.is_empty(RESOURCE_QUOTAS)
 
     async def validate(self, attributes: Attributes) -> None:
-        """Charge the write to the quotas. Raise Forbidden if it would exceed one."""
+        """Charge the write to the namespace's ResourceQuotas. Raise Forbidden if it exceeds a quota."""
         target = attributes.target
         if not target.namespace:
             return

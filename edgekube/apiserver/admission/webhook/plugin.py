@@ -195,11 +195,16 @@ class _WebhookDispatcher:
         )
         response = review.get("response")
         if not isinstance(response, dict) or response.get("uid") != request["uid"]:
-            raise WebhookError("expected response with the uid of the request")
+            raise WebhookError(
+                "the webhook's AdmissionReview must contain a response with the uid of the request"
+            )
         warnings = response.get("warnings") or []
         status = response.get("status") or {}
         if not isinstance(warnings, list) or not isinstance(status, dict):
-            raise WebhookError("the response is not a valid AdmissionReview")
+            raise WebhookError(
+                "the webhook's response is not a valid AdmissionReview: warnings must be a list and "
+                "status must be an object"
+            )
         attributes.warnings += [str(text) for text in warnings]
         annotations = response.get("auditAnnotations")
         if isinstance(annotations, dict):
@@ -219,7 +224,7 @@ class _WebhookDispatcher:
             )
             raise InternalError(f"Internal error occurred: {text}") from error
         self._meter.failed_open(hook.name, self.phase)
-        log.warning("%s; ignored by failurePolicy", text)
+        log.warning("%s. The request continues because the webhook's failurePolicy is Ignore", text)
 
 
 REINVOCATION_KEY = "webhooks"
@@ -279,7 +284,9 @@ class MutatingWebhooks(_WebhookDispatcher):
         try:
             tree = patch.json_patch(msgspec.json.decode(msgspec.json.encode(attributes.obj)), changes)
             if not isinstance(tree, dict):
-                raise BadRequest("the patched result is not a valid object")
+                raise BadRequest(
+                    "the patched result is not a valid object: the webhook's patch must produce a JSON object"
+                )
         except StatusError as error:
             raise _invalid_patch_error(hook.name, error) from error
         return replace_object(attributes, tree, self._renew, source=hook.name)
@@ -306,7 +313,7 @@ def replace_object(attributes: Attributes, tree: JsonObject, renew: Normalizer, 
         return _replace(attributes, tree)
     try:
         if not isinstance(tree.get("metadata"), dict):
-            raise BadRequest("the patched result is not a valid object")
+            raise BadRequest("the patched result is not a valid object: metadata must be a JSON object")
         renewed = renew(attributes.target.resource, tree)
     except StatusError as error:
         raise _invalid_patch_error(source, error) from error
@@ -402,7 +409,7 @@ def request_variables(attributes: Attributes) -> Mapping[str, object]:
 
 
 def _restore_protected_fields(attributes: Attributes, tree: JsonObject) -> None:
-    """Undo changes to the fields that webhooks may not modify.
+    """Undo changes to the fields of the admitted object that webhooks may not modify.
 
     Raises:
         BadRequest: The namespace was changed.
@@ -430,13 +437,15 @@ def _patch_of(response: JsonObject) -> object:
     if not encoded:
         return None
     if not isinstance(encoded, str):
-        raise WebhookError("the patch must be a base64-encoded string")
+        raise WebhookError("the patch in the webhook's response must be a base64-encoded string")
     if response.get("patchType") != "JSONPatch":
         raise WebhookError(f"unexpected patch type {response.get('patchType')!r}")
     try:
         return decode_json(base64.b64decode(encoded))
     except (binascii.Error, ValueError) as error:
-        raise WebhookError(f"the patch cannot be read: {error}") from error
+        raise WebhookError(
+            f"the patch in the webhook's response is not base64-encoded JSON: {error}"
+        ) from error
 
 
 def _denial_error(hook: Webhook, response: JsonObject) -> StatusError:

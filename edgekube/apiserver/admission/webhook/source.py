@@ -30,17 +30,17 @@ class Webhook:
 
     @property
     def fails_open(self) -> bool:
-        """Whether a failed call is ignored (failurePolicy Ignore)."""
+        """Whether a failed call to the webhook is ignored (failurePolicy Ignore)."""
         return self.tree.get("failurePolicy") == "Ignore"
 
     @property
     def exact(self) -> bool:
-        """Whether only the listed API versions match (matchPolicy Exact)."""
+        """Whether the webhook matches only the API versions in its rules (matchPolicy Exact)."""
         return self.tree.get("matchPolicy") == "Exact"
 
     @property
     def timeout_seconds(self) -> float:
-        """The timeout for one call, in seconds."""
+        """The timeout for one call to the webhook, in seconds."""
         return float(self.tree.get("timeoutSeconds") or DEFAULT_TIMEOUT_SECONDS)
 
     @property

@@ -7,13 +7,19 @@ from edgekube.lib.json_types import JsonObject
 
 
 def prepare_csr_status(resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Restrict a write to `/status` to the status, and add timestamps to new conditions."""
+    """Prepare an update of a CertificateSigningRequest's `status` subresource.
+
+    The update cannot change the spec. New conditions get timestamps.
+    """
     prepare_status(resource, new, old)
     _stamp_conditions(new, old)
 
 
 def prepare_approval(resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Restrict a write to `/approval` to the conditions, and add timestamps to new ones."""
+    """Prepare an update of a CertificateSigningRequest's `approval` subresource.
+
+    The update may change the conditions, but not the certificate. New conditions get timestamps.
+    """
     prepare_status(resource, new, old)
     status = new.setdefault("status", {})
     before = old.get("status") or {}

@@ -71,5 +71,7 @@ async def renew_held_leases(storage: ObjectStorage, now: datetime) -> None:
                     durability=Durability.VOLATILE,
                 )
         except StoreUnavailable as error:
-            log.warning("cannot renew held Leases: %s", error)
+            log.warning(
+                "cannot renew the Leases that have a holder because the datastore is unavailable: %s", error
+            )
             return

@@ -1,5 +1,6 @@
-"""A small Kubernetes API on the node itself, which lets root use kubectl while the node is offline.
+"""A small Kubernetes API on the node, which lets root use kubectl while the node is offline.
 
-`activation` runs in the agent and holds the listening socket. When a client connects, it starts `server` as a
-separate process and sends it the node's objects. Read `activation` first.
+The `activation` module runs in the agent and holds the listening socket. When a client connects, the agent
+starts the `server` module as a separate process and sends the node's Kubernetes objects to that process. Read
+`activation` first.
 """

@@ -26,7 +26,10 @@ KUBECONFIG = "kubeconfig"
 
 
 def kubeconfig(port: int, credentials: Path) -> bytes:
-    """Return a kubeconfig for the local API on `port`, using the PEM file `credentials`."""
+    """Return a kubeconfig for the node's local Kubernetes API, which listens on `port`.
+
+    `credentials` is the PEM file with the client key, the client certificate and the CA certificate.
+    """
     file = str(credentials.absolute())
     return json.dumps(
         {
@@ -46,13 +49,15 @@ def kubeconfig(port: int, credentials: Path) -> bytes:
 
 
 async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Path, run_dir: Path) -> None:
-    """Start the local API's process whenever a client connects and none is running, until canceled.
+    """Start the process that serves the node's local Kubernetes API when a client connects.
+
+    At most one such process runs at a time. This function runs until canceled.
 
     Args:
         node: The name of the node.
         handler: Serves the streams that the process opens to the agent, such as logs and exec.
-        credentials: The PEM file with the local API's credentials. It is created if it is missing.
-        run_dir: The directory to which the kubeconfig is written.
+        credentials: The PEM file with the local API's key and certificates. It is created if it is missing.
+        run_dir: The directory to which the local API's kubeconfig is written.
 
     Raises:
         EdgekubeError: A child process failed.

@@ -54,14 +54,17 @@ class ReadMostlyAuthorizer:
         self.was_used = False
 
     def allows(self, _user: User, access: AccessRequest) -> bool:
-        """Return True if the request is allowed. This authorizer is the last in the chain."""
+        """Return True if the node's local Kubernetes API allows the request.
+
+        No other authorizer is consulted after this one.
+        """
         self.was_used = True
         if access.plural == "pods" and access.subresource:
             return access.subresource in pod_streams.KINDS
         return access.plural in RESOURCES and access.verb in {"get", "list", "watch"}
 
     def reason(self, _user: User, _access: AccessRequest) -> str:
-        """Return the explanation that is shown when a request is forbidden."""
+        """Return the message for a request that the node's local Kubernetes API forbids."""
         return (
             "a node's local API serves only that node's pods, Services, events and Node object. Use "
             "a server for other resources"
@@ -88,7 +91,10 @@ class LocalApi:
         self._filled = asyncio.Event()
 
     async def run(self, listener: socket.socket, context: ssl.SSLContext) -> None:
-        """Serve the API until it has been idle for IDLE_SECONDS or the agent exits."""
+        """Serve the node's local Kubernetes API until it becomes idle or the agent exits.
+
+        The API is idle after IDLE_SECONDS without use.
+        """
 
         async def serve() -> None:
             await self._filled.wait()
@@ -143,7 +149,7 @@ class LocalApi:
         return tree
 
     async def _replace(self, resource: AnyResource, trees: Iterable[JsonObject]) -> None:
-        """Make the stored objects of one resource equal to `trees`."""
+        """Replace all objects of one resource in the in-memory store with the objects in `trees`."""
         storage = self._api.services.registry.storage
         previous = self._stored.get(resource.plural, {})
         desired = {}

@@ -45,9 +45,10 @@ def dashboard_broker_options(options: ServerOptions) -> BrokerOptions:
 
 
 def dashboard_access(cluster: str, users: Sequence[BrokerUser]) -> str:
-    """Return the contents of the dashboard broker's ACL file.
+    """Return the ACL file of the Mosquitto broker for dashboard clients.
 
-    Each user can read all topics, publish Home Assistant's status, and publish to its allowed command topics.
+    Each user can read all topics and publish to Home Assistant's status topic. A user can also publish to the
+    command topics that are allowed for that user.
     """
     lines = [f"user {SERVER_USER}", "topic readwrite #"]
     for user in users:
@@ -76,7 +77,10 @@ class DashboardBroker(Broker):
         )
 
     def write(self) -> Path:
-        """Write the configuration, password and ACL files, and return the configuration's path."""
+        """Write Mosquitto's configuration, password and ACL files.
+
+        Return the path of the configuration file.
+        """
         options = self.options
         folder = self.options.directory
         hashes = {user.name: user.password_hash for user in self._users}
@@ -111,7 +115,7 @@ class DashboardBroker(Broker):
         return folder / "mosquitto.conf"
 
     async def run(self) -> None:
-        """Run Mosquitto until canceled, and reload it when the certificate is renewed."""
+        """Run Mosquitto until canceled, and reload it when its TLS certificate is renewed."""
         async with asyncio.TaskGroup() as group:
             if not self.options.bind:
                 group.create_task(limit_connections(self.options.port, MAX_CONNECTIONS_PER_HOST))

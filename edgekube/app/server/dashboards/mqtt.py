@@ -59,15 +59,15 @@ class _Bridge:
 
 
 class MqttDashboards:
-    """A controller that maintains one MQTT connection for each configured dashboard broker.
+    """A controller that maintains a connection to each MQTT broker that receives dashboard data.
 
     Args:
-        client: The API client that writes the Events with the connection states.
+        client: The API client that records the state of each connection in an Event.
         informers: The informers for Secrets and workloads.
-        boards: The Board objects to publish.
-        own: The settings of the built-in dashboard broker.
-        commanding: A function that takes a broker's key and returns the API client that executes commands
-            from that broker.
+        boards: The Board objects to publish, each of which summarizes one node's health.
+        own: The settings of the server's built-in broker for dashboard clients.
+        commanding: A function that takes a broker's name and returns an API client. That client executes the
+            commands that arrive from the broker.
     """
 
     name = "mqtt-dashboards"
@@ -110,10 +110,10 @@ class MqttDashboards:
             await self._controller.run()
 
     async def reconcile(self, key: str) -> float | None:
-        """Reconnect to the MQTT broker named `key`, with the current settings from its Secrets.
+        """Reconnect to the MQTT broker named `key`, using the settings in that broker's Secrets.
 
-        If `key` names the server's built-in dashboard broker, that broker is also restarted. This closes the
-        sessions of deleted users.
+        If `key` names the server's built-in broker for dashboard clients, that broker is also restarted. The
+        restart closes the sessions of deleted users.
         """
         sources = list(
             self._users if key == BUILTIN_BROKER else filter(None, (self._brokers.get(Key(NAMESPACE, key)),))

@@ -94,7 +94,8 @@ class DashboardPage:
         code = await self._sessions.create_link(user.name, user.groups)
         if not await _is_set_within(self._open, OPEN_TIMEOUT_SECONDS):
             raise ServiceUnavailable(
-                f"the server does not listen on --dashboard-port {port}: {self._failure}"
+                "cannot create a dashboard login URL because the server does not listen on "
+                f"--dashboard-port {port}: {self._failure}"
             )
         fingerprint = pki.fingerprint((self._paths.tls / "apiserver.crt").read_bytes())
         return {"code": code, "address": self._address(), "port": port, "fingerprint": fingerprint}

@@ -1,8 +1,7 @@
 """Assembles a server of a multi-server control plane from the parts in `edgekube.ha`.
 
 Read the modules `startup` and `replica` first. `startup` creates or joins the etcd cluster. `replica` then
-serves the API and takes part in leader election.
-
-`leadership` runs while this server is the leader. `cell` optionally serves a share of the nodes while it is
-not. `brokers` connects to the MQTT brokers of all servers.
+serves the API and takes part in leader election. `leadership` runs while this server is the elected leader.
+On the other servers, `cell` can optionally communicate with some of the agents in place of the leader.
+`brokers` connects to the MQTT brokers of all servers.
 """

@@ -24,7 +24,7 @@ KEEP_ALIVE_SECONDS = 10
 
 
 class BrokerLinks:
-    """Creates MQTT transports that stay connected to the brokers of the current servers."""
+    """Creates MQTT transports that stay connected to the brokers of all control plane servers."""
 
     def __init__(self, options: ServerOptions, election: Election) -> None:
         self._options = options
@@ -52,9 +52,9 @@ class BrokerLinks:
     def open_hub(self, term: Term) -> tuple[MultiBrokerTransport, MultiBrokerTransport]:
         """Return the MQTT transports for receiving from nodes and for sending to nodes.
 
-        Every elected leader server uses the same MQTT client IDs, so the brokers disconnect the previous
-        leader. The transports stop sending once this server's leadership term may have expired. Otherwise, a
-        server that was paused would send outdated state to nodes.
+        Whichever server is the elected leader uses the same MQTT client IDs, so the brokers disconnect the
+        previous leader. The transports stop sending as soon as this server can no longer be sure that it is
+        the leader. Otherwise, a server that was paused would send outdated state to nodes.
         """
         upward = self._open(replace(hub_transport(self._options, self._paths), will=None), term=term)
         return upward, self._open(
@@ -62,7 +62,7 @@ class BrokerLinks:
         )
 
     async def run_gateway(self) -> None:
-        """Run the gateway for streams such as logs and exec until canceled."""
+        """Relay log and exec streams between this server and the nodes over MQTT, until canceled."""
         await race(self.gateway.run(), self.run(self._streams))
 
     async def run(self, transport: MultiBrokerTransport) -> None:

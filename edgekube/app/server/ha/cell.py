@@ -31,10 +31,11 @@ FORWARDED_SUBJECTS = (HISTORY_REQUEST, POD_LEASE_REQUEST, TUNNEL_REQUEST)
 
 
 class Cell:
-    """Lets servers other than the elected leader serve their own nodes (`--cells`).
+    """Lets servers other than the elected leader communicate with agents (`--cells`).
 
-    This class implements both sides of the protocol. The leader serves the RPC methods in `methods`, and the
-    other servers call `run`.
+    Each such server handles the nodes that are connected to its own MQTT broker, and reports their state to
+    the leader. The leader receives these reports through the RPC methods in `methods`. The other servers call
+    `run`.
     """
 
     def __init__(self, plane: ControlPlane, name: str) -> None:
@@ -50,10 +51,10 @@ class Cell:
         }
 
     async def run(self, leader: PeerConnection) -> None:
-        """Serve the nodes on this server's MQTT broker until canceled, if `--cells` is enabled.
+        """Communicate with the agents on this server's MQTT broker in place of the elected leader.
 
-        Only the elected leader server's setting counts. New informers are created for each run, so that nodes
-        never receive outdated objects.
+        This runs until canceled, and has an effect only if the leader was started with `--cells`. New
+        informers are created for each run, so that nodes never receive outdated objects.
         """
         has_cells = False
         plane = self._plane
@@ -74,7 +75,9 @@ class Cell:
         )
         for subject in FORWARDED_SUBJECTS:
             hub.requests.register(subject, partial(_forward, leader, subject))
-        log.info("serving this server's share of the nodes (--cells)")
+        log.info(
+            "this server is not the leader, but now handles the agents of some nodes because --cells is set"
+        )
         await race(self._report(hub, leader), informers.run(), hub.run(), upward.run(), downward.run())
 
     async def _report(self, hub: Hub, leader: PeerConnection) -> None:
@@ -107,7 +110,10 @@ class Cell:
 
     def _leading_hub(self) -> Hub:
         if self._plane.leader is None:
-            raise StoreUnavailable("this server is not the leader")
+            raise StoreUnavailable(
+                "cannot handle a request from another server: this server is not the leader of the "
+                "control plane"
+            )
         return self._plane.leader.hub
 
 

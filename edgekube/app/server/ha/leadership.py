@@ -109,7 +109,8 @@ class Leadership:
 def _servers_slice(servers: Sequence[ServerIdentity], options: ServerOptions) -> discovery_v1.EndpointSlice:
     """Return an EndpointSlice with the MQTT, server-to-server and etcd ports of all servers.
 
-    Agents use it to find the MQTT brokers. The Service proxy on each node uses it to keep those ports free.
+    Agents read it to find the MQTT brokers. The Service proxy on each node reads it to prevent Services from
+    taking over those ports.
     """
     ports = {
         BROKER_PORT_NAME: options.broker_port,

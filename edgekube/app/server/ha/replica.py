@@ -248,8 +248,8 @@ class Replica:
                 _until_false(election.changed, lambda: election.has_lease, seconds=NO_LEASE_SECONDS),
             )
             log.error(
-                "cannot reach the leader of the control plane or etcd, so nodes must connect to "
-                "other servers. %s",
+                "cannot reach etcd or the leader of the control plane. This server stopped its "
+                "MQTT broker, so nodes must connect to other servers. %s",
                 self._advice,
             )
             self._is_isolated = True
@@ -268,10 +268,10 @@ class Replica:
             await asyncio.sleep(ISOLATION_SECONDS)
 
     async def _check_generation(self) -> None:
-        """While any server is missing, check whether the cluster was reset on another server.
+        """While any server is unreachable, check whether the cluster was reset on another server.
 
-        A reset or restore starts a new generation of the cluster. Without this check, two servers from before
-        the reset could keep running as a majority of the old cluster.
+        A reset or a restore replaces the etcd cluster. Without this check, two servers that missed the reset
+        could keep running as a majority of the old etcd cluster.
         """
         while True:
             await asyncio.sleep(GENERATION_SECONDS)

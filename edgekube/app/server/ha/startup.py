@@ -63,7 +63,10 @@ async def _initial_state(options: ServerOptions, paths: ServerPaths) -> MemberSt
     """Return this server's cluster membership state at startup, joining first if necessary."""
     state = load_state(paths)
     if state is None and has_etcd_data(paths) and not paths.store.exists() and not options.server:
-        raise MembershipError(f"{paths.member} is missing. Join again with --server and --token-file")
+        raise MembershipError(
+            f"this server's cluster membership file {paths.member} is missing. Join again with "
+            "--server and --token-file"
+        )
     if state is None and options.server:
         if paths.store.exists():
             raise MembershipError(
@@ -81,7 +84,7 @@ async def _initial_state(options: ServerOptions, paths: ServerPaths) -> MemberSt
         if not options.is_advertise_fixed and ipaddress.ip_address(options.advertise).is_loopback:
             raise MembershipError(
                 "this machine has no IP address yet, and a server cannot change its address "
-                "later. Use --advertise"
+                "later. Specify the address with --advertise"
             )
         state = await split_brain_checks.yield_to_newer_cluster(options, state)
     if state.phase is Phase.FOUNDING:
@@ -117,7 +120,8 @@ async def _serve_member(options: ServerOptions, state: MemberState) -> None:
         state = await migration.create_etcd_cluster(paths, state, member=etcd_options(options, state))
     elif not has_etcd_data(paths) and not state.peers:
         raise MembershipError(
-            f"{paths.etcd} has no data. To restore it, run: sudo edgekube snapshot restore FILE"
+            f"the etcd directory {paths.etcd} has no data. To restore it, run: sudo edgekube "
+            "snapshot restore FILE"
         )
     elif not (is_new or has_etcd_data(paths)) or await joining.is_superseded(paths, state):
         log.warning(

@@ -45,7 +45,7 @@ class MountRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class MountResult:
-    """The follow-up actions that a mounted volume requires."""
+    """The result of mounting a network volume: whether to apply fsGroup, and whether to mount again."""
 
     needs_fs_group: bool = False
     """Whether to apply the pod's fsGroup to the volume's files."""
@@ -60,7 +60,10 @@ class VolumePlugin(Protocol):
     """
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Return the record for a planned mount, or raise an error if mounting cannot start yet."""
+        """Return the MountRecord to save before mounting, so that the mount can be undone later.
+
+        Raise an error if mounting cannot start yet.
+        """
         ...
 
     async def set_up(
@@ -70,7 +73,10 @@ class VolumePlugin(Protocol):
         ...
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:
-        """Unmount a volume. `last` is true if no other pod on this node uses the record's handle."""
+        """Unmount a volume.
+
+        `last` is true if no other mount on this node uses the same CSI volume or iSCSI target.
+        """
         ...
 
 

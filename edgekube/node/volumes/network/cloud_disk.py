@@ -16,10 +16,10 @@ class CloudDiskPlugin:
     """The volume plugin for cloud disks. Each pod gets its own mount."""
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Return the record for a planned mount.
+        """Return the MountRecord needed to unmount the cloud disk later.
 
         Raises:
-            VolumeError: The volume is inline, or the disk has not appeared yet.
+            VolumeError: The volume is defined inline in the pod, or the disk's device has not appeared yet.
         """
         assert volume.spec.csi is not None
         if volume.inline:
@@ -32,7 +32,7 @@ class CloudDiskPlugin:
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
-        """Mount the disk, and format it first if it is blank."""
+        """Mount the cloud disk, and format it first if it is blank."""
         del record
         assert volume.spec.csi is not None
         return await mount_disk(_device(context, volume), volume, kind=volume.spec.csi.fs_type or "ext4")

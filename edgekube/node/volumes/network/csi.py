@@ -45,7 +45,7 @@ class CsiPlugin:
         self._drivers = drivers
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Return the record for a planned mount.
+        """Return the MountRecord needed to unmount the CSI volume later.
 
         Raises:
             VolumeError: The driver is not registered, it does not support the volume's lifecycle mode, or the
@@ -121,7 +121,7 @@ class CsiPlugin:
         )
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:
-        """Unpublish the volume, and unstage it if this was the last pod that used it."""
+        """Unpublish the CSI volume, and unstage it if this was the last pod that used it."""
         calls: dict[str, Message] = {
             "NodeUnpublishVolume": api.NodeUnpublishVolumeRequest(record.handle, record.target)
         }

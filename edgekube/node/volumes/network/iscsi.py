@@ -38,7 +38,7 @@ class IscsiPlugin:
     """The volume plugin for iSCSI. It keeps one session per target and one mount per pod."""
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Validate the volume and return the record for a planned mount."""
+        """Validate an iSCSI volume, and return the MountRecord needed to unmount it later."""
         if not volume.inline and (disk := attachable(volume.spec)):
             name = attachment_name(disk, context.pod.spec.node_name)
             if context.cache.attachments.get(Key("", name)) is None:
@@ -59,7 +59,10 @@ class IscsiPlugin:
             source.fs_type or "ext4",
         ):
             if not re.fullmatch(r"[\w\[][-\w.:\]]*", value):
-                raise VolumeError(f"iscsi: {value!r} has characters that are not allowed")
+                raise VolumeError(
+                    f"iscsi: {value!r} has characters that are not allowed in targetPortal, iqn, "
+                    "iscsiInterface or fsType"
+                )
         portal = (
             source.target_portal
             if re.search(r":\d+$", source.target_portal)
@@ -78,7 +81,7 @@ class IscsiPlugin:
         return await mount_disk(device, volume, kind=source.fs_type or "ext4")
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:
-        """Unmount the disk, and log out unless another disk of the target is in use."""
+        """Unmount the iSCSI disk, and log out of its target unless another of its disks is in use."""
         await unmount(record.target)
         if last:
             for arguments in (("--logout",), ("--op", "delete")):
@@ -98,7 +101,9 @@ async def _log_in(
         # A pod may reuse another pod's session only if it has the same password.
         password = (session / "password").read_text().rstrip("\n")
         if password not in {"", "(null)", secret.get("node.session.auth.password")}:
-            raise VolumeError(f"{record.handle} is in use on this node with another CHAP password")
+            raise VolumeError(
+                f"iSCSI target {record.handle} is in use on this node with another CHAP password"
+            )
         await run(*node, "--rescan")
         return
     await run(*node, "--op", "new")
@@ -112,7 +117,7 @@ async def _log_in(
 
 
 def _session(record: MountRecord) -> Path | None:
-    """Return the sysfs directory of the record's iSCSI session, or None if there is no session."""
+    """Return the sysfs directory of a mount's iSCSI session, or None if there is no session."""
     for connection in SESSIONS.glob("*/device/connection*/iscsi_connection/*"):
         with contextlib.suppress(OSError):
             session = connection.parents[3]
@@ -135,4 +140,4 @@ async def _device(record: MountRecord, lun: int) -> str:
             if await asyncio.to_thread(Path("/dev", disk.name).exists):
                 return f"/dev/{disk.name}"
         await asyncio.sleep(0.5)
-    raise VolumeError(f"{record.handle} has no disk at LUN {lun}")
+    raise VolumeError(f"iSCSI target {record.handle} has no disk at LUN {lun}")

@@ -149,7 +149,7 @@ def _remove_mount_point(mount_point: Path, root: Path) -> None:
         VolumeError: A file system is still mounted there.
     """
     if is_mounted(mount_point):
-        raise VolumeError(f"{mount_point} is still mounted")
+        raise VolumeError(f"cannot remove the mount point: {mount_point} is still mounted")
     with contextlib.suppress(OSError):
         mount_point.unlink()
     for folder in (mount_point, *mount_point.parents):

@@ -13,7 +13,7 @@ class NfsPlugin:
     """The volume plugin for NFS. Each pod gets its own mount."""
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
-        """Check that mount.nfs is installed, and return the record for a planned mount."""
+        """Check that mount.nfs is installed, and return the MountRecord needed to unmount later."""
         del context
         if shutil.which("mount.nfs", path="/sbin:/usr/sbin") is None:
             raise VolumeError(
@@ -24,7 +24,7 @@ class NfsPlugin:
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
-        """Mount the export."""
+        """Mount the NFS export for one pod."""
         del context, record
         source = volume.spec.nfs
         assert source is not None

@@ -46,7 +46,7 @@ class ProcessWatcher(asyncio.SubprocessProtocol):
         self.waiters = {self.exited}
 
     def process_exited(self) -> None:
-        """Wake up all waiters."""
+        """Set the events of all tasks that wait for the OCI runtime process to exit."""
         for waiter in self.waiters:
             waiter.set()
 

@@ -181,7 +181,10 @@ class OciSession:
         self._input = os.dup(descriptor)
 
     async def _receive_terminal(self, console: socket.socket) -> None:
-        """Receive the terminal's descriptor. If the runtime exits first, its error is on the pipes."""
+        """Receive the terminal's file descriptor from the OCI runtime.
+
+        If the runtime exits without sending it, the runtime's error message is in its output pipes.
+        """
         await self._wait_until_ready(reading=(console.fileno(),))
         with contextlib.suppress(BlockingIOError), console.accept()[0] as connection:
             connection.settimeout(0)
@@ -225,7 +228,7 @@ class OciSession:
 
 
 def _console(stack: contextlib.ExitStack, run: Path) -> socket.socket:
-    """Return a listening socket to which the runtime sends the terminal."""
+    """Return a listening Unix socket to which the OCI runtime sends the terminal's descriptor."""
     folder = stack.enter_context(tempfile.TemporaryDirectory(dir=run, prefix=""))
     listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
     listener.bind(f"{folder}/c")

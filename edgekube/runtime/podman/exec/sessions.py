@@ -27,8 +27,8 @@ REOPEN_LOG_MESSAGE = b"2 0 0\n"
 class PodmanSession(EngineSession):
     """An exec or attach session that works around two problems of podman.
 
-    It recovers the exit code after podman has discarded the session, and it can stay connected to keep the
-    container's stdin open.
+    It recovers the exit code after podman has discarded its record of the exec. It can also stay connected
+    after the client leaves, to keep the container's stdin open.
     """
 
     def __init__(
@@ -47,21 +47,27 @@ class PodmanSession(EngineSession):
         self._exits = exits
 
     async def close(self) -> None:
-        """Close the connection, unless that would close the container's stdin for other clients."""
+        """Close the connection to podman, unless that would close the container's stdin.
+
+        In that case, the connection stays open in the background, so that other clients can still use stdin.
+        """
         if self._keep_open is not None and not self._ended:
             self._keep_open(self)
             return
         self.disconnect()
 
     def disconnect(self) -> None:
-        """Close the connection."""
+        """Close this session's connection to podman unconditionally."""
         self._ended = True
         self._writer.close()
         if self._exits is not None:
             shutil.rmtree(self._exits, ignore_errors=True)
 
     async def _fetch_exit_code(self) -> None:
-        """Fetch the exit code if it is available. Podman discards a session seconds after it ends."""
+        """Fetch the exit code of an exec session from podman, if it is still available.
+
+        Podman discards an exec session a few seconds after it ends.
+        """
         self._last_read = time.monotonic()
         if self._exit_code is not None:
             return
@@ -80,7 +86,7 @@ class PodmanSession(EngineSession):
 
 
 class PodmanSessions:
-    """Runs processes in podman's containers and attaches to them."""
+    """Runs processes in podman containers (exec), and attaches to the containers' main processes."""
 
     def __init__(self, podman: PodmanSocket, executor: OciExecutor | None = None) -> None:
         self._podman = podman
@@ -88,7 +94,7 @@ class PodmanSessions:
         self._drain_tasks: set[asyncio.Task[None]] = set()
 
     def close(self) -> None:
-        """Close the connections that were kept open in the background."""
+        """Close the attach connections to podman that were kept to hold containers' stdin open."""
         for task in self._drain_tasks:
             task.cancel()
 
@@ -188,7 +194,9 @@ class PodmanSessions:
         except OSError as error:
             if error.errno in {errno.ENXIO, errno.ENOENT}:
                 raise ContainerRuntimeError(f"container {container} is not running") from error
-            raise ContainerRuntimeError(f"{container}: the log cannot be reopened: {error}") from error
+            raise ContainerRuntimeError(
+                f"container {container}: the log cannot be reopened: {error}"
+            ) from error
         deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
         while _inode(log) in {before, None}:
             if time.monotonic() > deadline:

@@ -48,7 +48,8 @@ class PullOptions:
 class PodmanImages:
     """Pulls, lists and removes podman's images.
 
-    `storage` is podman's storage folder. Its index shows whether an image must be inspected again.
+    `storage` is podman's storage directory. Changes of the image index file in that directory show when an
+    image must be inspected again.
     """
 
     def __init__(
@@ -81,7 +82,10 @@ class PodmanImages:
         return info
 
     def _index_version(self) -> tuple[int, ...]:
-        """Return a value that changes whenever any image changes, or () if the index is unavailable."""
+        """Return a value that changes whenever any image changes.
+
+        Return () if podman's image index file is unavailable.
+        """
         if self._storage is None:
             return ()
         try:
@@ -130,7 +134,7 @@ class PodmanImages:
         await self._mounts.unmount_removed()
 
     async def untag(self, name: str) -> None:
-        """Remove a name and keep the image."""
+        """Remove the tag `name` from an image without deleting the image."""
         try:
             await self._change_name("untag", name, name=name)
         except EngineApiError as error:
@@ -181,7 +185,7 @@ class PodmanImages:
             return response.json()
 
         if not archive.is_file():  # noqa: ASYNC240 - one stat on a local disk
-            raise ContainerRuntimeError(f"{archive}: no such file")
+            raise ContainerRuntimeError(f"cannot load the image archive {archive}: no such file")
         try:
             result = await self._podman.call(send)
             # For an image without a name, podman returns the ID.
@@ -193,7 +197,7 @@ class PodmanImages:
     async def _restore_docker_hub_names(self, archive: Path, loaded: Sequence[str]) -> tuple[str, ...]:
         """Restore the Docker Hub names of images that podman loaded as `localhost/NAME`.
 
-        Podman does this because `docker save` omits the `docker.io` prefix.
+        Podman adds `localhost/` because `docker save` omits the `docker.io` prefix.
         """
         if not any(name.startswith("localhost/") for name in loaded):
             return tuple(loaded)

@@ -67,7 +67,9 @@ class ImageMounts:
         except EngineApiError as error:
             raise to_runtime_error(error, spec.name) from error
         except OSError as error:
-            raise InvalidContainerSpec(f'image "{spec.image}": {error.strerror}') from error
+            raise InvalidContainerSpec(
+                f'cannot read the user accounts of image "{spec.image}": {error.strerror}'
+            ) from error
         if len(self._accounts) >= MAX_CACHED_ACCOUNTS:
             self._accounts.clear()
         image_sets_home = any(entry.startswith("HOME=") for entry in item["Config"].get("Env") or ())

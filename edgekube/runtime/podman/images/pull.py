@@ -115,7 +115,8 @@ class ImagePuller:
             raise ImagePullError(f"{reference.exact}: {'; '.join(relay.refusals)}")
         if max_bytes is not None:
             raise PullTooLarge(
-                f"{reference.exact}: a download limit applies, and the image's size is not known"
+                f"cannot pull {reference.exact} now: a download limit applies, and the image's "
+                "size is not known"
             )
         for endpoint in endpoints[:-1] if relay is None else ():
             log.warning(
@@ -129,7 +130,7 @@ class ImagePuller:
         return await self._pull_directly(reference, credentials or configured_credentials)
 
     async def remove_partial_downloads(self) -> None:
-        """Delete partial blobs, and the blobs that are kept for sharing with other nodes."""
+        """Delete partially downloaded image blobs, and those kept for sharing with other nodes."""
         if self._exchange is not None:
             self._exchange.server.clear()
         if self._downloads is not None:
@@ -142,9 +143,10 @@ class ImagePuller:
         *,
         configured: Sequence[RegistryEndpoint],
     ) -> PullThroughRegistry | None:
-        """Create a pull-through registry for one pull.
+        """Create a temporary local pull-through registry for one image pull.
 
-        Return None if podman must pull directly, for example because of a signature policy or a proxy.
+        Return None if podman must pull directly from the real registry, for example because of a signature
+        policy or a proxy.
         """
         if self._downloads is None or not allows_direct_pull():
             return None
@@ -165,7 +167,10 @@ class ImagePuller:
     def _upstream(
         self, configured: RegistryEndpoint, credentials: RegistryCredentials | None
     ) -> RegistryClient:
-        """Create the client for a registry. A mirror never gets the mirrored registry's credentials."""
+        """Create the client for a registry or mirror.
+
+        The credentials for a registry are never sent to its mirrors.
+        """
         has_tls_settings = bool(configured.url or configured.ca_file or configured.cert_file)
         is_local = is_local_registry(configured.host)
         endpoint = replace(
@@ -180,7 +185,11 @@ class ImagePuller:
         )
 
     async def _pull_through_relay(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
-        """Pull through the relay and return the image ID, or "" if podman should pull directly."""
+        """Pull an image through the local pull-through registry `relay`.
+
+        Returns:
+            The image ID, or "" if podman should pull directly from the real registry instead.
+        """
         work = self._run_podman_pull(relay.name, relay.credentials, secure=False, stall=None)
         pull = asyncio.create_task(work, name="pull")
         failed = asyncio.create_task(relay.failed.wait())
@@ -202,7 +211,10 @@ class ImagePuller:
     async def _apply_real_name(
         self, relay: PullThroughRegistry, reference: ImageReference, credentials: RegistryCredentials | None
     ) -> str:
-        """Tag the image with its real name, and remove the temporary pull-through registry names."""
+        """Tag a pulled image with its real name, and remove its temporary names.
+
+        The image got a temporary name because podman pulled it from the local pull-through registry.
+        """
         image_id = ""
         if reference.digest:
             # Only a pull can give an image a digest name. This pull downloads nothing except the manifest.
@@ -227,7 +239,10 @@ class ImagePuller:
     async def _run_podman_pull(
         self, image: str, credentials: RegistryCredentials | None, *, secure: bool, stall: float | None
     ) -> str:
-        """Run a pull in podman. It responds with status 200 at once and reports errors in the stream."""
+        """Pull an image through podman's API and return the image ID.
+
+        Podman responds with status 200 at once, so errors must be read from the streamed response body.
+        """
         query = {"reference": image, "policy": "always"} | ({} if secure else {"tlsVerify": "false"})
         request = ApiRequest("POST", "/images/pull", query, headers=_auth_header(credentials))
         image_id = ""
@@ -245,7 +260,10 @@ class ImagePuller:
 
 
 def owner_of(repository: str, credentials: RegistryCredentials | None) -> str:
-    """Return the cache key that keeps partial blobs private to one repository and set of credentials."""
+    """Return a cache key for an image repository and a set of registry credentials.
+
+    The key keeps partially downloaded blobs private to pulls with the same repository and credentials.
+    """
     text = msgspec.json.encode((repository, credentials and (credentials.username, credentials.password)))
     return hashlib.sha256(text).hexdigest()[:32]
 

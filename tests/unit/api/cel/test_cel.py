@@ -480,7 +480,7 @@ def test_cel_object_and_json_patch_literals_evaluate_to_plain_values(text, value
         ("self.x == 'foo'", ""),
     ],
 )
-def test_cel_compilation_rejects_only_undeclared_variables(text, missing):
+def test_cel_compiler_rejects_undeclared_variables_and_accepts_declared_ones(text, missing):
     if not missing:
         compile_with(text, ["self"])
         return

@@ -126,7 +126,7 @@ def test_cel_find_functions_use_the_fallback_engine_when_re2_is_missing(monkeypa
         ("a)b", 3),
     ],
 )
-def test_regex_pattern_size_counts_expanded_repetitions(pattern, expected):
+def test_size_estimate_of_a_cel_regex_multiplies_by_repetition_counts(pattern, expected):
     assert pattern_size(pattern) == expected
 
 

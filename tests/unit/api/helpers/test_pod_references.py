@@ -53,7 +53,7 @@ def test_secret_and_config_map_env_references_are_found_in_every_type_of_contain
     assert pod_config_map_names(pod) == {"all-config", "one-config"}
 
 
-def test_pod_references_include_volumes_and_pull_secrets_but_not_empty_names():
+def test_secret_and_config_map_names_of_a_pod_come_from_volumes_and_non_empty_pull_secrets():
     sources = [{"secret": {"name": "projected-secret"}}, {"configMap": {"name": "projected-config"}}]
     pod = pod_with(
         imagePullSecrets=[{"name": "pull"}, {"name": ""}],
@@ -75,7 +75,7 @@ def test_secrets_with_volume_credentials_are_found_in_pods_and_bound_persistent_
     assert persistent_volume_secrets(volume_with(**source)) == set()
 
 
-def test_a_node_does_not_get_the_secrets_of_a_csi_controller():
+def test_secrets_that_a_node_needs_for_a_volume_exclude_csi_controller_secrets():
     steps = ("nodeStage", "nodeExpand", "controllerPublish", "controllerExpand")
     references = {f"{step}SecretRef": {"namespace": "storage", "name": step} for step in steps}
     volume = volume_with(claimRef=CLAIM, csi={"driver": "driver", "volumeHandle": "handle", **references})

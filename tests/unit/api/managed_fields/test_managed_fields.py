@@ -89,7 +89,7 @@ def test_field_set_union_difference_and_intersection_match_python_sets(left, rig
 
 
 @given(OBJECT, OBJECT)
-def test_object_comparison_reports_added_and_removed_fields(old, new):
+def test_managed_fields_comparison_of_two_objects_finds_added_and_removed_fields(old, new):
     change = compare(old, new, SHAPE)
     assert bool(change) == (normal(old) != normal(new))
     old_fields = flat(fields_of(old, SHAPE))

@@ -200,7 +200,7 @@ def test_merge_patch_is_idempotent(tree, patch):
 
 
 @given(TREES)
-def test_merge_patch_of_an_empty_object_returns_the_patch_without_nulls(patch):
+def test_merge_patch_applied_to_an_empty_object_returns_the_patch_without_nulls(patch):
     assert merge_patch({}, patch) == without_nulls(patch)
 
 

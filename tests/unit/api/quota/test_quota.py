@@ -19,7 +19,7 @@ AMOUNTS = (
 
 
 @given(AMOUNTS, AMOUNTS)
-def test_quota_subtraction_undoes_addition(left, right):
+def test_subtracting_a_resource_quota_quantity_undoes_adding_it(left, right):
     total = evaluation.plus(left, right)
     assert quantity.parse(total) == quantity.parse(left) + quantity.parse(right)
     assert quantity.parse(evaluation.minus(total, right)) == quantity.parse(left)
@@ -94,7 +94,7 @@ def test_pod_counts_against_quota_until_it_finishes_or_its_deletion_grace_period
     assert uses_resources({"metadata": metadata, "status": {"phase": phase}}, now) is expected
 
 
-def test_quota_keys_map_to_the_api_resources_that_they_limit():
+def test_resource_quota_keys_map_to_the_api_resources_that_they_limit():
     names = (
         "pods",
         "requests.example.com/gpu",

@@ -461,7 +461,7 @@ def test_empty_object_of_every_kind_decodes_after_zero_values_are_filled_in(sche
         )
 
 
-def test_required_field_with_a_valid_zero_value_may_be_omitted(schemas):
+def test_required_schema_field_may_be_omitted_if_its_go_zero_value_is_valid(schemas):
     """Go accepts the zero value of these fields, and validation does not check them further."""
     header = {"httpGet": {"port": 80, "httpHeaders": [{"name": "Host"}]}}
     found = schemas.normalize(DEPLOYMENT, deployment(livenessProbe=header))

@@ -1010,7 +1010,7 @@ def test_unknown_resource_gets_only_metadata_validation():
     assert [c.field for c in validation.create(resource, {"metadata": {}})] == ["metadata.name"]
 
 
-def test_validation_reports_missing_fields_with_the_same_errors_as_decoding():
+def test_create_validation_reports_missing_field_with_the_same_error_as_schema_normalization():
     tree = copy.deepcopy(next(m for m in MANIFESTS if m["metadata"]["name"] == "one"))
     del tree["spec"]["selector"], tree["spec"]["template"]["spec"]["containers"][0]["name"]
     resource = resource_of(tree)

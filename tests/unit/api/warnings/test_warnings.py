@@ -107,7 +107,9 @@ POD_SPEC_CASES = [
         *(("", f", {spec_fields}", expected) for spec_fields, expected in POD_SPEC_CASES),
     ],
 )
-def test_questionable_pod_fields_produce_the_kubernetes_warnings(container_fields, spec_fields, expected):
+def test_valid_but_discouraged_pod_fields_produce_the_same_warnings_as_kubernetes(
+    container_fields, spec_fields, expected
+):
     assert create_warnings(POD.format(container_fields, spec_fields)) == ([expected] if expected else [])
 
 
@@ -169,7 +171,9 @@ def test_warning_for_a_pod_template_includes_the_full_field_path():
         ),
     ],
 )
-def test_questionable_fields_of_non_pod_kinds_produce_the_kubernetes_warnings(text, expected):
+def test_valid_but_discouraged_fields_of_non_pod_kinds_produce_the_same_warnings_as_kubernetes(
+    text, expected
+):
     assert create_warnings(text) == [expected]
 
 

@@ -29,7 +29,7 @@ async def test_new_pod_gets_service_account_token_default_tolerations_and_priori
     assert (created["priority"], created["preemptionPolicy"]) == (0, "PreemptLowerPriority")
 
 
-async def test_token_is_not_mounted_when_automount_is_disabled(api, pod, account):
+async def test_service_account_token_is_not_mounted_when_automount_is_disabled(api, pod, account):
     assert "volumes" not in (await api.post(PODS, pod("p", automountServiceAccountToken=False)))["spec"]
     await api.post(
         f"{NS}/serviceaccounts", {"metadata": {"name": "quiet"}, "automountServiceAccountToken": False}

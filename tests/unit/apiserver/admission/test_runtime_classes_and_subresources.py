@@ -264,7 +264,7 @@ async def test_validating_admission_policy_can_deny_service_proxy(api):
         await proxying.serve(Stream(), _request(api, f"{DEFAULT}/services/none/proxy/a"))
 
 
-def test_connect_options_are_parsed_from_query_parameters():
+def test_pod_port_forward_options_are_parsed_from_query_parameters():
     pairs = [("ports", "80,81"), ("ports", "82"), ("tty", "false"), ("stdout", "1"), ("other", "x")]
     assert options_of("PodPortForwardOptions", pairs) == {
         "kind": "PodPortForwardOptions",

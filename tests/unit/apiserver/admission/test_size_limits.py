@@ -47,7 +47,7 @@ OVERSIZED = (
 )
 
 
-async def test_oversized_affinities_selectors_and_rule_lists_are_rejected(api):
+async def test_admission_rejects_objects_with_oversized_lists_such_as_affinity_terms_or_tolerations(api):
     for group, plural, spec in OVERSIZED:
         response = await api.post(
             f"/{group}/namespaces/default/{plural}", {"metadata": {"name": "a"}, "spec": spec}, 422
@@ -55,14 +55,14 @@ async def test_oversized_affinities_selectors_and_rule_lists_are_rejected(api):
         assert [cause["reason"] for cause in response["details"]["causes"]] == ["FieldValueTooMany"], plural
 
 
-def test_pod_size_limits_accept_unchanged_oversized_fields_and_a_2000_value_affinity():
+def test_pod_size_limits_allow_an_unchanged_oversized_field_or_an_affinity_with_2000_values():
     assert oversized("Pod", {"spec": LARGE_ANTI_AFFINITY}, old={"spec": LARGE_ANTI_AFFINITY}) is None
     term = {"matchExpressions": [{"key": "a", "operator": "In", "values": ["pi"] * 2000}]}
     spec = {"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [term]}}}}
     assert oversized("Pod", {"spec": spec}, old=None) is None
 
 
-async def test_oversized_query_selectors_and_cron_schedules_are_rejected(api):
+async def test_oversized_label_selector_or_field_selector_or_cron_schedule_is_rejected(api):
     for name, term in (("labelSelector", "!a"), ("fieldSelector", "metadata.name!=a")):
         await api.get(f"/api/v1/pods?{name}={','.join(f'{term}{n}' for n in range(300))}", 400)
     with pytest.raises(cron.CronError, match="at most"):
@@ -86,7 +86,7 @@ async def count_joe_rules(api, namespace="default"):
     return len(response["status"]["resourceRules"])
 
 
-async def test_size_limit_on_rbac_rules_counts_each_bound_role_once_and_rejects_huge_roles(api):
+async def test_rbac_rules_of_a_user_are_bounded_by_ignoring_repeated_bindings_and_rejecting_huge_roles(api):
     await bind(api, "ClusterRole", "admin")
     before = await count_joe_rules(api)
     elsewhere = await count_joe_rules(api, "other")

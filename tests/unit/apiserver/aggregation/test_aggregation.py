@@ -269,7 +269,7 @@ async def test_unavailable_extension_server_does_not_affect_other_api_groups(ext
     await until(is_removed)
 
 
-async def test_api_service_stays_available_despite_one_failed_probe_or_dead_endpoint(
+async def test_api_service_stays_available_despite_one_failed_discovery_request_or_dead_endpoint(
     extended, wardle, lan_address
 ):
     with socket.create_server((lan_address, 0)) as closed:
@@ -316,7 +316,7 @@ async def test_authentication_config_map_for_extension_servers_is_published(exte
     assert data["client-ca-file"] == "CLIENTS"
 
 
-def test_user_identity_is_encoded_in_x_remote_headers():
+def test_aggregation_proxy_encodes_user_identity_in_x_remote_headers():
     user = User("jane", ("a", "b"), "u-1", {"example.com/scope x": ("1", "2")})
     assert list(headers_of(user)) == [
         ("X-Remote-User", "jane"),

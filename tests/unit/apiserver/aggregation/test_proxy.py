@@ -81,7 +81,7 @@ async def limit_joe_to_one_seat(api):
     return level
 
 
-async def test_aggregated_request_over_the_concurrency_limit_gets_429(extended, wardle):
+async def test_request_to_extension_api_server_over_the_flow_control_limit_gets_429(extended, wardle):
     await register_api_service(extended, wardle)
     await authorize_joe(extended)
     level = await limit_joe_to_one_seat(extended)
@@ -100,7 +100,7 @@ async def test_aggregated_request_over_the_concurrency_limit_gets_429(extended, 
         assert response.headers["X-Kubernetes-PF-FlowSchema-UID"]
 
 
-async def test_aggregated_watch_does_not_hold_a_flow_control_seat(extended, wardle):
+async def test_watch_on_extension_api_server_does_not_hold_a_flow_control_seat(extended, wardle):
     await register_api_service(extended, wardle)
     await authorize_joe(extended)
     await limit_joe_to_one_seat(extended)
@@ -111,7 +111,9 @@ async def test_aggregated_watch_does_not_hold_a_flow_control_seat(extended, ward
         assert (await http_request(extended, FLUNDERS, token="joe-token"))[0] == 200
 
 
-async def test_aggregated_request_frees_its_flow_control_seat_when_the_client_disconnects(extended, wardle):
+async def test_request_to_extension_api_server_frees_its_flow_control_seat_when_client_disconnects(
+    extended, wardle
+):
     await register_api_service(extended, wardle)
     await authorize_joe(extended)
     level = await limit_joe_to_one_seat(extended)
@@ -123,7 +125,7 @@ async def test_aggregated_request_frees_its_flow_control_seat_when_the_client_di
             await asyncio.sleep(0.02)
 
 
-async def test_aggregated_requests_are_counted_in_metrics(extended, wardle):
+async def test_requests_to_extension_api_servers_are_counted_in_metrics(extended, wardle):
     await register_api_service(extended, wardle)
     await http_request(extended, FLUNDERS)
     await http_request(extended, FLUNDERS, token="joe-token")
@@ -144,7 +146,9 @@ async def test_all_warning_headers_from_extension_server_are_forwarded(extended,
 @pytest.mark.parametrize(
     ("raised", "code"), [(TooManyRequests("x"), 429), (TimeoutError(), 504), (ValueError(), 499)]
 )
-async def test_failed_proxied_request_is_audited_once_with_its_status_code(api, tmp_path, raised, code):
+async def test_failed_request_to_extension_api_server_is_audited_once_with_its_status_code(
+    api, tmp_path, raised, code
+):
     sink = LogBackend(LogFile(path=tmp_path / "log"))
     auditor = Auditor(policy_of(POLICY), sink)
     server_filters = api.server.handler.filters
@@ -250,7 +254,7 @@ async def test_aggregation_proxy_leaks_no_tasks_when_client_closes_upgraded_conn
             await asyncio.sleep(0.02)
 
 
-async def test_response_is_forwarded_when_extension_server_declines_an_upgrade(extended, wardle):
+async def test_response_is_forwarded_when_extension_api_server_declines_an_http_upgrade(extended, wardle):
     await register_api_service(extended, wardle)
     head, reader, writer = await open_upgraded_connection(extended, FLUNDERS, method="GET", protocol="h2c")
     assert head.startswith("HTTP/1.1 200 ")
@@ -281,7 +285,7 @@ async def test_websocket_is_relayed_to_extension_server_without_the_bearer_token
 
 
 @pytest.mark.attack("user", "makes the API server proxy to a forbidden address or path")
-async def test_aggregated_request_with_dot_dot_path_segments_is_rejected(extended, wardle):
+async def test_request_to_extension_api_server_with_dot_dot_path_segments_is_rejected(extended, wardle):
     await register_api_service(extended, wardle)
     path = f"{FLUNDERS}/a/status/../../../../other/flunders"
     url = extended.session._base_url.with_path(path, encoded=True)

@@ -128,7 +128,7 @@ async def test_apply_in_another_api_version_removes_fields_that_no_manager_owns(
     }
 
 
-async def test_update_takes_field_ownership_in_its_own_api_version(things):
+async def test_custom_resource_update_records_field_ownership_in_the_api_version_of_the_request(things):
     await things.patch(f"{V1}/t?fieldManager=one", thing("v1", host="a", port=1), 201, kind=APPLY)
     result = await things.patch(f"{V2}/t?fieldManager=hand", {"spec": {"address": {"host": "b"}}})
     assert owners(result) == {

@@ -134,7 +134,7 @@ async def test_unknown_custom_resource_field_is_an_error_with_strict_validation_
     )
 
 
-async def test_custom_resource_table_has_the_additional_printer_columns(widget_api):
+async def test_kubectl_get_output_for_a_custom_resource_has_the_additional_printer_columns(widget_api):
     await widget_api.post(WIDGETS, widget(size=4))
     ready = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
     await widget_api.patch(f"{WIDGETS}/w/status", ready)
@@ -353,7 +353,7 @@ def with_rule(schema, rule):
     return {**schema, "x-kubernetes-validations": [{"rule": rule}]}
 
 
-async def test_stricter_crd_schema_rejects_only_changed_fields(api):
+async def test_crd_schema_that_became_stricter_is_enforced_only_on_fields_that_an_update_changes(api):
     def spec(number, text):
         parts = SCHEMA["properties"]["spec"]["properties"]["parts"]
         part = {**parts["items"], "properties": {"id": {"type": "string"}, "count": number}}

@@ -109,7 +109,7 @@ async def test_bootstrap_token_grants_only_bootstrapper_groups():
     assert await authenticate_bootstrap_token(forbidden) is None
 
 
-def test_token_signer_rejects_forged_and_malformed_tokens(signing_key):
+def test_jwt_verification_rejects_forged_and_malformed_tokens(signing_key):
     signer = TokenSigner(signing_key)
     token = signer.sign({"sub": "x"})
     assert signer.verify(token) == {"sub": "x"}

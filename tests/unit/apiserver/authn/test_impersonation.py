@@ -82,7 +82,7 @@ def test_impersonated_service_account_and_anonymous_user_get_implicit_groups(nam
 
 
 @pytest.mark.parametrize("header", ["impersonate-group", "impersonate-uid", "impersonate-extra-x"])
-def test_impersonating_group_uid_or_extra_requires_a_user_header(header):
+def test_impersonating_group_or_uid_or_extra_field_requires_the_impersonate_user_header(header):
     assert is_impersonating({header: "x"})
     with pytest.raises(InternalError, match="without impersonating a user"):
         impersonated_user(ANN, {header: "x"}, AuthorizerChain([RecordingAuthorizer()]), action=LIST)
@@ -111,7 +111,9 @@ MODES = {
         (User("ann", extra=ON_PI), "system:node:pi", "", {"arbitrary-node"}),
     ],
 )
-def test_constrained_impersonation_requires_identity_and_action_permissions(user, name, group, modes):
+def test_constrained_impersonation_needs_both_impersonate_and_impersonate_on_permissions(
+    user, name, group, modes
+):
     def impersonate_with(rights):
         granted = SimpleNamespace(
             allows=lambda _, access: (access.verb, access.group, access.plural) in rights

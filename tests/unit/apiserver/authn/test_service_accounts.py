@@ -45,7 +45,7 @@ async def test_bound_token_becomes_invalid_when_its_object_is_deleted(api, accou
     assert not (await review(api, token)).get("authenticated")
 
 
-async def test_token_cannot_be_bound_to_an_unsupported_kind(api, account):
+async def test_service_account_token_cannot_be_bound_to_an_unsupported_kind(api, account):
     reference = {"apiVersion": "v1", "kind": "ConfigMap", "name": "x"}
     status = await api.post(f"{ACCOUNT}/token", {"spec": {"boundObjectRef": reference}}, code=400)
     assert "cannot bind token" in status["message"]

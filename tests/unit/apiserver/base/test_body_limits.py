@@ -25,7 +25,7 @@ async def test_user_without_permissions_may_send_only_small_request_bodies(api):
     await api.post(REVIEWS, body | {"more": [0] * 5000}, 413, user=JOE)
 
 
-async def test_duplicate_field_errors_do_not_each_repeat_a_long_parent_key(api):
+async def test_error_response_stays_small_for_many_duplicate_json_fields_under_a_long_key(api):
     assert (await api.send("POST", MAPS, b"{%s:{%s}}" % (LONG_KEY, DUPLICATE_FIELDS))).code == 413
     # The last duplicate wins, so the decoded object contains nothing of the first value.
     hidden = b'{"data":{%s:{%s}},"data":{}}' % (LONG_KEY, DUPLICATE_FIELDS)
@@ -33,7 +33,7 @@ async def test_duplicate_field_errors_do_not_each_repeat_a_long_parent_key(api):
     assert (response.code, len(response.body) >> 20) == (400, 0)
 
 
-async def test_limit_on_number_of_json_values_ignores_commas_inside_strings(api, config_map):
+async def test_limit_on_json_values_in_a_request_body_ignores_commas_inside_strings(api, config_map):
     await api.post(MAPS, config_map("text", a='\\",[{' * 60_000))
     await api.post(MAPS, config_map("many") | {"more": [0] * 160_000}, 413)
     copies = [

@@ -71,7 +71,7 @@ def requests(name, keys):
     yield "GET", MAPS, None, {"accept": "application/yaml"}
 
 
-async def test_values_of_large_request_bodies_are_processed_outside_the_event_loop(api, policy):
+async def test_large_request_bodies_are_processed_outside_the_event_loop(api, policy):
     for name in ("first", "second"):  # The first pass loads the lookup tables.
         calls = [
             len(await calls_in_loop(api.send(method, path, body, **headers)))
@@ -80,7 +80,7 @@ async def test_values_of_large_request_bodies_are_processed_outside_the_event_lo
     assert max(calls) < LARGE_KEY_COUNT, calls
 
 
-async def test_small_json_bodies_are_decoded_without_a_worker_thread_even_if_labeled_yaml(api):
+async def test_small_json_body_is_decoded_without_a_worker_thread_even_with_yaml_content_type(api):
     for method, path, body, headers in list(requests("small", SMALL_KEY_COUNT))[:4]:
         assert "WorkerThreads.run" not in await calls_in_loop(api.send(method, path, body, **headers))
     assert codec.from_yaml(b'{"a":1,"a":2}').duplicates == ['line 1: key "a" already set in map']
@@ -108,7 +108,7 @@ async def test_cel_rules_are_compiled_and_evaluated_outside_the_event_loop(api):
     assert not {"compile_expression", "Program.evaluate"} & set(await calls_in_loop(define_and_use()))
 
 
-async def test_namespace_uses_at_most_one_worker_thread_even_after_a_task_is_canceled():
+async def test_requests_from_one_namespace_use_at_most_one_worker_thread_even_after_cancellation():
     threads = workers.WorkerThreads()
     release = threading.Event()
     started = []
@@ -131,7 +131,7 @@ async def test_namespace_uses_at_most_one_worker_thread_even_after_a_task_is_can
     assert sys.getswitchinterval() == pytest.approx(workers.DEFAULT_SWITCH_SECONDS, 0.1)
 
 
-async def test_two_busy_namespaces_leave_worker_threads_for_a_third_namespace():
+async def test_two_busy_namespaces_cannot_starve_a_third_namespace_of_api_server_worker_threads():
     threads = workers.WorkerThreads()
     release = threading.Event()
     order = []
@@ -149,7 +149,7 @@ async def test_two_busy_namespaces_leave_worker_threads_for_a_third_namespace():
 
 
 @pytest.mark.parametrize("iterations", range(4))
-async def test_canceled_task_never_leaks_a_worker_thread(iterations):
+async def test_canceling_a_task_that_waits_for_a_worker_thread_does_not_block_later_tasks(iterations):
     threads = workers.WorkerThreads()
     first = asyncio.create_task(threads.run("a", int))
     others = [asyncio.create_task(threads.run("a", int)) for _ in range(2)]

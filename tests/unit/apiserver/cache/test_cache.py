@@ -277,7 +277,7 @@ async def test_watch_event_is_encoded_as_json_once_for_all_watchers(harness):
     }
 
 
-async def test_watch_cache_bypasses_event_queue_only_for_a_waiting_watcher_without_backlog(harness):
+async def test_watch_cache_delivers_events_by_callback_only_to_a_watcher_that_waits_with_empty_queue(harness):
     received = []
     with harness.cache.watch(harness.cache.revision) as watcher:
         watcher.deliver_to(lambda events: received.extend(event.entry.name for event in events))
@@ -292,7 +292,7 @@ async def test_watch_cache_bypasses_event_queue_only_for_a_waiting_watcher_witho
         waiting.cancel()
 
 
-async def test_write_returns_before_all_watchers_have_received_the_event(harness):
+async def test_store_write_returns_before_the_watch_cache_has_notified_all_watchers(harness):
     received = [[] for _ in range(100)]
     names = ["a", "b", "c"]
     async with contextlib.AsyncExitStack() as stack:
@@ -311,7 +311,7 @@ async def test_write_returns_before_all_watchers_have_received_the_event(harness
                 await asyncio.sleep(0.001)
 
 
-async def test_watch_event_delivery_pauses_for_twice_its_run_time_and_then_sends_a_batch():
+async def test_watch_cache_pauses_twice_as_long_as_its_last_delivery_took_and_batches_new_events():
     now = [0.0]
     received = []
 
@@ -343,7 +343,7 @@ async def test_watch_event_delivery_pauses_for_twice_its_run_time_and_then_sends
     waiting.cancel()
 
 
-async def test_pause_between_watch_event_deliveries_is_capped_after_a_very_slow_delivery():
+async def test_watch_cache_keeps_delivering_events_promptly_after_one_very_slow_delivery():
     now = [0.0]
     served = asyncio.Event()
     fanout = WatcherQueue(lambda: now[0])
@@ -389,7 +389,7 @@ async def test_deleted_event_contains_the_last_state_of_the_object(harness):
     assert event["object"]["metadata"]["resourceVersion"] == str(revision)
 
 
-async def test_watch_without_revision_starts_with_existing_objects_in_batches(harness):
+async def test_watch_without_revision_first_sends_existing_objects_in_several_batches(harness):
     names = [f"p{index:03}" for index in range(600)]
     for name in names:
         await harness.put(name)
@@ -540,7 +540,7 @@ async def test_slow_watcher_expires_when_its_buffer_overflows():
                 await slow.batch()
 
 
-async def test_closing_a_watcher_ends_iteration_over_its_events(harness):
+async def test_closing_a_watch_cache_watcher_ends_iteration_over_its_events(harness):
     watcher = harness.cache.watch(harness.cache.revision)
     seen = []
 
@@ -557,7 +557,7 @@ async def test_closing_a_watcher_ends_iteration_over_its_events(harness):
     assert seen == ["a"]
 
 
-async def test_waking_a_cache_watcher_without_events_returns_one_empty_batch(harness):
+async def test_waking_a_watch_cache_watcher_that_has_no_events_returns_an_empty_event_list(harness):
     with harness.cache.watch(harness.cache.revision) as watcher:
         waiting = asyncio.ensure_future(watcher.batch())
         await asyncio.sleep(0)

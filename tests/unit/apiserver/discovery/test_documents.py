@@ -72,7 +72,7 @@ async def test_readyz_fails_and_livez_passes_before_caches_are_ready(make_server
     assert response.code == 200
 
 
-async def test_metrics_report_requests_storage_objects_and_memory(api):
+async def test_api_server_metrics_include_request_counts_stored_object_counts_and_memory_usage(api):
     await api.get("/api/v1/namespaces/default")
     await api.get("/api/v1/namespaces/none", code=404)
     await api.get("/apis/no.such/v1/things/x", code=404)

@@ -27,7 +27,7 @@ def owners(obj):
     }
 
 
-async def test_apply_creates_object_is_idempotent_and_removes_omitted_fields(api):
+async def test_server_side_apply_creates_the_object_and_is_idempotent_and_removes_omitted_fields(api):
     created = await apply(api, MAPS, config(a="1", b="2"), code=201)
     assert owners(created) == {("me", "Apply", ""): {"f:data": {"f:a": {}, "f:b": {}}}}
     again = await apply(api, MAPS, config(a="1", b="2"))
@@ -36,7 +36,7 @@ async def test_apply_creates_object_is_idempotent_and_removes_omitted_fields(api
     assert less["data"] == {"a": "1"}
 
 
-async def test_apply_conflict_names_manager_and_field_and_can_be_forced(api):
+async def test_server_side_apply_conflict_names_manager_and_field_and_can_be_forced(api):
     await api.post(f"{MAPS}?fieldManager=editor", config(a="1", b="2"))
     status = await apply(api, MAPS, config(a="2", b="2"), code=409)
     cause = status["details"]["causes"][0]
@@ -68,7 +68,7 @@ async def test_apply_conflict_names_manager_and_field_and_can_be_forced(api):
         ({"manager": "x" * 129}, {}, 422, "fieldManager"),
     ],
 )
-async def test_invalid_apply_request_is_rejected(api, query, overrides, code, text):
+async def test_invalid_server_side_apply_request_is_rejected(api, query, overrides, code, text):
     status = await apply(api, MAPS, {**config(a="1"), **overrides}, code=code, **query)
     assert text in status["message"]
 
@@ -79,7 +79,7 @@ async def test_force_option_is_rejected_for_patches_other_than_apply(api):
     assert "may not be specified for non-apply patch" in status["message"]
 
 
-async def test_apply_honors_dry_run_and_resource_version(api):
+async def test_server_side_apply_honors_dry_run_and_resource_version(api):
     await apply(api, MAPS, config(a="1"), code=201, dryRun="All")
     await api.get(f"{MAPS}/c", 404)
     created = await apply(api, MAPS, config(a="1"), code=201)
@@ -100,7 +100,7 @@ def deployment(**spec):
     }
 
 
-async def test_apply_conflicts_with_replicas_set_through_the_scale_subresource(api):
+async def test_server_side_apply_conflicts_with_replicas_set_through_the_scale_subresource(api):
     await apply(api, DEPLOYMENTS, deployment(replicas=1), code=201)
     await api.patch(f"{DEPLOYMENTS}/web/scale?fieldManager=hpa", {"spec": {"replicas": 5}})
     status = await apply(api, DEPLOYMENTS, deployment(replicas=1), code=409)
@@ -160,7 +160,7 @@ async def test_status_fields_are_owned_through_the_status_subresource(api):
     assert owners(applied)["other", "Apply", "status"] == {"f:status": {"f:readyReplicas": {}}}
 
 
-async def test_update_ignores_invalid_managed_fields_but_clears_them_for_one_empty_entry(api):
+async def test_update_ignores_invalid_managed_fields_and_a_single_empty_entry_resets_managed_fields(api):
     created = await apply(api, MAPS, config(a="1"), code=201)
     created["metadata"]["managedFields"] = [{"manager": "x", "operation": "Nonsense"}]
     updated = await api.put(f"{MAPS}/c", {**created, "data": {"a": "1", "b": "2"}})

@@ -142,7 +142,7 @@ async def test_paginated_list_with_label_selector_is_consistent_under_random_wri
         assert [item["metadata"]["name"] for item in page["items"]] == expected
 
 
-async def test_table_and_metadata_lists_are_built_in_small_batches(api):
+async def test_table_and_partial_object_metadata_responses_are_built_in_small_batches(api):
     for kind, version, member in (("Table", "v1", "rows"), ("PartialObjectMetadataList", "v1beta1", "items")):
         accept = f"application/json;as={kind};v={version};g=meta.k8s.io"
         calls, found = await max_calls_per_iteration("partial_of", api.get(MAPS, accept=accept))
@@ -223,7 +223,7 @@ async def test_list_response_batches_are_limited_by_size_in_bytes(api):
     assert max(map(len, batches)) <= MAX_BATCH_BYTES // 10_000 + 1
 
 
-async def test_controller_workers_and_in_process_writes_yield_to_the_event_loop(api):
+async def test_controller_workers_and_writes_by_the_in_process_api_client_yield_to_the_event_loop(api):
     client = Client(api.server.local(ADMIN))
     done = asyncio.Queue()
 
@@ -265,7 +265,7 @@ async def test_slow_client_receives_all_initial_watch_events(api):
             assert msgspec.json.decode(line[line.index(b"{") :])["object"]["metadata"]["name"] == name
 
 
-async def test_watch_fails_when_too_much_data_is_queued_before_initial_events_are_read(api):
+async def test_watch_fails_if_too_many_changes_queue_up_before_client_reads_the_initial_events(api):
     events = await api.watch(f"{MAPS}?watch=1")
     for number in range(40):
         await api.put(f"{MAPS}/m000", {"data": {str(number): "y" * 1_000_000}})

@@ -72,7 +72,7 @@ async def test_response_without_a_protobuf_encoding_falls_back_to_json(api, acce
 
 
 @pytest.mark.parametrize("version", ["v1", "v1beta1"])
-async def test_partial_object_metadata_and_tables_are_served_in_v1_and_v1beta1(api, version):
+async def test_partial_object_metadata_and_table_formats_are_served_in_meta_v1_and_v1beta1(api, version):
     await api.post(MAPS, config(a="1"))
     group = f"g=meta.k8s.io;v={version}"
     listed = decoded(

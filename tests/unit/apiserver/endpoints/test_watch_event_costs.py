@@ -54,7 +54,7 @@ async def test_protobuf_watch_event_is_encoded_once_for_all_watchers(api, config
             assert calls.count("encode_fields") == count
 
 
-async def test_watchers_share_one_copy_of_an_object(api, config_map):
+async def test_watches_on_the_same_resource_share_one_encoded_copy_of_an_object(api, config_map):
     watches = [await api.watch(f"{MAPS}?watch=1") for _ in range(2)]
     await api.post(MAPS, config_map("a"))
     (one,), (other,) = [await anext(events) for events in watches]

@@ -175,7 +175,7 @@ async def test_flow_control_serves_quiet_clients_before_the_backlog_of_a_busy_cl
     assert last < 60, "quiet clients must not wait for all 200 noisy requests"
 
 
-async def test_request_that_waits_too_long_in_a_queue_is_rejected_with_retry_after(api):
+async def test_request_that_waits_too_long_in_a_flow_control_queue_is_rejected_with_retry_after(api):
     dispatcher = FlowDispatcher(api.server.caches, seats=13, queue_timeout_seconds=0.01)
     seat = dispatcher.classify(User("joe", (AUTHENTICATED,)), PODS)
     while seat.level.try_start():

@@ -195,7 +195,7 @@ async def test_missing_and_orphaned_ip_address_objects_are_repaired_at_startup(m
         assert await owners(api) == {kept: "a", lost: "b"}
 
 
-def test_ip_address_repair_keeps_recent_objects_and_objects_not_owned_by_a_service():
+def test_cluster_ip_repair_keeps_ip_address_objects_that_are_new_or_not_owned_by_a_service():
     def stored(name, address):
         return {"metadata": {"namespace": "default", "name": name}, "spec": {"clusterIP": address}}
 
@@ -331,7 +331,9 @@ NETWORKS = [ipaddress.ip_network(text) for text in ("10.0.0.0/30", "10.0.0.0/29"
 
 
 @given(st.sets(st.sampled_from(NETWORKS)), st.sets(st.sampled_from(NETWORKS)), st.sets(st.integers(0, 11)))
-def test_service_cidr_is_in_use_while_it_alone_contains_an_allocated_ip(own, others, numbers):
+def test_service_cidr_is_in_use_if_it_has_an_allocated_ip_that_no_other_service_cidr_covers(
+    own, others, numbers
+):
     taken = [f"10.0.0.{number}" for number in numbers]
     alone = {int(a) for n in own for a in n} - {int(a) for n in others for a in n}
     assert in_use(own, others, taken) == bool(alone & {int(ipaddress.ip_address(text)) for text in taken})
@@ -394,7 +396,7 @@ def test_node_port_subrange_for_static_assignment_depends_on_the_range_size(size
 
 
 @given(st.integers(1, 80), st.data())
-def test_range_allocator_returns_unique_numbers_and_uses_the_low_static_subrange_last(size, data):
+def test_range_allocator_uses_low_numbers_reserved_for_static_assignment_last_and_never_repeats(size, data):
     allocations = AllocationMap()
     reserved = data.draw(st.sets(st.integers(0, size - 1)))
     allocator = RangeAllocator(

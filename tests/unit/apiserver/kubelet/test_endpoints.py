@@ -72,7 +72,7 @@ async def get_page(make_server, start, pod):
 
 
 @pytest.mark.attack("stolen board", "misleads controllers and monitoring with false data")
-async def test_kubelet_pods_and_summary_include_only_pods_bound_to_the_node(get_page):
+async def test_kubelet_pod_list_and_stats_summary_include_only_pods_bound_to_the_node(get_page):
     code, text = await get_page("pods")
     assert (code, [item["metadata"]["name"] for item in json.loads(text)["items"]]) == (200, ["web"])
     code, text = await get_page("stats/summary", node="n1:10250")
@@ -98,7 +98,7 @@ async def test_resource_metrics_cover_the_node_its_pods_and_containers(get_page)
     assert 'container_cpu_usage_seconds_total{container="c",namespace="default",pod="web"} 2.0 ' in text
 
 
-async def test_kubelet_proxy_returns_errors_for_unavailable_unknown_or_forbidden_requests(get_page):
+async def test_node_proxy_returns_errors_for_unavailable_node_or_unknown_path_or_forbidden_user(get_page):
     assert (await get_page("healthz"))[0] == 503
     assert (await get_page("metrics", node="n2"))[0] == 503
     assert (await get_page("nothing"))[0] == 404

@@ -78,7 +78,7 @@ async def test_node_log_errors_are_returned_with_the_matching_status_code(get_pa
     assert (await get_page("logs/", token="joe-token"))[0] == 403
 
 
-async def test_node_log_response_cannot_redirect_elsewhere_or_run_scripts(get_page):
+async def test_node_log_proxy_blocks_scripts_and_redirects_outside_the_log_path(get_page):
     async def get_with_head(code, headers):
         return await get_page("logs/head?" + json.dumps({"code": code, "headers": headers}).encode().hex())
 

@@ -156,7 +156,7 @@ async def test_node_may_report_only_pod_ips_from_its_pod_cidr_except_for_host_ne
 
 
 @pytest.mark.attack("stolen board", "fills the store with mirror pods or certificate requests")
-async def test_node_can_create_only_a_limited_number_of_restricted_mirror_pods(api, web_pod, pod):
+async def test_mirror_pods_that_a_node_creates_are_restricted_in_content_and_number(api, web_pod, pod):
     def mirror(name, **spec):
         manifest = pod(f"{name}-one", **{"nodeName": "one", **spec})
         manifest["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "x"}
@@ -313,7 +313,7 @@ def test_node_may_not_add_or_remove_reserved_labels(label, allowed):
     assert labels.forbidden_labels({label: "x"}, {label: "x"}) == []
 
 
-def test_pod_references_include_all_secrets_config_maps_claims_and_service_account():
+def test_node_authorizer_finds_all_secrets_config_maps_pvcs_and_service_account_of_a_pod():
     ref = {"name": "k", "key": "x"}
     spec = {
         "serviceAccountName": "default",
@@ -446,7 +446,7 @@ async def test_node_cannot_change_pod_annotations_or_resource_claims_through_sta
         await api.patch(f"{CORE}/pods/web/status", change, code=403, user=NODE_ONE)
 
 
-async def test_node_cannot_add_or_remove_the_pod_condition_that_marks_the_node_as_offline(api, web_pod):
+async def test_node_cannot_add_or_remove_the_offline_node_condition_on_its_pods(api, web_pod):
     path = f"{CORE}/pods/web/status"
     cut_off = {"type": CUT_OFF, "status": "True", "reason": "Returned"}
     ready = {"type": "Ready", "status": "True"}
@@ -494,7 +494,7 @@ async def test_deleted_node_cannot_recreate_its_node_object(api, web_pod):
 
 
 @pytest.mark.attack("stolen board", "creates objects with only update or patch permission")
-async def test_update_and_patch_permissions_do_not_allow_creating_an_object(api):
+async def test_put_or_apply_cannot_create_an_object_with_only_update_and_patch_permissions(api):
     rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
     joe = User("joe")
     named = {"metadata": {"name": "r"}}
@@ -540,7 +540,7 @@ async def test_continuous_updates_cannot_starve_a_deletion_that_retries_on_confl
     await deletion
 
 
-async def test_node_reads_its_lease_only_in_the_node_lease_namespace(api, web_pod):
+async def test_node_may_read_its_lease_only_in_the_kube_node_lease_namespace(api, web_pod):
     elsewhere = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
     for leases in (LEASES, elsewhere):
         await api.post(leases, {"metadata": {"name": "one"}})

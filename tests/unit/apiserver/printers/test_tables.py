@@ -113,19 +113,19 @@ DONE = {"state": {"terminated": {"exitCode": 0, "reason": "Completed"}}}
         (pod(RUNNING, meta={"deletionTimestamp": ago(seconds=1)}), "1/1", "Terminating", "0"),
     ],
 )
-def test_pod_table_row_shows_readiness_status_and_restarts(tree, ready, reason, restarts):
+def test_kubectl_get_row_for_a_pod_shows_readiness_and_status_and_restarts(tree, ready, reason, restarts):
     cells = printer_of(PODS).cells(tree, NOW)
     assert cells[:5] == ["p", ready, reason, restarts, "5m"]
     assert cells[5:] == ["<none>"] * 4
 
 
-def test_pod_table_row_counts_a_sidecar_as_a_container():
+def test_kubectl_get_row_for_a_pod_counts_a_sidecar_as_a_container():
     tree = pod(RUNNING, inits=[{"started": True, **RUNNING}], **READY)
     tree["spec"]["initContainers"][0]["restartPolicy"] = "Always"
     assert printer_of(PODS).cells(tree, NOW)[1:3] == ["2/2", "Running"]
 
 
-def test_node_table_row_shows_status_roles_and_system_info():
+def test_kubectl_get_row_for_a_node_shows_status_and_roles_and_system_info():
     node = {
         "metadata": {
             "name": "n",
@@ -159,7 +159,7 @@ def test_node_table_row_shows_status_roles_and_system_info():
     assert printer_of(NODES).cells({"metadata": {"name": "n"}}, NOW)[1] == "Unknown"
 
 
-def test_service_table_row_shows_addresses_ports_and_selector():
+def test_kubectl_get_row_for_a_service_shows_addresses_ports_and_selector():
     service = {
         "metadata": {"name": "s", "creationTimestamp": ago(seconds=3)},
         "spec": {
@@ -173,7 +173,7 @@ def test_service_table_row_shows_addresses_ports_and_selector():
     assert printer_of(SERVICES).cells(service, NOW) == expected
 
 
-def test_event_table_row_shows_object_source_and_count():
+def test_kubectl_get_row_for_an_event_shows_object_and_source_and_count():
     event = {
         "metadata": {"name": "e"},
         "type": "Warning",
@@ -199,7 +199,7 @@ def test_event_table_row_shows_object_source_and_count():
     ]
 
 
-def test_persistent_volume_table_row_shows_capacity_access_modes_and_phase():
+def test_kubectl_get_row_for_a_persistent_volume_shows_capacity_access_modes_and_phase():
     volume = {
         "metadata": {"name": "v", "creationTimestamp": ago(seconds=3)},
         "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany", "ReadWriteOnce"]},
@@ -210,12 +210,12 @@ def test_persistent_volume_table_row_shows_capacity_access_modes_and_phase():
 
 
 @pytest.mark.parametrize("resource", PRINTERS)
-def test_every_table_printer_fills_all_columns_for_an_empty_object(resource):
+def test_every_kubectl_get_printer_fills_all_columns_for_an_empty_object(resource):
     printer = PRINTERS[resource]
     assert len(printer.cells({"metadata": {"name": "x"}}, NOW)) == len(printer.columns)
 
 
-async def test_table_response_honors_the_include_object_option(api, config_map):
+async def test_meta_v1_table_response_honors_the_include_object_option(api, config_map):
     await api.post(MAPS, config_map("a", x="1"))
     table = await api.get(MAPS, accept=TABLE)
     assert table["kind"] == "Table"
@@ -244,7 +244,9 @@ async def test_get_and_list_return_partial_object_metadata_on_request(api, confi
     assert (listed["kind"], listed["items"]) == ("PartialObjectMetadataList", [partial])
 
 
-async def test_table_watch_sends_column_definitions_only_in_the_first_event(api, config_map):
+async def test_watch_in_meta_v1_table_format_sends_column_definitions_only_in_the_first_event(
+    api, config_map
+):
     await api.post(MAPS, config_map("a"))
     await api.post(MAPS, config_map("b"))
     query = "watch=1&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan"
@@ -262,7 +264,7 @@ async def test_table_watch_sends_column_definitions_only_in_the_first_event(api,
     assert row["object"]["metadata"]["annotations"] == {"k8s.io/initial-events-end": "true"}
 
 
-async def test_event_table_is_the_same_in_core_and_events_api_groups(api):
+async def test_kubectl_get_row_for_an_event_is_the_same_in_core_and_events_api_groups(api):
     event = {
         "metadata": {"name": "e"},
         "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"},
@@ -283,7 +285,7 @@ async def test_event_table_is_the_same_in_core_and_events_api_groups(api):
     assert rows[0][:3] == ["Normal", "Started", "pod/p"]
 
 
-async def test_pod_table_built_in_batches_has_the_same_metadata_for_kubectl_and_other_clients(
+async def test_pod_list_in_meta_v1_table_format_has_the_same_metadata_for_kubectl_and_other_clients(
     api, monkeypatch
 ):
     monkeypatch.setattr("edgekube.apiserver.endpoints.representation.MAX_BATCH_ITEMS", 1)
@@ -300,7 +302,7 @@ async def test_pod_table_built_in_batches_has_the_same_metadata_for_kubectl_and_
     assert "uid" in kubectl["object"]["metadata"]
 
 
-async def test_table_is_paginated_for_kubectl(api):
+async def test_list_in_meta_v1_table_format_is_paginated_for_kubectl(api):
     for number in range(501):
         await api.post(MAPS, {"metadata": {"name": f"m{number}"}})
     table = await api.get(f"{MAPS}?limit=500", accept=TABLE, user_agent="kubectl/v1")

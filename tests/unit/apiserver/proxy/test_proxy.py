@@ -92,7 +92,7 @@ async def test_service_proxy_forwards_requests_and_rewrites_redirects(http_clien
 
 
 @pytest.mark.attack("stolen board", "redirects clients that read its logs or proxy to its pods")
-async def test_proxy_backend_cannot_redirect_the_client_outside_the_proxy_path(http_client):
+async def test_service_proxy_backend_cannot_redirect_the_client_outside_the_proxy_path(http_client):
     root = f"{BASE}/services/web/proxy"
 
     async def redirect_target(location, code=307):
@@ -130,7 +130,7 @@ async def test_service_proxy_relays_websockets(http_client):
         assert await socket.receive_str() == "echo hi"
 
 
-async def test_proxy_to_missing_service_port_or_pod_returns_an_error(http_client):
+async def test_proxy_subresource_returns_an_error_for_a_missing_service_or_port_or_pod(http_client):
     async with http_client.get(f"{BASE}/services/none/proxy/") as response:
         assert (response.status, (await response.json())["reason"]) == (404, "NotFound")
     async with http_client.get(f"{BASE}/services/web:99/proxy/") as response:
@@ -148,7 +148,7 @@ async def test_proxy_to_missing_service_port_or_pod_returns_an_error(http_client
         ("http:web:", ("http", "web", "")),
     ],
 )
-def test_proxy_target_is_parsed_into_scheme_name_and_port(text, found):
+def test_target_in_a_proxy_subresource_url_is_parsed_into_scheme_and_name_and_port(text, found):
     assert (
         parse_proxy_target(text).scheme,
         parse_proxy_target(text).name,
@@ -157,7 +157,7 @@ def test_proxy_target_is_parsed_into_scheme_name_and_port(text, found):
 
 
 @pytest.mark.parametrize("text", ["", "ftp:web:1", "a:b:c:d", ":80"])
-def test_malformed_proxy_target_is_rejected(text):
+def test_malformed_service_or_pod_name_in_a_proxy_url_is_rejected(text):
     with pytest.raises(BadRequest):
         parse_proxy_target(text)
 
@@ -180,7 +180,9 @@ def test_malformed_proxy_target_is_rejected(text):
     ],
     ids=lambda service: service["externalName"],
 )
-async def test_proxy_never_connects_to_loopback_or_link_local_addresses(http_client, api, service):
+async def test_proxy_subresource_never_connects_to_loopback_or_link_local_addresses(
+    http_client, api, service
+):
     async def record_connection(_reader, writer):
         reached.append(1)
         writer.close()
@@ -202,7 +204,7 @@ async def test_proxy_never_connects_to_loopback_or_link_local_addresses(http_cli
     inner.close()
 
 
-async def test_proxy_connects_through_the_node_if_pod_ip_is_outside_the_node_cidr(
+async def test_proxy_subresource_connects_through_the_node_if_pod_ip_is_outside_the_node_pod_cidr(
     http_client, api, backend, lan_address, account
 ):
     """The dialer opens a stream to the node instead of connecting to the address that the node reported."""
@@ -224,7 +226,7 @@ async def test_proxy_connects_through_the_node_if_pod_ip_is_outside_the_node_cid
     assert stream_requests == [("n1", "p")]
 
 
-async def test_proxy_forwards_options_and_redirects_get_to_the_trailing_slash(http_client):
+async def test_service_proxy_forwards_http_options_and_redirects_get_without_a_trailing_slash(http_client):
     root = f"{BASE}/services/web/proxy"
     async with http_client.options(f"{root}/a") as response:
         assert await response.text() == "OPTIONS /a  "
@@ -236,7 +238,9 @@ async def test_proxy_forwards_options_and_redirects_get_to_the_trailing_slash(ht
 
 
 @pytest.mark.attack("user", "makes the API server proxy to a forbidden address or path")
-async def test_proxy_does_not_connect_to_the_address_of_a_terminated_pod(http_client, api, lan_address, pod):
+async def test_pod_proxy_does_not_connect_to_the_address_of_a_terminated_pod(
+    http_client, api, lan_address, pod
+):
     await api.send("POST", f"{BASE}/serviceaccounts", {"metadata": {"name": "default"}})
     await api.post(f"{BASE}/pods", pod("over"))
     status = {"phase": "Succeeded", "podIP": lan_address, "podIPs": [{"ip": lan_address}]}

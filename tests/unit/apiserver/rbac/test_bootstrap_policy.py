@@ -10,14 +10,14 @@ RBAC = "/apis/rbac.authorization.k8s.io/v1"
 REVIEWS = "/apis/authorization.k8s.io/v1/subjectaccessreviews"
 
 
-def test_rbac_rule_shorthand_is_parsed_into_one_policy_rule_per_line():
+def test_text_notation_of_default_rbac_roles_is_parsed_into_one_policy_rule_per_line():
     one, path = rules("READ core+apps pods,deployments/scale x,y\nget /metrics,/healthz/*")
     assert (one.verbs, one.api_groups) == (("get", "list", "watch"), ("", "apps"))
     assert (one.resources, one.resource_names) == (("pods", "deployments/scale"), ("x", "y"))
     assert (path.verbs, path.non_resource_urls) == (("get",), ("/metrics", "/healthz/*"))
 
 
-def test_every_default_binding_refers_to_an_existing_role():
+def test_every_default_rbac_binding_refers_to_an_existing_role():
     names = {role.metadata.name for role in bootstrap_policy.cluster_roles()}
     assert {binding.role_ref.name for binding in bootstrap_policy.cluster_role_bindings()} <= names
     named = {(role.metadata.namespace, role.metadata.name) for role in bootstrap_policy.roles()}
@@ -71,7 +71,7 @@ async def is_allowed(api, user, groups, action):
     return (await api.post(REVIEWS, review))["status"]["allowed"]
 
 
-async def test_controller_accounts_and_monitoring_group_have_their_default_permissions(api):
+async def test_controller_service_accounts_and_monitoring_group_have_their_default_rbac_permissions(api):
     account = "system:serviceaccount:kube-system:deployment-controller"
     assert await is_allowed(api, account, (), "create apps replicasets")
     assert not await is_allowed(api, account, (), "create core secrets")

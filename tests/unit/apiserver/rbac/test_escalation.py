@@ -55,7 +55,7 @@ async def test_only_cluster_admin_may_write_a_role_with_an_aggregation_rule(api)
     assert message in (await api.patch(f"{RBAC}/clusterroles/edit", labels, 403, user=JOE))["message"]
 
 
-async def test_wildcard_verb_allows_creating_a_role_for_non_resource_urls(api):
+async def test_user_with_wildcard_rbac_verb_may_create_a_cluster_role_for_non_resource_urls(api):
     await grant(api, rule("*", groups=("*",), resources=("*",)))
     body = {"metadata": {"name": "paths"}, "rules": [{"verbs": ["get"], "nonResourceURLs": ["/metrics"]}]}
     # The verb `*` includes `escalate`. The permission to write roles alone does not.
@@ -144,7 +144,7 @@ async def test_websocket_exec_attach_and_port_forward_require_the_create_permiss
 
 
 @pytest.mark.attack("user", "submits small input that expands to exhaust the server")
-async def test_ordinary_user_cannot_write_a_role_that_expands_to_too_many_permissions(api):
+async def test_non_admin_cannot_create_a_role_with_too_many_verb_and_resource_combinations(api):
     await grant(api, EDIT_ROLES)
     names = [f"w{n}" for n in range(30)]
     for wide in (

@@ -251,7 +251,9 @@ async def test_invalid_rbac_rule_error_names_the_field(api_client, namespaces, r
     assert field in {cause.field for cause in caught.value.causes}
 
 
-async def test_authorization_reason_names_the_binding_that_allows_the_request(api_server, api_client):
+async def test_rbac_authorization_reason_names_the_role_binding_that_allows_the_request(
+    api_server, api_client
+):
     await api_client.create(NAMESPACES, core_v1.Namespace(metadata=meta("a")))
     await grant(api_client, "joe", "view", namespace="a")
     rbac = api_server.services.authorization
@@ -278,7 +280,7 @@ async def test_rbac_rule_with_resource_names_allows_list_with_matching_name_sele
         assert 'cannot list resource "configmaps"' in refused["message"]
 
 
-async def test_binding_subjects_are_validated_and_default_to_the_binding_namespace(api):
+async def test_role_binding_subjects_are_validated_and_default_to_the_namespace_of_the_binding(api):
     role_bindings, cluster_bindings = (
         f"/apis/rbac.authorization.k8s.io/v1/{kind}"
         for kind in ("namespaces/default/rolebindings", "clusterrolebindings")

@@ -24,7 +24,7 @@ def test_expired_event_objects_are_deleted_when_the_next_event_is_created():
     assert retention.add(Key("a", "new"), 4, 10) == {Key("a", "old"): 1}
 
 
-async def test_api_server_deletes_event_objects_that_exceed_their_memory_limit(api):
+async def test_api_server_deletes_events_when_their_total_size_exceeds_the_memory_limit(api):
     path = "/api/v1/namespaces/default/events"
     node = {"involvedObject": {"kind": "Node", "name": "one"}, "metadata": {"generateName": "e"}}
     node["metadata"]["annotations"] = {"a": "x" * 250_000}

@@ -113,7 +113,7 @@ COLUMNS = {
 
 
 @pytest.mark.parametrize("kind", OBJECTS)
-async def test_storage_networking_and_flow_control_kinds_have_the_expected_table_columns(api, kind):
+async def test_storage_networking_and_flow_control_kinds_have_the_expected_kubectl_get_columns(api, kind):
     path = PATHS[kind]
     tree = OBJECTS[kind]
     await api.post(path, tree)

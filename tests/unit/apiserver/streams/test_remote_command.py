@@ -16,7 +16,7 @@ V4 = "v4.channel.k8s.io"
 
 
 @pytest.mark.parametrize("protocol", ["v3.channel.k8s.io", "v2.channel.k8s.io", "channel.k8s.io", ""])
-async def test_spdy_exec_before_v4_reports_only_failures_on_the_error_stream(cluster, protocol):
+async def test_spdy_exec_before_protocol_v4_writes_to_the_error_stream_only_on_failure(cluster, protocol):
     offered = (protocol,) if protocol else ()
     async with spdy_connection(cluster.port, f"{EXEC}&command=fail&command=3", *offered) as client:
         assert client.head.startswith("HTTP/1.1 101 ")

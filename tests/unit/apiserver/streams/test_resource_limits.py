@@ -13,7 +13,7 @@ pytestmark = pytest.mark.attack("user", "exhausts memory and streams through por
 FORWARD = "/api/v1/namespaces/default/pods/p/portforward"
 
 
-async def test_port_forward_bounds_server_memory_by_refusing_compression_and_excess_streams(cluster):
+async def test_port_forward_limits_memory_by_refusing_compression_and_too_many_unpaired_streams(cluster):
     async with (
         aiohttp.ClientSession(cluster.url) as session,
         session.ws_connect(FORWARD, protocols=port_forward.PROTOCOLS, compress=15) as socket,

@@ -37,7 +37,9 @@ async def conversation(cluster, protocol, path, *sent):
 
 
 @pytest.mark.parametrize("protocol", [None, "channel.k8s.io", "base64.channel.k8s.io"])
-async def test_websocket_exec_before_v4_reports_only_failures_on_the_error_channel(cluster, protocol):
+async def test_websocket_exec_before_protocol_v4_writes_to_the_error_channel_only_on_failure(
+    cluster, protocol
+):
     messages, chosen = await conversation(cluster, protocol, f"{EXEC}&command=fail&command=3")
     assert chosen == protocol
     assert messages == [(2, b"sorry\n"), (3, b"command terminated with exit code 3")]
@@ -46,7 +48,7 @@ async def test_websocket_exec_before_v4_reports_only_failures_on_the_error_chann
 
 
 @pytest.mark.parametrize("protocol", ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", "v5.channel.k8s.io"])
-async def test_websocket_exec_since_v4_ends_with_a_status_message(cluster, protocol):
+async def test_websocket_exec_with_protocol_v4_or_later_ends_with_a_status_message(cluster, protocol):
     messages, chosen = await conversation(cluster, protocol, f"{EXEC}&command=terminal", (0, b"x"), (0, b"q"))
     assert chosen == protocol
     ((channel, status),) = messages
@@ -103,7 +105,7 @@ async def test_log_stream_on_the_node_ends_when_the_websocket_closes(cluster):
 
 
 @pytest.mark.parametrize(("query", "protocols"), [("previous=true", ()), ("", ("v4.channel.k8s.io",))])
-async def test_failed_log_request_is_rejected_before_the_websocket_upgrade(cluster, query, protocols):
+async def test_invalid_pod_log_request_is_rejected_before_the_websocket_upgrade(cluster, query, protocols):
     async with aiohttp.ClientSession(cluster.url) as session:
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
             await session.ws_connect(f"/api/v1/namespaces/default/pods/p/log?{query}", protocols=protocols)
@@ -111,7 +113,7 @@ async def test_failed_log_request_is_rejected_before_the_websocket_upgrade(clust
 
 
 @pytest.mark.parametrize("kind", ["exec?command=x&stdout=1", "attach?stdout=1", "portforward?ports=80"])
-async def test_stream_request_without_a_valid_websocket_upgrade_returns_400(cluster, kind):
+async def test_pod_streaming_subresource_returns_400_without_a_valid_websocket_upgrade(cluster, kind):
     async with aiohttp.ClientSession() as session:
         url = f"{cluster.url}/api/v1/namespaces/default/pods/p/{kind}"
         async with session.get(url) as response:

@@ -18,7 +18,7 @@ BIN = Path(sys.executable).parent
 LAN = "10.9.0.1/24", "10.9.0.7/24"
 
 
-async def test_handling_of_a_server_ip_change_is_retried_with_the_newest_address(monkeypatch):
+async def test_failed_switch_to_a_new_server_ip_is_retried_with_the_newest_address(monkeypatch):
     monkeypatch.setattr(server_address, "RETRY_SECONDS", 0.01)
     host_addresses = MemoryHostAddresses([NodeAddress("eth0", "10.0.0.2")])
     moves = []

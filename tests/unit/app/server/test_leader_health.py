@@ -21,7 +21,11 @@ async def test_scheduler_and_controllers_are_unhealthy_until_their_informers_hav
     tasks = LeaderTasks(informers)
     assert await tasks.scheduler() == ""  # A standby server is healthy.
     tasks.begin()
-    assert await tasks.scheduler() == await tasks.controllers(()) == "waiting for pods"
+    assert (
+        await tasks.scheduler()
+        == await tasks.controllers(())
+        == "informer caches have not synced yet, waiting for pods"
+    )
     informers.of(PODS).synced.set()
     assert await tasks.scheduler() == await tasks.controllers(()) == ""
 

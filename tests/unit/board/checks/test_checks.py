@@ -37,7 +37,7 @@ def fix(root, **inputs):
     fixes.undo_log(root).apply(fixes.plan_fixes(check(root, **inputs), root))
 
 
-def test_memory_cgroup_check_advises_no_second_reboot_if_the_first_did_not_help(tmp_path):
+def test_memory_cgroup_check_stops_suggesting_a_reboot_after_a_reboot_did_not_help(tmp_path):
     file_trees.write(
         file_trees.pi_without_memory(tmp_path), {"proc/cmdline": "cgroup_disable=memory rootwait"}
     )
@@ -73,7 +73,7 @@ def test_kernel_command_line_fix_enables_memory_cgroup_and_keeps_other_arguments
     assert with_memory(before.split()) == after.split()
 
 
-def test_memory_cgroup_check_names_the_file_that_the_boot_loader_reads(tmp_path):
+def test_memory_cgroup_check_names_the_kernel_command_line_file_that_the_boot_loader_reads(tmp_path):
     files = {"config.txt": "os_prefix=current/\n", "current/kernel8.img": "", "current/cmdline.txt": "quiet"}
     file_trees.write(file_trees.pi_without_memory(tmp_path) / "boot/firmware", files)
     assert check(tmp_path)[0].file == "/boot/firmware/current/cmdline.txt"
@@ -82,7 +82,7 @@ def test_memory_cgroup_check_names_the_file_that_the_boot_loader_reads(tmp_path)
     assert "update-grub" in check(tmp_path)[0].fix
 
 
-def test_undoing_a_boot_file_fix_restores_the_files_unless_they_were_edited_since(tmp_path):
+def test_undoing_doctor_fix_restores_boot_files_unless_they_were_edited_after_the_fix(tmp_path):
     files = {CMDLINE: "root=a  quiet\r\nignored", "boot/firmware/config.txt": "[cm4]\notg_mode=1"}
     file_trees.write(file_trees.pi_without_memory(tmp_path), files)
     fix(tmp_path, page_size=16384)

@@ -42,7 +42,7 @@ def test_image_import_fails_on_a_machine_that_is_not_set_up_as_a_node(tmp_path, 
         import_content(tmp_path, archive(tmp_path))
 
 
-def test_image_import_queues_only_complete_archives(tmp_path, folder, capsys):
+def test_image_import_command_rejects_truncated_or_damaged_archives(tmp_path, folder, capsys):
     whole = archive(tmp_path)
     packed = gzip.compress(whole)
     for wrong in (b"# edgekube", whole[:3000], packed[:-20], packed[:-9] + b"damaged!!"):
@@ -62,7 +62,7 @@ def test_image_import_reads_standard_input(tmp_path, folder, monkeypatch):
     assert [file.read_bytes() for file in folder.iterdir()] == [whole]
 
 
-def test_image_for_another_architecture_is_imported_only_on_request(tmp_path, folder):
+def test_image_for_another_architecture_is_imported_only_with_the_other_architecture_flag(tmp_path, folder):
     foreign = archive(tmp_path, "s390x")
     with pytest.raises(UsageError, match=f"built for s390x, but this node is {goarch()}"):
         import_content(tmp_path, foreign)
@@ -88,7 +88,7 @@ def test_image_command_shows_non_root_users_the_complete_sudo_command(monkeypatc
 
 
 @pytest.mark.usefixtures("folder")
-def test_image_import_with_the_lab_flag_imports_on_every_simulated_node(tmp_path, monkeypatch):
+def test_image_import_command_can_import_on_every_node_of_a_simulated_cluster(tmp_path, monkeypatch):
     monkeypatch.setattr("edgekube.cli.machine.lab.LABS", tmp_path)
     StateFile(tmp_path / "lab").write(initial_state(LabOptions(directory=tmp_path / "lab", nodes=2), []))
     archive(tmp_path)

@@ -159,7 +159,7 @@ async def test_issued_csr_is_deleted_after_an_hour(harness):
         await harness.until("old", "Nothing")
 
 
-def test_csr_state_timestamp_comes_from_its_approval_condition():
+def test_time_of_the_last_state_change_of_a_csr_comes_from_its_approved_condition():
     condition = certificates_v1.CertificateSigningRequestCondition(
         type="Approved", status="True", last_update_time=format_time(100)
     )

@@ -37,7 +37,7 @@ def node(name, key="", serial=""):
         ([node("other", "k2", "s2")], ("pi", "", "")),
     ],
 )
-def test_name_of_a_joining_node_depends_on_its_key_and_serial_number(nodes, expected):
+def test_name_given_to_a_joining_node_depends_on_its_public_key_and_board_serial_number(nodes, expected):
     decision = decide(REQUEST, nodes)
     assert (decision.node, decision.reason, decision.replaces) == expected
 
@@ -48,6 +48,6 @@ def test_boards_without_a_serial_number_are_not_treated_as_the_same_board():
     assert decide(nameless, [node("pi", "k2")]).node == "pi-k1"
 
 
-def test_deduplicated_node_name_is_truncated_to_fit_the_certificate_common_name():
+def test_node_name_with_a_serial_number_suffix_is_truncated_to_fit_the_certificate_common_name():
     request = dataclasses.replace(REQUEST, name="system:node:" + "a" * 52, serial="10000000:ABCDEF12")
     assert distinct_name(request) == "a" * 43 + "-abcdef12"

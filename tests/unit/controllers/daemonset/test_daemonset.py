@@ -96,7 +96,7 @@ def observed_state(make, owner, text):
         ({"surge": 1, "unavailable": 0}, "a:r b:r'", "+b"),
     ],
 )
-def test_daemon_set_plan_creates_and_deletes_the_expected_pods(make, spec, text, expected):
+def test_daemon_set_controller_chooses_the_expected_pods_to_create_and_delete(make, spec, text, expected):
     decided = plan(observed_state(make, daemon(make, **spec), text))
     created = [f"+{node}" for node in decided.create]
     deleted = [f"-{pod.metadata.name.rpartition('-')[2]}" for pod in decided.delete]

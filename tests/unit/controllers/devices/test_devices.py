@@ -39,7 +39,9 @@ def devices_by_pod(control_plane):
     }
 
 
-async def test_device_limits_claim_templates_and_claims_allocate_from_the_same_inventory(control_plane):
+async def test_device_requests_by_resource_limit_claim_or_claim_template_share_the_same_devices(
+    control_plane,
+):
     client = control_plane.client
     await control_plane.node("pi")
     await control_plane.node("bare")

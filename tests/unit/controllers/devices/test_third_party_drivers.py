@@ -36,7 +36,7 @@ async def node_of(control_plane, name):
     return get(control_plane, PODS, name).spec.node_name
 
 
-async def test_third_party_dra_devices_support_first_available_requests_limits_taints_and_driver_removal(
+async def test_devices_of_a_third_party_dra_driver_work_from_allocation_until_the_driver_is_removed(
     control_plane,
 ):
     for size, name in enumerate("abc"):

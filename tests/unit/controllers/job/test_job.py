@@ -199,7 +199,7 @@ def test_terminating_job_removes_the_finalizer_of_a_failed_pod_awaiting_replacem
     assert plan(msgspec.structs.replace(owner, metadata=meta), [failed], NOW).finalize == [failed]
 
 
-def test_success_policy_completes_a_job_early(make):
+def test_job_success_policy_is_met_before_all_indexes_have_succeeded(make):
     policy = batch_v1.SuccessPolicy(
         rules=(batch_v1.SuccessPolicyRule(succeeded_indexes="0,2", succeeded_count=1),)
     )

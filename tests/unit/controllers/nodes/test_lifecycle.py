@@ -221,7 +221,7 @@ async def _n2_has_no_taints(harness):
     return await harness.taints("n2") == set()
 
 
-async def test_no_execute_taint_is_withheld_when_all_agents_are_stopped(harness):
+async def test_nodes_get_no_noexecute_taint_when_all_agents_are_stopped(harness):
     stopped = {"conditions": [{"type": "Ready", "status": "False", "reason": "KubeletStopped"}]}
     for name in ("n1", "n2"):
         await harness.client.patch(core.NODES, Key("", name), {"status": stopped}, subresource="status")

@@ -124,7 +124,9 @@ def test_replica_set_does_not_adopt_mirror_pods(make):
 
 
 @given(desired=st.integers(0, 30), current=st.integers(0, 30))
-def test_replica_set_plan_always_reaches_the_desired_number_of_pods(make_any, desired, current):
+def test_replica_set_controller_creates_or_deletes_exactly_enough_pods_to_match_replicas(
+    make_any, desired, current
+):
     rs = make_any.replica_set(replicas=desired)
     decided = plan(rs, [make_any.pod(f"p{n}") for n in range(current)], [], NOW)
     assert current + decided.create - len(decided.delete) == desired

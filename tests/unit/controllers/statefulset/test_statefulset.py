@@ -54,7 +54,7 @@ from tests.support.controllers.statefulsets import NOW, decide, pods_of, statefu
         ({"max_unavailable": "50%", "replicas": 4, "policy": "Parallel"}, "0:r' 1:r' 2:r' 3:t'", "-2"),
     ],
 )
-def test_stateful_set_plan_creates_and_deletes_the_expected_pods(make, spec, pods, expected):
+def test_stateful_set_controller_chooses_the_expected_pods_to_create_and_delete(make, spec, pods, expected):
     assert decide(make, stateful(make, **spec), pods, current="old") == expected
 
 

@@ -15,7 +15,9 @@ def test_exclusive_volume_is_attached_to_one_node_at_a_time():
     assert plan({"a", "b"}, {"a"}, in_use={"a"}, exclusive=False) == (["b"], [], [])
 
 
-async def test_iscsi_volume_is_attached_to_the_next_node_after_the_first_pod_is_deleted(control_plane):
+async def test_iscsi_volume_moves_to_another_node_only_after_the_pod_on_the_old_node_is_deleted(
+    control_plane,
+):
     async def create(kind, name, **spec):
         meta = {"name": name, "namespace": "default" if kind.namespaced else ""}
         await control_plane.client.create(kind, msgspec.convert({"metadata": meta, "spec": spec}, kind.type))

@@ -78,7 +78,9 @@ NONE = "kubernetes.io/no-provisioner"
         (claim(bound_to="v"), [volume(owner="data", uid="uid-data")], classes(), "v", None),
     ],
 )
-def test_claim_binds_to_the_best_matching_volume_or_reports_why_it_cannot(pvc, volumes, kinds, bound, reason):
+def test_pvc_binds_to_the_best_matching_volume_or_gets_an_event_that_explains_why_it_cannot(
+    pvc, volumes, kinds, bound, reason
+):
     decided = plan_claim(pvc, {v.metadata.name: v for v in volumes}, kinds)
     assert (decided.bind and decided.bind.metadata.name) == bound
     assert (decided.event and decided.event.reason) == reason
@@ -106,7 +108,9 @@ PROVISIONED = {PROVISIONED_BY.replace("/", "_"): "x"}
         ),
     ],
 )
-def test_volume_phase_and_deletion_depend_on_its_claim_and_reclaim_policy(found, owner, phase, delete):
+def test_persistent_volume_phase_and_deletion_depend_on_its_claim_and_reclaim_policy(
+    found, owner, phase, delete
+):
     decided = plan_volume(found, owner)
     assert (decided.phase, decided.delete) == (phase, delete)
 
@@ -187,7 +191,7 @@ async def test_local_path_volume_is_provisioned_for_its_first_consumer_and_final
     await control_plane.eventually(gone)
 
 
-async def test_claim_is_expanded_while_its_pod_is_running(control_plane):
+async def test_persistent_volume_claim_is_expanded_while_a_pod_uses_it(control_plane):
     await control_plane.node("n1")
     key = Key("default", "data")
     new_claim = claim(kind="local-path")
@@ -241,7 +245,7 @@ async def test_manually_created_volume_is_bound_and_retained_after_its_claim_is_
     assert not retained.metadata.deletion_timestamp
 
 
-async def test_claim_without_a_storage_class_gets_the_default_class(control_plane):
+async def test_pvc_without_a_storage_class_gets_the_default_storage_class(control_plane):
     new_claim = msgspec.structs.replace(
         claim(), metadata=meta_v1.ObjectMeta(name="data", namespace="default")
     )
@@ -254,7 +258,7 @@ async def test_claim_without_a_storage_class_gets_the_default_class(control_plan
 
 
 @pytest.mark.attack("user", "bypasses storage restrictions with claim annotations")
-async def test_claim_cannot_choose_its_provisioner_with_an_annotation(control_plane):
+async def test_persistent_volume_claim_cannot_choose_its_provisioner_with_an_annotation(control_plane):
     await control_plane.node("n1")
     nas = storage_v1.StorageClass(
         metadata=meta_v1.ObjectMeta(name="nas"), provisioner="kubernetes.io/no-provisioner"
@@ -268,7 +272,7 @@ async def test_claim_cannot_choose_its_provisioner_with_an_annotation(control_pl
 
 
 @pytest.mark.attack("user", "bypasses storage restrictions with claim annotations")
-async def test_claim_cannot_bypass_a_storage_class_quota_by_prebinding_or_annotation(api_client):
+async def test_pvc_cannot_bypass_a_storage_class_quota_by_prebinding_or_by_an_annotation(api_client):
     for complete in (False, True):
         assert (
             plan_claim(claim(kind="cheap", bound_to="v", complete=complete), {"v": volume()}, {}).bind is None

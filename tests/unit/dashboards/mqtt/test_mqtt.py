@@ -88,7 +88,7 @@ async def subscriber(external_broker, fleet, background):
     return subscriber
 
 
-async def test_dashboard_topics_are_republished_after_restarts_and_stale_topics_are_removed(
+async def test_dashboard_mqtt_topics_are_republished_after_the_broker_or_home_assistant_restarts(
     subscriber, external_broker, fleet, served
 ):
     # These topics belong to a node that was removed while no server was connected.
@@ -135,7 +135,7 @@ async def test_dashboard_topics_are_republished_after_restarts_and_stale_topics_
     await until(lambda: set(subscriber) <= {f"{FLEET}/availability"})
 
 
-async def test_dashboard_commands_sent_over_mqtt_run_only_if_allowed_and_not_retained_messages(
+async def test_mqtt_dashboard_command_runs_only_if_it_is_allowed_and_its_message_is_not_retained(
     subscriber, external_broker, fleet, served
 ):
     for name in ("web", "db"):

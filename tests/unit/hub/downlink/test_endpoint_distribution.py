@@ -151,7 +151,7 @@ async def test_server_stops_sending_a_node_the_endpoints_of_a_service_that_the_n
             await until(lambda: not backends(link, web) and link.rules.rules[web].watched)
 
 
-async def test_service_with_local_traffic_policy_requests_no_remote_endpoints(cluster):
+async def test_node_requests_no_remote_endpoints_for_a_service_with_local_traffic_policy(cluster):
     web = await create_service(cluster, MANY, internal_traffic_policy="Local")
     async with cluster.hub_running(), running_node(cluster) as link:
         assert link.rules.connect(web).address == "10.244.0.40"

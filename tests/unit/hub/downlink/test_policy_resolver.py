@@ -208,7 +208,7 @@ class TestWhatNodesGet:
             await until(lambda: MessageKind.SNAPSHOT_END in cluster.kinds(TOPICS.to_node("n1")))
             assert cluster.objects(TOPICS.to_node("n1")) == []
 
-    async def test_host_network_pods_are_neither_policy_targets_nor_peers(self, cluster):
+    async def test_network_policies_neither_select_host_network_pods_nor_count_them_as_peers(self, cluster):
         await pod(cluster, "a", role="web", spec={"hostNetwork": True})
         await pod(cluster, "b", role="web", node="n3")
         await pod(cluster, "c", node="n2", address="10.50.0.2", spec={"hostNetwork": True}, app="app")

@@ -278,7 +278,7 @@ async def test_every_node_receives_dns_config_map(cluster):
         await until(lambda: not any(link.cache.config_maps.get(key) for link in links))
 
 
-async def test_first_hello_message_from_the_server_after_a_resync_does_not_trigger_another_resync(
+async def test_node_that_has_just_resynced_does_not_resync_again_when_the_server_announces_itself(
     cluster, caplog
 ):
     caplog.set_level("INFO")

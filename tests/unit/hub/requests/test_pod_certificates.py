@@ -71,7 +71,9 @@ async def test_node_receives_only_trust_bundles_that_its_pods_select(cluster):
         assert not list(other.cache.trust_bundles)
 
 
-async def test_pod_volume_waits_for_certificate_and_keeps_it_until_renewal_is_issued(cluster, tmp_path):
+async def test_pod_certificate_volume_waits_for_the_signer_and_keeps_its_certificate_until_renewal(
+    cluster, tmp_path
+):
     pod = await cluster.pod("p", spec=spec_with_projected_volume(CERTIFICATE))
     config = KubeletConfig(node_name="n1", node_ip="", data_dir=tmp_path / "agent")
     file = PodFolder.of(config.pods_dir, pod).volume("v") / "both"

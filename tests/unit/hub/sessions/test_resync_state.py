@@ -50,7 +50,7 @@ def test_pending_resync_request_is_discarded_when_node_is_deleted_or_server_star
     assert resync_state.epoch_started(before) == UNSYNCED
 
 
-def test_only_a_new_sender_session_resets_the_message_sequence_numbers():
+def test_server_resets_the_acknowledged_sequence_numbers_of_a_node_only_for_a_new_session():
     sync = NodeSync(state=SyncState.SYNCED, required_ack=7, last_ack=5)
     assert resync_state.node_deleted(sync) == NodeSync(required_ack=7, last_ack=5)
     assert resync_state.connection_lost(sync) == NodeSync(required_ack=7, last_ack=5)
@@ -66,7 +66,7 @@ def test_only_a_new_sender_session_resets_the_message_sequence_numbers():
         (RESYNC_DUE, SyncAction.SEND_SNAPSHOT, SyncAction.SEND_SNAPSHOT),
     ],
 )
-def test_server_sends_objects_only_to_an_existing_node_whose_resync_state_allows_it(
+def test_server_sends_objects_to_a_node_only_if_it_exists_and_is_synced_or_requests_a_resync(
     sync, without_changes, with_changes
 ):
     plan = resync_state.plan
@@ -83,14 +83,14 @@ def test_server_sends_objects_only_to_an_existing_node_whose_resync_state_allows
         (SYNCED, SyncAction.SEND_CHANGES),
     ],
 )
-def test_full_resync_waits_until_the_node_object_is_broadcast_but_incremental_updates_do_not(sync, action):
+def test_server_delays_only_the_full_resync_of_a_node_until_its_node_object_is_broadcast(sync, action):
     assert resync_state.plan(sync, node_exists=True, node_is_pending=True, has_changes=True) is action
 
 
 @pytest.mark.parametrize(
     ("before", "is_probed"), [(UNSYNCED, False), (SNAPSHOT_DUE, False), (SYNCED, True), (RESYNC_DUE, True)]
 )
-def test_server_probes_a_node_that_has_not_acknowledged_its_updates_for_ten_seconds(before, is_probed):
+def test_server_treats_an_acknowledgment_from_a_node_as_overdue_after_ten_seconds(before, is_probed):
     sync = resync_state.objects_sent(before, 3, now=100)
     assert not resync_state.is_ack_overdue(sync, 109)
     assert resync_state.is_ack_overdue(sync, 110) is is_probed
@@ -104,7 +104,7 @@ def test_server_stops_waiting_for_acknowledgment_once_the_node_acknowledges_the_
     assert resync_state.ack_received(sync, 1).last_ack == 3
 
 
-def test_server_doubles_its_wait_for_a_node_acknowledgment_up_to_a_limit():
+def test_server_doubles_its_timeout_for_acknowledgments_from_a_node_up_to_a_limit():
     sync = SYNCED
     for expected in (20, 40, 80, 160, 300, 300):
         sync = resync_state.probe_sent(sync)

@@ -71,7 +71,7 @@ async def test_mirror_pod_can_return_from_failed_to_running(cluster):
         assert (current.phase, current.reason) == ("Running", "")
 
 
-async def test_mirror_pod_is_deleted_when_node_reports_it_gone(cluster):
+async def test_mirror_pod_is_deleted_when_its_node_reports_that_the_static_pod_is_gone(cluster):
     async with cluster.hub_running(), cluster.node_running() as link:
         mirror = await create_mirror_pod(cluster, link, static_pod())
         link.reporter.pod_gone(KEY, mirror.metadata.uid)
@@ -79,7 +79,7 @@ async def test_mirror_pod_is_deleted_when_node_reports_it_gone(cluster):
         assert await find_pod(cluster) is None
 
 
-async def test_mirror_pod_report_does_not_replace_regular_pod_with_same_name(cluster):
+async def test_mirror_pod_requested_by_a_node_does_not_replace_a_regular_pod_with_the_same_name(cluster):
     async with cluster.hub_running(), cluster.node_running() as link:
         other = await cluster.pod("web-n1")
         mirror = await create_mirror_pod(cluster, link, static_pod())

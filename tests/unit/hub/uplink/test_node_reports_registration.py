@@ -20,7 +20,9 @@ async def test_taints_from_the_agent_are_applied_only_when_the_node_first_regist
         assert {taint.key for taint in taints} & {"first", "second"} == {"first"}
 
 
-async def test_claim_that_names_the_volume_of_another_claim_does_not_expose_the_volume_secret(cluster):
+async def test_pvc_that_names_a_volume_bound_to_another_pvc_does_not_expose_the_secret_of_that_volume(
+    cluster,
+):
     async def create(kind, name, **tree):
         meta = {"name": name, "namespace": "default" if kind.namespaced else ""}
         await cluster.client.create(kind, msgspec.convert({"metadata": meta, **tree}, kind.type))

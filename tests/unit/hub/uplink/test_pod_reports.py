@@ -11,7 +11,7 @@ def patch_of(*statuses):
     return status_patch(*msgspec.convert(statuses, list[core_v1.PodStatus]))
 
 
-def test_status_patch_adds_pod_scheduled_condition_once_if_missing():
+def test_pod_status_patch_adds_the_pod_scheduled_condition_only_if_it_is_missing():
     report = {"startTime": "2026-01-01T00:00:00Z", "conditions": [{"type": "Ready", "status": "True"}]}
     written = patch_of({}, report)
     assert {c["type"]: c["status"] for c in written["conditions"]} == {
@@ -42,7 +42,7 @@ def test_pod_status_patch_preserves_fields_that_node_does_not_own():
     assert patch_of(after, report) == {}
 
 
-def test_pod_scheduled_condition_gets_observed_generation_from_node_report():
+def test_pod_scheduled_condition_gets_the_observed_generation_of_the_reported_pod_status():
     scheduled = {"type": "PodScheduled", "status": "True"}
     seen = {"observedGeneration": 2}
     written = patch_of({"conditions": [scheduled]}, seen)

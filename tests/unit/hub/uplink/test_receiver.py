@@ -48,7 +48,7 @@ async def is_ready(cluster, *expected):
     return node is not None and ready_of(node) == expected
 
 
-async def test_pod_status_report_is_written_once_and_confirmed(cluster, api_transport):
+async def test_server_writes_a_pod_status_from_a_node_once_and_acknowledges_it(cluster, api_transport):
     pod = await cluster.pod("a")
     async with cluster.hub_running(), cluster.node_running() as link:
         await until(lambda: len(link.cache.pods))
@@ -124,7 +124,7 @@ async def test_terminating_pod_is_deleted_when_node_reports_it_gone(cluster):
             await cluster.get("a")
 
 
-async def test_reports_for_old_pod_uid_do_not_affect_new_pod_with_same_name(cluster):
+async def test_status_reported_for_an_old_pod_uid_does_not_affect_a_new_pod_with_the_same_name(cluster):
     old = await cluster.pod("a")
     await cluster.client.delete(core.PODS, POD_A, grace=0)
     await cluster.pod("a")
@@ -136,7 +136,7 @@ async def test_reports_for_old_pod_uid_do_not_affect_new_pod_with_same_name(clus
         assert (await cluster.get("a")).status.phase == "Pending"
 
 
-async def test_node_report_replaces_agent_labels_and_keeps_user_labels(cluster):
+async def test_node_status_update_replaces_labels_set_by_the_agent_and_keeps_labels_set_by_users(cluster):
     async with cluster.hub_running(), cluster.node_running() as link:
         link.reporter.node_status(node_object(**{"edgekube.io/gpu": "v3d"}))
         await until(lambda: is_ready(cluster, "True", "KubeletReady"))
@@ -173,7 +173,7 @@ async def test_connected_node_whose_ready_condition_is_unknown_becomes_ready_aga
         await until(lambda: is_ready(cluster, "True", "KubeletReady"))
 
 
-async def test_short_disconnect_causes_no_node_update(cluster, api_transport):
+async def test_brief_disconnect_of_an_agent_causes_no_write_to_its_node_object(cluster, api_transport):
     async with cluster.hub_running(), cluster.node_running() as link:
         link.reporter.node_status(node_object())
         await until(lambda: is_ready(cluster, "True", "KubeletReady"))
@@ -248,7 +248,7 @@ async def test_node_leases_are_renewed_concurrently(cluster, monkeypatch):
         await until(together.is_set)
 
 
-async def test_node_event_report_creates_event_with_count_and_source(cluster):
+async def test_server_creates_an_event_with_count_and_source_when_a_node_reports_a_pod_event(cluster):
     async with cluster.hub_running(), cluster.node_running() as link:
         pod = await cluster.pod("a")
         event = NodeEvent(
@@ -314,7 +314,7 @@ async def test_node_certificate_is_issued_in_the_requesting_nodes_name(cluster):
             await link.requests.certificate(b"")
 
 
-async def test_deleted_node_is_not_recreated_by_report_and_receives_no_objects(cluster):
+async def test_deleted_node_is_not_recreated_by_a_status_update_from_its_agent(cluster):
     """Otherwise the next report would undo `kubectl delete node`."""
     async with cluster.hub_running() as hub, cluster.node_running() as link:
         await send_report(link, lambda: link.reporter.node_status(node_object()))
@@ -415,7 +415,7 @@ async def test_malformed_node_messages_do_not_affect_other_nodes_and_are_not_ret
     assert "Traceback" not in caplog.text
 
 
-def test_node_status_patch_updates_transition_time_and_removes_missing_capacity():
+def test_node_status_patch_updates_condition_transition_time_and_drops_unreported_capacity():
     current = {
         "conditions": [{"type": "Ready", "status": "Unknown", "lastTransitionTime": "2026-02-01T00:00:00Z"}]
     }
@@ -461,7 +461,9 @@ def test_unchanged_node_metadata_produces_empty_patch():
 
 
 @pytest.mark.parametrize(("count", "shown"), [(1, 1), (300, 0)])
-async def test_pod_status_includes_volume_mounts_unless_too_large(cluster, count, shown):
+async def test_server_adds_volume_mounts_to_a_reported_pod_status_unless_they_are_too_large(
+    cluster, count, shown
+):
     mounts = [{"name": "v", "mountPath": f"/{number}" + "/x" * 2000} for number in range(count)]
     container = {"name": "main", "image": "localhost/x", "volumeMounts": mounts}
     pod = await cluster.pod("a", spec={"containers": [container], "volumes": [{"name": "v", "emptyDir": {}}]})

@@ -45,7 +45,7 @@ def _connect(serve):
 
 
 @pytest.mark.parametrize("discards", [True, False])
-async def test_pipelined_requests_are_freed_after_the_last_response(discards):
+async def test_http_server_frees_queued_pipelined_requests_when_a_response_closes_the_connection(discards):
     queued = []
 
     async def serve(request):
@@ -67,7 +67,7 @@ async def test_pipelined_requests_are_freed_after_the_last_response(discards):
 
 
 @pytest.mark.parametrize("prefix", [b"", b"\r\n\r\n"])
-async def test_first_request_is_parsed_only_when_its_headers_are_complete(prefix):
+async def test_http_server_parses_the_first_request_of_a_connection_only_after_all_headers_arrive(prefix):
     served = asyncio.Queue()
 
     async def serve(request):

@@ -24,7 +24,7 @@ def accepted(namespace):
             yield connection
 
 
-def test_keepalive_probes_are_disabled_only_for_quiet_connections(accepted):
+def test_tcp_keepalive_is_disabled_only_for_connections_that_have_been_idle_long_enough(accepted):
     for quiet_seconds, is_probed in ((600, 1), (0, 0)):
         review_in_child(os.getpid(), 7, silence_seconds=0, quiet_seconds=quiet_seconds)
         assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == is_probed

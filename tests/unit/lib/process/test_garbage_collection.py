@@ -43,5 +43,5 @@ for worked in (policy.CHECK_INTERVAL_SECONDS, 0, 0):
 """
 
 
-def test_grown_heap_is_garbage_collected_once_when_the_server_is_idle():
+def test_idle_process_runs_one_full_python_garbage_collection_after_its_heap_has_grown():
     assert subprocess.check_output([sys.executable, "-c", GROWING]).split() == [b"0", b"1", b"1"]

@@ -25,7 +25,7 @@ def simulate(claims, seconds, *, start=0.0):
     return sent
 
 
-def test_node_probes_an_ip_address_for_conflicts_before_announcing_it_at_startup():
+def test_node_checks_an_ip_address_for_conflicts_before_announcing_it_on_the_lan_at_startup():
     claims = AddressClaims()
     claims.set_addresses([ADDRESS], 0.0)
     assert claims.due(0.0) == [OutgoingPacket(PacketKind.PROBE, ADDRESS)]
@@ -38,7 +38,7 @@ def test_node_probes_an_ip_address_for_conflicts_before_announcing_it_at_startup
     assert claims.next_due() == PROBE_TIMEOUT_SECONDS + ANNOUNCEMENT_COUNT
 
 
-def test_node_periodically_probes_for_conflicts_on_an_ip_address_that_it_holds():
+def test_node_periodically_checks_that_no_other_host_uses_an_ip_address_that_it_holds():
     claims = AddressClaims()
     claims.set_addresses([], 0.0)
     claims.set_addresses([ADDRESS], 0.0)
@@ -51,7 +51,7 @@ def test_node_periodically_probes_for_conflicts_on_an_ip_address_that_it_holds()
     assert claims.due(151.0) == [OutgoingPacket(PacketKind.PROBE, ADDRESS)]
 
 
-def test_node_immediately_announces_an_ip_address_that_is_assigned_after_startup():
+def test_node_immediately_announces_an_ip_address_on_the_lan_if_it_is_assigned_after_startup():
     claims = AddressClaims()
     claims.set_addresses([], 0.0)
     claims.set_addresses([ADDRESS], 7.0)
@@ -63,7 +63,7 @@ def test_node_immediately_announces_an_ip_address_that_is_assigned_after_startup
     assert claims.due(11.5) == []
 
 
-def test_node_releases_an_ip_address_on_conflict_and_probes_it_again_later():
+def test_node_releases_an_ip_address_that_another_host_uses_and_reclaims_it_when_it_is_free():
     claims = AddressClaims()
     claims.set_addresses([], 0.0)
     claims.set_addresses([ADDRESS], 0.0)
@@ -81,7 +81,7 @@ def test_node_releases_an_ip_address_on_conflict_and_probes_it_again_later():
         st.tuples(st.sampled_from(["add", "drop", "conflict", "time"]), st.integers(0, 100)), max_size=60
     )
 )
-def test_node_eventually_claims_each_assigned_ip_address_and_holds_no_unassigned_address(steps):
+def test_node_eventually_holds_an_ip_address_if_and_only_if_the_address_is_assigned_to_it(steps):
     claims = AddressClaims()
     now = 0.0
     is_desired = False

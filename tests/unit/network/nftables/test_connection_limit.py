@@ -34,7 +34,7 @@ def connect():
 
 @pytest.mark.parametrize(("host", "other_host"), [("127.0.0.1", "127.0.0.2"), ("::1", "fd00:1::1")])
 @pytest.mark.usefixtures("namespace")
-def test_connection_limit_blocks_host_at_limit_but_not_other_hosts(connect, host, other_host):
+def test_per_host_tcp_connection_limit_blocks_only_the_host_that_reached_it(connect, host, other_host):
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     if ":" in other_host:
         subprocess.run(["ip", "address", "add", other_host, "dev", "lo", "nodad"], check=True)

@@ -78,7 +78,7 @@ def test_unused_network_policy_chains_and_sets_are_deleted_from_nftables():
     assert steps(DesiredPolicies(), desired_policies()).count("set peers-app") == 1
 
 
-def test_network_policy_table_counts_the_nftables_rules_and_set_elements_that_it_writes():
+def test_reported_nftables_rule_and_set_element_counts_for_network_policies_are_accurate():
     old = PolicyTable(DesiredPolicies())
     grants = (
         AllowRule(peers=("app", "other"), ports=(HTTP, PortRange(Transport.UDP))),

@@ -51,12 +51,12 @@ def test_node_admission_error_names_the_resource_that_is_insufficient(pod, detai
     assert rejection.message == f"Pod was rejected: Node didn't have enough resource: {details}"
 
 
-def test_admission_ignores_extended_resource_that_node_does_not_list():
+def test_node_admission_ignores_an_extended_resource_that_the_node_does_not_advertise():
     assert check_admission(pod_requesting(**{"example.com/licence": "1"}), node_snapshot()) is None
     assert check_admission(pod_requesting(**{"hugepages-2Mi": "2Mi"}), node_snapshot()) is not None
 
 
-def test_admission_enforces_maximum_pod_count():
+def test_node_admission_enforces_the_maximum_pod_count():
     others = [pod_requesting(name) for name in "bcd"]
     rejection = check_admission(pod_requesting(), node_snapshot(*others))
     assert (rejection.reason, rejection.message.rpartition(": ")[0]) == (
@@ -95,7 +95,7 @@ def pod_with_host_ports(name, *numbers, **fields):
         (pod_with_host_ports("a"), False),
     ],
 )
-def test_admission_rejects_conflicting_host_ports(pod, refused):
+def test_node_admission_rejects_a_pod_with_conflicting_host_ports(pod, refused):
     rejection = check_admission(pod, node_snapshot(pod_with_host_ports("b", 79, 80)))
     assert (rejection.reason if rejection else "") == ("NodePorts" if refused else "")
 
@@ -111,7 +111,7 @@ def test_same_host_port_on_different_host_ips_does_not_conflict():
 
 
 @pytest.mark.parametrize(("tolerations", "refused"), [([], True), ([{"operator": "Exists"}], False)])
-def test_admission_rejects_pod_that_does_not_tolerate_no_execute_taint(tolerations, refused):
+def test_node_admission_rejects_a_pod_that_does_not_tolerate_a_no_execute_taint(tolerations, refused):
     taint = core_v1.Taint(key="broken", effect="NoExecute")
     pod = make_pod({"tolerations": tolerations})
     rejection = check_admission(
@@ -133,7 +133,7 @@ def test_node_admission_does_not_count_finished_pods_or_the_pod_being_admitted()
 
 
 @given(st.lists(st.tuples(st.integers(0, 2000), st.integers(0, 512)), max_size=12))
-def test_admission_never_exceeds_allocatable_resources(pod_requests):
+def test_node_admission_never_admits_pods_beyond_the_allocatable_resources(pod_requests):
     admitted = []
     for number, (cpu, memory) in enumerate(pod_requests):
         pod = pod_requesting(f"p{number}", cpu=f"{cpu}m", memory=f"{memory}Mi")

@@ -41,7 +41,7 @@ SYSTEM = pod("system", priority=2_000_000_000, cpu="1")
         ("3", ["sure", "large"]),
     ],
 )
-def test_preemption_selects_few_victims_and_guaranteed_pods_last(cpu, gone):
+def test_node_preempts_few_pods_for_a_critical_pod_and_chooses_guaranteed_pods_last(cpu, gone):
     critical = pod("critical", priority=2_000_001_000, cpu=cpu)
     snapshot = node_snapshot(BEST_EFFORT, SMALL, LARGE, GUARANTEED)
     found = select_victims(critical, snapshot)
@@ -52,7 +52,7 @@ def test_preemption_selects_few_victims_and_guaranteed_pods_last(cpu, gone):
     )
 
 
-def test_preemption_selects_no_victims_when_resources_cannot_be_freed():
+def test_node_preempts_no_pods_if_it_cannot_free_enough_resources_for_a_critical_pod():
     found = select_victims(pod("critical", priority=2_000_000_000, cpu="4"), node_snapshot(SMALL, SYSTEM))
     assert isinstance(found, TerminationReason)
     assert found.reason == "UnexpectedAdmissionError"

@@ -23,7 +23,7 @@ def test_pod_cgroups_are_removed_in_cgroup_v1_and_v2_and_in_all_qos_classes(tmp_
     assert (tmp_path / "ek/other").is_dir()
 
 
-def test_empty_cgroup_root_disables_cgroup_cleanup(tmp_path):
+def test_pod_cgroup_cleanup_is_disabled_when_the_cgroup_root_is_an_empty_string(tmp_path):
     (tmp_path / "podx").mkdir()
     assert pod_cgroups(tmp_path, "") == {}
     assert remove_cgroup(tmp_path, "")

@@ -138,7 +138,7 @@ async def test_critical_and_static_pods_are_never_evicted(harness, pod_factory):
     assert "EvictionThresholdMet" in harness.reporter.reasons()
 
 
-async def test_memory_pressure_rejects_only_best_effort_pods(harness, pod_factory):
+async def test_node_under_memory_pressure_rejects_only_best_effort_pods(harness, pod_factory):
     harness.start()
     harness.board.set_stats(**LOW_MEMORY)
     await harness.until(lambda: "MemoryPressure" in conditions(harness) if harness.reporter.nodes else False)
@@ -290,7 +290,7 @@ async def test_pod_that_does_not_fit_node_is_rejected_with_reason(
     assert reason in harness.reporter.reasons()
 
 
-async def test_running_pod_skips_admission_after_agent_restart(harness, pod_factory):
+async def test_running_pod_skips_node_admission_after_an_agent_restart(harness, pod_factory):
     spec = {"containers": [{"name": "main", "resources": {"requests": {"cpu": "3"}}}]}
     harness.start()
     for name in ("a",):
@@ -305,7 +305,9 @@ async def test_running_pod_skips_admission_after_agent_restart(harness, pod_fact
     await wait_for_phase(harness, late, "Failed")
 
 
-async def test_admission_waits_for_node_label_that_arrives_after_pod(harness, pod_factory):
+async def test_node_admission_of_a_pod_waits_for_a_selected_node_label_that_arrives_late(
+    harness, pod_factory
+):
     harness.start()
     pod = pod_factory({"nodeSelector": {"disk": "ssd"}})
     harness.put(pod)
@@ -316,7 +318,7 @@ async def test_admission_waits_for_node_label_that_arrives_after_pod(harness, po
     await wait_for_phase(harness, pod, "Running")
 
 
-async def test_deleted_pod_frees_resources_for_admission(harness, pod_factory):
+async def test_deleting_a_pod_frees_its_resources_so_that_the_node_admits_another_pod(harness, pod_factory):
     spec = {"containers": [{"name": "main", "resources": {"requests": {"cpu": "3"}}}]}
     harness.start()
     first, second = (pod_factory(spec, name=name, uid=f"uid-{name}") for name in ("first", "second"))
@@ -415,7 +417,7 @@ async def test_images_on_separate_disk_are_removed_only_when_that_disk_is_low(ha
     assert any("example.org/big:1" in image.info.names for image in harness.machine.images.values()) is stays
 
 
-async def test_admission_uses_node_label_changed_by_administrator(harness, pod_factory):
+async def test_node_admission_uses_a_node_label_changed_by_an_administrator(harness, pod_factory):
     harness.settings = {"labels": {"room": "attic"}}
     harness.start()
     harness.cache.nodes.set(core_v1.Node(metadata=meta_v1.ObjectMeta(name="pi", labels={"room": "cellar"})))

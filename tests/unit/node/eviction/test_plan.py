@@ -69,7 +69,7 @@ def test_eviction_thresholds_have_kubelet_defaults_and_zero_disables_them():
     assert EvictionSettings(hard={"nodefs.available": "0%", "memory.available": "0"}).thresholds() == ()
 
 
-def test_eviction_signals_handle_shared_and_separate_image_disks():
+def test_imagefs_eviction_signal_equals_nodefs_unless_images_are_on_a_separate_disk():
     one = observations(USAGE, memory=4 * GI)
     assert one["imagefs.available"] == one["nodefs.available"] == Observation(16 * GI, 32 * GI)
     assert "pid.available" not in one
@@ -117,7 +117,7 @@ def test_eviction_threshold_stays_met_until_the_minimum_reclaim_is_reached():
     assert observe(EvictionState(), config, memory(250 * MI), 10).met == ()
 
 
-def test_memory_threshold_takes_precedence_over_disk_thresholds():
+def test_eviction_handles_the_memory_threshold_before_the_disk_thresholds():
     config = EvictionSettings()
     observed = observations(replace(USAGE, disk_available=GI, memory_available=MI), memory=4 * GI)
     state = observe(EvictionState(), config, observed, 0)

@@ -105,7 +105,7 @@ async def test_all_kinds_of_containers_and_image_volumes_use_imported_images(har
     assert harness.machine.pulls == []
 
 
-async def test_latest_image_import_is_used_after_restart_without_reloading(harness, put):
+async def test_most_recently_imported_image_is_used_after_an_agent_restart_without_reimporting(harness, put):
     harness.start()
     await import_image(harness, "app:1", b"from docker")
     newest = await import_image(harness, "localhost/app:1", b"from podman")
@@ -128,7 +128,9 @@ async def test_image_archive_changed_while_agent_was_stopped_is_used_at_startup(
 
 
 @pytest.mark.parametrize("lost", ["images", "catalog"])
-async def test_lost_imported_images_or_their_index_are_restored_from_the_image_archives(harness, put, lost):
+async def test_agent_reimports_image_archives_if_the_images_or_the_list_of_imports_are_lost(
+    harness, put, lost
+):
     folder = harness.config().images_dir
     write_archive(folder / "b.tar", "app:1", files={"content": b"old"})
     os.utime(folder / "b.tar", (1, 1))
@@ -155,7 +157,9 @@ async def test_importing_an_image_gives_no_access_to_a_private_image_of_the_same
 
 
 @pytest.mark.attack("pod", "blocks other pods from pulling or using their images")
-async def test_imported_image_and_identical_privately_pulled_image_keep_separate_access_rules(harness, put):
+async def test_importing_an_identical_image_does_not_make_a_private_image_usable_without_credentials(
+    harness, put
+):
     private = "example.org/private:1"
     login = PullLogin(RegistryCredentials("ann", "secret"))
     harness.machine.private[private] = login.credentials
@@ -170,7 +174,7 @@ async def test_imported_image_and_identical_privately_pulled_image_keep_separate
     await harness.until(lambda: waits_for(harness, without_secret) == "ErrImageNeverPull")
 
 
-async def test_image_is_pulled_from_registry_after_its_import_is_removed(harness, put):
+async def test_node_tries_the_registry_for_an_image_after_the_imported_copy_is_removed(harness, put):
     harness.start()
     await import_image(harness, f"{UNREACHABLE}:1")
     await image_id_of(harness, put(f"{UNREACHABLE}:1"))
@@ -181,7 +185,7 @@ async def test_image_is_pulled_from_registry_after_its_import_is_removed(harness
     await harness.until(lambda: waits_for(harness, pod) == "ErrImagePull")
 
 
-async def test_image_gc_removes_only_replaced_version_of_imported_image(harness):
+async def test_image_gc_removes_the_old_version_of_a_reimported_image_and_keeps_the_new_version(harness):
     harness.start()
     await import_image(harness, "app:1", b"old")
     newest = await import_image(harness, "app:1", b"new")

@@ -123,7 +123,9 @@ async def test_damaged_records_of_image_pull_credentials_deny_access_to_cached_i
 
 @pytest.mark.looptime
 @pytest.mark.parametrize("is_pulled", [False, True])
-async def test_preloaded_image_stays_usable_by_all_pods_after_pull(private, pod_factory, is_pulled):
+async def test_preloaded_image_stays_usable_without_credentials_after_a_pod_tries_to_pull_it(
+    private, pod_factory, is_pulled
+):
     harness = private
     harness.machine.add_image(IMAGE)
     harness.start()

@@ -26,11 +26,11 @@ def folder(tmp_path):
     return tmp_path / "desired-state"
 
 
-def test_missing_desired_state_file_loads_as_empty_and_incomplete(folder):
+def test_agent_without_a_file_of_saved_objects_starts_with_an_empty_state_marked_incomplete(folder):
     assert stored(folder) == ({}, False)
 
 
-def test_desired_state_file_persists_updates_and_deletions(folder):
+def test_agent_saves_object_updates_and_deletions_to_its_state_file(folder):
     state_file = DesiredStateFile(folder)
     state_file.append(Record((delta("a"), delta("b"))))
     state_file.append(Record(complete=True))
@@ -49,7 +49,9 @@ def write_two_records(folder):
 
 
 @given(st.data())
-def test_agent_loads_the_old_or_new_desired_state_from_a_truncated_state_file(tmp_path_factory, data):
+def test_agent_loads_its_saved_objects_even_if_the_last_write_to_the_file_was_truncated(
+    tmp_path_factory, data
+):
     folder = tmp_path_factory.mktemp("desired-state")
     path, before = write_two_records(folder)
     size = path.stat().st_size
@@ -63,14 +65,14 @@ def test_agent_loads_the_old_or_new_desired_state_from_a_truncated_state_file(tm
     assert stored(folder)[0].keys() == names.keys() | {"v1/pods/default/c"}
 
 
-def test_desired_state_file_ignores_trailing_zeros_from_power_cut(folder):
+def test_agent_ignores_zeros_that_a_power_cut_left_at_the_end_of_its_state_file(folder):
     path, _ = write_two_records(folder)
     with path.open("ab") as file:
         file.write(bytes(500))
     assert stored(folder) == ({"v1/pods/default/a": "1", "v1/pods/default/b": "1"}, True)
 
 
-def test_corrupt_desired_state_file_is_moved_aside_and_marked_incomplete(folder):
+def test_agent_moves_a_corrupt_file_of_saved_objects_aside_and_marks_its_state_incomplete(folder):
     path, before = write_two_records(folder)
     data = bytearray(path.read_bytes())
     data[before - 3] ^= 0xFF
@@ -81,7 +83,7 @@ def test_corrupt_desired_state_file_is_moved_aside_and_marked_incomplete(folder)
 
 
 @given(st.binary(max_size=300))
-def test_desired_state_file_is_usable_after_loading_arbitrary_bytes(tmp_path_factory, junk):
+def test_agent_can_save_objects_again_after_loading_a_state_file_with_arbitrary_bytes(tmp_path_factory, junk):
     folder = tmp_path_factory.mktemp("desired-state")
     (folder / "objects.log").write_bytes(junk)
     DesiredStateFile(folder).load()
@@ -91,7 +93,7 @@ def test_desired_state_file_is_usable_after_loading_arbitrary_bytes(tmp_path_fac
     assert "v1/pods/default/a" in stored(folder)[0]
 
 
-def test_desired_state_file_compacts_outdated_records(folder):
+def test_agent_compacts_its_state_file_by_dropping_outdated_object_versions(folder):
     state_file = DesiredStateFile(folder)
     state_file.append(Record((delta("keep"),), complete=True))
     for number in range(200):

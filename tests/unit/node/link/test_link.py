@@ -134,7 +134,7 @@ async def test_incomplete_resync_does_not_mark_the_agent_cache_as_synced(hub, ma
     assert not make_link().cache.pods.synced.is_set()
 
 
-async def test_damaged_desired_state_file_is_rebuilt_by_resync(hub, make_link, tmp_path):
+async def test_agent_rebuilds_a_damaged_state_file_by_resyncing_with_the_server(hub, make_link, tmp_path):
     async with running(make_link()):
         await send_snapshot(hub, delta())
     path = tmp_path / "desired-state" / "objects.log"

@@ -7,7 +7,7 @@ from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import MessageKind
 
 
-def test_agent_sends_only_the_newest_queued_report_about_each_subject():
+def test_agent_sends_only_the_newest_of_several_queued_status_updates_for_a_pod():
     outbox = Outbox()
     for number in range(10):
         outbox.put("pod", MessageKind.POD_STATUS, number)
@@ -15,7 +15,7 @@ def test_agent_sends_only_the_newest_queued_report_about_each_subject():
     assert outbox.get("pod").body == 9
 
 
-def test_agent_resends_a_report_with_backoff_until_the_server_confirms_it():
+def test_agent_resends_a_pod_status_with_backoff_until_the_server_acknowledges_it():
     outbox = Outbox()
     outbox.put("pod", MessageKind.POD_STATUS, 1)
     outbox.sent("pod", 1, now=0)
@@ -27,7 +27,7 @@ def test_agent_resends_a_report_with_backoff_until_the_server_confirms_it():
     assert (len(outbox), outbox.next_due()) == (0, None)
 
 
-def test_server_confirmation_of_an_old_status_report_does_not_confirm_the_newer_report():
+def test_acknowledgment_of_an_old_pod_status_does_not_stop_the_agent_from_sending_a_newer_status():
     outbox = Outbox()
     outbox.put("pod", MessageKind.POD_STATUS, "old")
     outbox.sent("pod", 1, now=0)
@@ -61,7 +61,7 @@ def event(message="m", name="a"):
     return NodeEvent("v1/pods", Key("default", name), name, "Warning", "BackOff", message)
 
 
-def test_repeated_events_are_counted_and_reported_periodically():
+def test_agent_counts_repeats_of_a_kubernetes_event_and_delays_sending_them():
     now = [1000.0]
     limiter = EventRateLimit(lambda: now[0])
     report, wait = limiter.count_event(event())
@@ -75,7 +75,7 @@ def test_repeated_events_are_counted_and_reported_periodically():
     assert limiter.count_event(event())[0].count == 1
 
 
-def test_backward_clock_jump_does_not_suppress_events():
+def test_backward_clock_jump_does_not_make_the_agent_hold_back_kubernetes_events():
     now = [100_000.0]
     limiter = EventRateLimit(lambda: now[0])
     limiter.count_event(event())
@@ -84,7 +84,7 @@ def test_backward_clock_jump_does_not_suppress_events():
     assert limiter.count_event(event("m2"))[1] == 0
 
 
-def test_event_rate_limit_applies_per_object():
+def test_kubernetes_events_are_rate_limited_separately_for_each_involved_object():
     limiter = EventRateLimit(lambda: 1000.0)
     results = [limiter.count_event(event(f"m{number}")) for number in range(100)]
     assert sum(h is not None for h in results) == BURST
@@ -92,7 +92,7 @@ def test_event_rate_limit_applies_per_object():
     assert limiter.count_event(event(name="b")) is not None
 
 
-def test_agent_sends_events_with_its_next_status_report_or_after_the_batching_delay():
+def test_agent_sends_kubernetes_events_with_its_next_pod_status_or_after_the_batching_delay():
     outbox = Outbox()
     outbox.put("event", MessageKind.EVENT, 1, due=5.0)
     outbox.put("event", MessageKind.EVENT, 2, due=5.1)

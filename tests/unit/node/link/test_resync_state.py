@@ -48,7 +48,7 @@ def test_each_event_moves_the_resync_state_machine_of_the_agent_to_the_expected_
     assert transition(before, event) is after
 
 
-def test_reply_to_an_earlier_resync_request_does_not_cancel_a_new_resync():
+def test_agent_still_requests_a_needed_resync_when_the_previous_resync_completes():
     state = transition(AWAITING_SNAPSHOT, ResyncEvent.RESYNC_NEEDED)
     state = transition(state, ResyncEvent.SNAPSHOT_COMPLETE)
     assert state is REQUEST_DUE
@@ -59,7 +59,7 @@ def test_reply_to_an_earlier_resync_request_does_not_cancel_a_new_resync():
 @pytest.mark.parametrize(
     ("before", "after", "accept_stale"), [(5, 10, False), (20, 40, False), (40, 60, True), (60, 60, True)]
 )
-def test_agent_accepts_stale_messages_only_after_its_doubling_resync_timeout_reaches_the_maximum(
+def test_agent_accepts_outdated_server_messages_only_after_resync_retries_reach_maximum_backoff(
     before, after, accept_stale
 ):
     assert plan_retry(before) == RetryPlan(timeout_seconds=after, accept_stale=accept_stale)
@@ -72,7 +72,7 @@ def test_agent_resyncs_within_a_server_session_only_after_a_gap_in_message_seque
     assert plan_message(message("a.1"), result, is_first=False, hub_epoch="a.1") == expected
 
 
-def test_new_server_session_makes_a_connected_agent_resync_and_resend_its_reports():
+def test_connected_agent_resyncs_and_resends_its_statuses_when_the_server_starts_a_new_session():
     plan = plan_message(message("a.2"), ReceiveResult.NEW_EPOCH, is_first=False, hub_epoch="a.1")
     assert plan == RESYNC_AND_REPEAT
 
@@ -88,7 +88,7 @@ def test_new_server_session_makes_a_connected_agent_resync_and_resend_its_report
         pytest.param(MessageKind.HELLO, "b.1", RESYNC_AND_REPEAT, id="hello from another hub"),
     ],
 )
-def test_first_server_message_after_connecting_causes_a_resync_only_if_it_is_a_hello_message(
+def test_newly_connected_agent_resyncs_again_only_if_the_server_starts_by_announcing_itself(
     kind, previous_epoch, expected
 ):
     envelope = message("a.1", kind=kind)
@@ -109,7 +109,9 @@ def test_first_server_message_after_connecting_causes_a_resync_only_if_it_is_a_h
         ("b.1", 1, False),
     ],
 )
-def test_agent_treats_a_message_as_stale_if_the_same_server_has_sent_a_later_message(epoch, seq, expected):
+def test_agent_treats_a_message_as_stale_if_it_already_has_a_newer_message_from_that_server(
+    epoch, seq, expected
+):
     position = position_of(message(epoch, seq))
     assert is_stale(position, position_of(message("a.2", 5))) is expected
     assert not is_stale(position, None)

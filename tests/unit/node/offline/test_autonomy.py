@@ -56,7 +56,7 @@ async def test_cron_job_runs_once_per_schedule_while_its_node_disconnects_reboot
     assert sum(each.count for each in await cluster.events("OfflineRun")) >= 2
 
 
-async def test_offline_cron_job_respects_retry_limit_and_pod_security_admission(cluster):
+async def test_cron_job_on_an_offline_node_respects_its_retry_limit_and_pod_security_admission(cluster):
     barn = await cluster.add_board("barn")
     baseline = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "baseline"}}}
     await cluster.client.patch(core.NAMESPACES, Key("", "default"), baseline)
@@ -127,7 +127,7 @@ async def test_node_over_its_daily_data_limit_still_reports_that_events_were_los
     assert [len(await cluster.events(reason)) for reason in ("Thaw", "RecordsLost")] == [0, 1]
 
 
-def test_node_local_api_refers_root_to_a_server_when_it_forbids_a_request():
+def test_read_only_api_on_a_node_tells_the_root_user_to_use_a_server_for_a_forbidden_request():
     authorizer = AuthorizerChain([ReadMostlyAuthorizer()])
     root = User("root", ())
     authorizer.require(root, AccessRequest(verb="list", plural="pods"))

@@ -36,7 +36,7 @@ async def test_offline_node_keeps_its_pods_while_temporary_replacement_runs_else
     assert (cluster.ready(), barn.running(), house.running()) == (["barn"] * 4, before, set())
 
 
-async def test_fenced_pod_on_offline_node_stops_before_replacement_starts(cluster):
+async def test_offline_node_stops_a_pod_that_uses_fencing_before_another_node_starts_its_replacement(cluster):
     barn = await cluster.add_board("barn")
     await cluster.deploy("db", apps.STATEFUL_SETS, cut_off="stop")
     house = await cluster.add_board("house")
@@ -134,7 +134,9 @@ async def test_pods_start_in_priority_order_after_boot(cluster):
     ("operator", "terms", "pinned"),
     [("In", [["a"]], "a"), ("In", [["a", "b"]], ""), ("In", [["a"], ["b"]], ""), ("NotIn", [["a"]], "")],
 )
-async def test_affinity_to_exactly_one_node_pins_pod(operator, terms, pinned):
+async def test_pod_counts_as_pinned_only_if_its_required_node_affinity_names_exactly_one_node(
+    operator, terms, pinned
+):
     terms = [
         {"matchExpressions": [{"key": HOSTNAME, "operator": operator, "values": each}]} for each in terms
     ]

@@ -42,7 +42,9 @@ async def test_one_namespace_cannot_fill_the_agent_cache_with_service_metadata_o
 
 
 @pytest.mark.parametrize(("state", "reboots"), [("R", False), ("Z", False), ("D", True)])
-def test_fencing_reboots_node_only_for_process_in_uninterruptible_sleep(tmp_path, state, reboots):
+def test_pod_fencing_reboots_the_node_only_if_a_pod_process_is_in_uninterruptible_sleep(
+    tmp_path, state, reboots
+):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         (folder := tmp_path / str(process.pid)).mkdir()
         (folder / "cgroup").write_text("0::/kubepods/podu/libpod-1\n")

@@ -313,7 +313,7 @@ DOUBLING = [{"name": "A", "value": "$(A)$(A)"}] * 5
                     }
                 ]
             },
-            "the environment has more than 6 MiB",
+            "the container's environment has more than 6 MiB",
         ),
         (
             {
@@ -321,7 +321,7 @@ DOUBLING = [{"name": "A", "value": "$(A)$(A)"}] * 5
                     {"name": "main", "env": [{"name": "A", "value": "x" * 100_000}], "args": ["$(A)"] * 70}
                 ]
             },
-            "the arguments expand to more than 6 MiB",
+            "the container's arguments expand to more than 6 MiB",
         ),
     ],
 )
@@ -475,7 +475,7 @@ async def test_pull_backoff_and_success_record_kubelet_compatible_events(harness
 
 
 @pytest.mark.parametrize("unreachable", [True, False])
-async def test_existing_pod_restarts_with_cached_image_only_if_registry_is_unreachable(
+async def test_running_pod_falls_back_to_its_cached_image_on_restart_only_if_the_registry_is_unreachable(
     harness, pod_factory, unreachable
 ):
     main = {
@@ -586,7 +586,9 @@ async def test_host_pid_ipc_and_network_use_host_namespaces(harness, pod_factory
     assert {name: getattr(spec_of(harness), name) for name in expected} == expected
 
 
-async def test_share_process_namespace_joins_pid_namespace_of_first_container(harness, pod_factory):
+async def test_containers_join_the_pid_namespace_of_the_first_container_if_share_process_namespace_is_set(
+    harness, pod_factory
+):
     await run_pod(
         harness,
         pod_factory({"shareProcessNamespace": True, "containers": [{"name": "one"}, {"name": "two"}]}),

@@ -136,7 +136,7 @@ def test_next_actions_for_a_pod_are_derived_from_its_observed_state(
     assert list(plan_pod(pod_factory({"restartPolicy": policy}), *containers, state=memory).steps) == steps
 
 
-def test_init_containers_and_sidecars_are_scheduled_to_run_again_after_a_reboot(pod_factory):
+def test_init_containers_and_sidecars_run_again_in_order_after_a_node_reboot(pod_factory):
     probe = {"exec": {"command": ["true"]}}
     inits = [{"name": "init"}, {"name": "vpn", "restartPolicy": "Always", "startupProbe": probe}]
     pod = pod_factory({"initContainers": inits})
@@ -260,7 +260,9 @@ def test_deleted_pod_gets_terminal_phase(pod_factory, found, phase, ran):
     ("image", "memory", "steps"),
     [("fake/sleep", "1Mi", []), ("fake/other", "1Mi", RESTART), ("fake/sleep", "2Mi", RESTART)],
 )
-def test_image_or_resource_change_skips_restart_backoff(pod_factory, image, memory, steps):
+def test_changing_the_image_or_resources_of_a_crashed_container_skips_its_restart_backoff(
+    pod_factory, image, memory, steps
+):
     pod = pod_factory(
         {"containers": [{"name": "main", "image": image, "resources": {"limits": {"memory": memory}}}]}
     )

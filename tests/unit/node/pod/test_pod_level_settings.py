@@ -113,7 +113,7 @@ async def test_a_running_init_container_is_resized(harness, pod_factory):
     assert spec_of(harness).limits.memory == 256 << 20
 
 
-async def test_an_overridden_hostname_gets_no_domain(harness, pod_factory):
+async def test_pod_with_hostname_override_gets_no_domain_suffix_in_its_hosts_file(harness, pod_factory):
     await running(harness, pod_factory({"hostnameOverride": "a" * 64, "subdomain": "t"}))
     (hosts,) = (mount.source for mount in spec_of(harness).mounts if mount.target == "/etc/hosts")
     assert (

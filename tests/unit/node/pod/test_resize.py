@@ -37,7 +37,7 @@ async def test_container_status_reports_actual_and_allocated_resources(harness, 
     assert condition(harness, "PodResizePending") is None
 
 
-async def test_resize_updates_limits_without_restarting_container(harness, sized):
+async def test_pod_resize_updates_limits_without_restarting_the_container(harness, sized):
     await running(harness, sized())
     (before,) = harness.containers()
     harness.put(sized(LARGE, 2))
@@ -63,7 +63,7 @@ async def test_resize_updates_limits_without_restarting_container(harness, sized
     assert "ResizeStarted" in messages
 
 
-async def test_resize_restarts_container_only_when_resize_policy_requires_it(harness, sized):
+async def test_pod_resize_restarts_a_container_only_when_its_resize_policy_requires_it(harness, sized):
     policy = [
         {"resourceName": "memory", "restartPolicy": "RestartContainer"},
         {"resourceName": "cpu", "restartPolicy": "NotRequired"},
@@ -157,7 +157,7 @@ async def test_pod_resize_is_deferred_until_the_node_has_free_resources(harness,
     await harness.until(lambda: reported_resources(harness) == desired, seconds=60)
 
 
-async def test_resize_does_not_lower_memory_limit_below_current_usage(harness, sized):
+async def test_pod_resize_does_not_lower_the_memory_limit_below_current_usage(harness, sized):
     await running(harness, sized())
     tiny = {"requests": {"cpu": "100m", "memory": "1Mi"}, "limits": {"cpu": "500m", "memory": "1Mi"}}
     harness.put(sized(tiny, 2))
@@ -180,7 +180,7 @@ async def test_pod_resize_is_retried_after_a_container_runtime_error(harness, si
     await harness.until(lambda: reported_resources(harness) == LARGE, seconds=60)
 
 
-async def test_granted_pod_resize_survives_a_power_cut(harness, sized):
+async def test_applied_pod_resize_survives_a_power_cut(harness, sized):
     await running(harness, sized())
     harness.put(sized(LARGE, 2))
     await harness.until(lambda: reported_resources(harness) == LARGE)

@@ -144,7 +144,7 @@ def test_image_id_prefers_digest_of_matching_repository(image, digests, expected
         ("registry.lan.evil/x", []),
     ],
 )
-def test_pull_credentials_match_registry_and_longest_path_first(image, users):
+def test_image_pull_credentials_for_a_registry_are_ordered_by_longest_matching_path(image, users):
     auths = {
         "https://registry.lan": {"username": "all", "password": "1"},
         "registry.lan/team": {"auth": base64.b64encode(b"team:2").decode()},
@@ -163,7 +163,7 @@ def test_allocatable_is_capacity_minus_reserved_resources():
 
 
 @pytest.mark.parametrize(("cpu_request", "expected"), [("1", "Guaranteed"), ("0", "Burstable")])
-def test_a_request_of_zero_does_not_default_to_the_limit_in_the_qos_class(cpu_request, expected):
+def test_qos_class_calculation_does_not_replace_a_cpu_request_of_zero_with_the_limit(cpu_request, expected):
     resources = core_v1.ResourceRequirements(
         requests={"cpu": cpu_request, "memory": "1Gi"}, limits={"cpu": "1", "memory": "1Gi"}
     )

@@ -97,7 +97,10 @@ async def probe(port, service=""):
         (
             reply_with_body(b"\x0a\x01x"),
             False,
-            f"{FAILED} Unavailable desc = not a HealthCheckResponse: wrong wire type",
+            (
+                f"{FAILED} Unavailable desc = not a HealthCheckResponse: "
+                "a protobuf field has the wrong wire type"
+            ),
         ),
         (
             reply_with_trailers(("grpc-status", "12"), ("grpc-message", "unknown service")),
@@ -112,7 +115,11 @@ async def probe(port, service=""):
             False,
             f"{FAILED} Unavailable desc = busy",
         ),
-        (reply_with_trailers(), False, f"{FAILED} Unknown desc = the stream ended without a status"),
+        (
+            reply_with_trailers(),
+            False,
+            f"{FAILED} Unknown desc = the gRPC response stream ended without a status",
+        ),
         (
             lambda c, s: c.reset_stream(s, 7),
             False,
@@ -160,7 +167,7 @@ async def test_grpc_probe_fails_on_oversized_response():
 
     async with serving(health_server([], reply)) as port:
         found = await probe(port)
-    assert found.output == f"{FAILED} Unavailable desc = the peer sent too much data"
+    assert found.output == f"{FAILED} Unavailable desc = the peer sent too much data on the gRPC connection"
 
 
 async def test_grpc_probe_reports_connection_refused():

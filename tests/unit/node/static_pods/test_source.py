@@ -155,7 +155,7 @@ async def test_changing_a_static_pod_manifest_starts_the_new_pod_only_after_the_
 
 
 @pytest_looptime
-async def test_invalid_manifest_is_reported_and_other_static_pods_run(harness):
+async def test_invalid_static_pod_manifest_is_reported_in_an_event_and_other_static_pods_still_run(harness):
     write(harness, "bad.yaml", "kind: [")
     write(harness, "web.yaml")
     write(harness, "twin.yaml")
@@ -178,7 +178,7 @@ async def test_invalid_manifest_is_reported_and_other_static_pods_run(harness):
 
 
 @pytest_looptime
-async def test_mirror_pod_is_requested_and_receives_static_pod_status(harness):
+async def test_agent_requests_a_mirror_pod_and_reports_the_static_pod_status_on_it(harness):
     write(harness, "web.yaml")
     harness.start()
     await harness.until(lambda: harness.reporter.mirrors)
@@ -227,7 +227,7 @@ async def test_mirror_pod_is_deleted_when_manifest_is_removed(harness):
 
 
 @pytest_looptime
-async def test_static_pod_source_ignores_hidden_files_directories_and_fifos(harness):
+async def test_static_pod_source_ignores_directories_fifos_and_hidden_files(harness):
     write(harness, ".web.yaml.swp")
     (harness.folder / "manifests" / "more").mkdir()
     os.mkfifo(harness.folder / "manifests" / "pipe")
@@ -238,7 +238,7 @@ async def test_static_pod_source_ignores_hidden_files_directories_and_fifos(harn
 
 
 @pytest_looptime
-async def test_api_pod_with_static_pod_annotations_gets_no_special_treatment(harness, pod_factory):
+async def test_regular_pod_with_static_pod_annotations_is_not_treated_as_a_static_pod(harness, pod_factory):
     harness.start()
     pod = pod_factory(
         {"containers": [{"name": "main", "resources": {"requests": {"cpu": "64"}}}]},

@@ -144,7 +144,7 @@ def start(harness, pi):
     )
 
 
-async def test_under_voltage_is_reported_as_condition_events_and_metric(harness, pi):
+async def test_under_voltage_is_reported_in_a_node_condition_in_events_and_in_a_metric(harness, pi):
     def voltage():
         return [
             (each.status, each.message)

@@ -65,7 +65,7 @@ async def test_local_path_volume_directory_is_created_writable_for_all_users(tmp
 
 @pytest.mark.attack("user", "reads pods' files from a local account on a node")
 @pytest.mark.parametrize(("sibling", "mode"), [("pvc-1_a_b", 0o700), ("photos", 0o755)])
-async def test_volume_parent_directory_is_made_private_only_if_it_holds_only_volumes(
+async def test_parent_directory_of_local_volumes_is_made_private_only_if_it_contains_nothing_else(
     tmp_path, pod_factory, sibling, mode
 ):
     disk = tmp_path / "ssd"
@@ -118,7 +118,7 @@ async def test_persistent_volume_claim_that_cannot_be_mounted_raises_a_descripti
 
 
 @pytest.mark.parametrize("path", ["/data/other", "/data/pv1", "/", "storage/pv1_x", "/data/pv10_default_web"])
-def test_volume_reclaimer_ignores_paths_not_provisioned_for_volume(path):
+def test_volume_cleanup_ignores_directories_that_were_not_provisioned_for_the_persistent_volume(path):
     assert directory_of(volume(local_path(path))) is None
     assert directory_of(volume({"local": {"path": "/data/pv1_default_web"}})) is None
 
@@ -149,7 +149,9 @@ DELETING = {"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [LOCAL_PA
 
 
 @pytest.mark.parametrize("present", [True, False])
-async def test_a_released_volume_is_removed_and_reported(tmp_path, present):
+async def test_node_deletes_the_directory_of_a_released_persistent_volume_and_reports_the_deletion(
+    tmp_path, present
+):
     folder = tmp_path / "pv1_default_web"
     if present:
         folder.mkdir()

@@ -144,7 +144,7 @@ async def test_invalid_volume_raises_mount_setup_error(manager, pod_factory, vol
     assert message in str(caught.value)
 
 
-async def test_empty_dir_keeps_contents_across_setup_until_removed(manager, config, pod_factory):
+async def test_empty_dir_volume_keeps_its_contents_when_it_is_set_up_again(manager, config, pod_factory):
     pod = pod_factory(
         {"securityContext": {"fsGroup": os.getgid()}, "volumes": [{"name": "v", "emptyDir": {}}]}
     )
@@ -399,7 +399,7 @@ async def test_volume_refresh_does_not_update_hosts_file_timestamps(manager, con
     assert (hosts.stat().st_atime, hosts.stat().st_mtime) == (1, 1)
 
 
-def test_atomic_volume_write_removes_old_files(tmp_path):
+def test_atomic_volume_update_removes_the_files_of_the_previous_version(tmp_path):
     assert write_files(tmp_path / "v", {"a": VolumeFile(b"1"), "d/x": VolumeFile(b"2")})
     assert write_files(tmp_path / "v", {"a": VolumeFile(b"3")})
     assert visible_files(tmp_path / "v") == {"a": ("3", 0o644)}
@@ -460,7 +460,9 @@ def test_resolv_conf_follows_dns_policy_and_dns_config(config, pod_factory, spec
     assert etc.resolv_conf(pod_factory(spec), config, NODE_RESOLV_CONF) == expected
 
 
-def test_hosts_file_contains_pod_name_aliases_or_node_entries(config, pod_factory):
+def test_pod_hosts_file_has_the_hostname_and_host_aliases_or_copies_the_node_file_on_host_network(
+    config, pod_factory
+):
     pod = pod_factory(
         {"hostname": "db-0", "subdomain": "db", "hostAliases": [{"ip": "1.2.3.4", "hostnames": ["a", "b"]}]}
     )

@@ -211,7 +211,9 @@ def test_board_prepare_writes_nothing_if_the_install_bundle_does_not_fit_on_the_
     assert "the partition has 0 MiB free" in result.stderr
 
 
-def test_repeated_board_prepare_refuses_to_drop_earlier_join_ssh_and_wifi_settings(tmp_path, prepare, flags):
+def test_second_board_prepare_command_refuses_to_discard_settings_written_by_the_first_run(
+    tmp_path, prepare, flags
+):
     boot = flash(tmp_path / "boot", "pi-os-12")
     prepare(boot, *flags, "--role", "both")
     before = contents(boot)
@@ -237,7 +239,9 @@ def test_board_prepare_requires_a_join_token_or_insecure_join(tmp_path, prepare,
     ("args", "installer_arguments"),
     [([], ""), (["--insecure-join"], "agent --no-start --insecure-join")],
 )
-def test_the_first_boot_starts_an_agent_only_on_request(tmp_path, prepare, args, installer_arguments):
+def test_prepared_sd_card_starts_an_agent_at_first_boot_only_if_configured_to(
+    tmp_path, prepare, args, installer_arguments
+):
     boot = flash(tmp_path / "boot", "pi-os-13")
     prepare(boot, *args)
     own = boot / "edgekube"

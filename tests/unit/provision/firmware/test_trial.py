@@ -71,7 +71,9 @@ class Board:
     [("good", "good", 0), ("panics", OLD_KERNEL, 1), ("dead agent", OLD_KERNEL, 1)],
     ids=["good", "panics", "dead"],
 )
-def test_trial_boot_ends_on_a_working_kernel_after_a_power_cut_at_any_step(tmp_path, kernel, ends_on, code):
+def test_board_that_tries_a_new_kernel_boots_a_working_kernel_after_a_power_cut_at_any_step(
+    tmp_path, kernel, ends_on, code
+):
     staged = Board(tmp_path / "staged")
     staged.stage(kernel)
     assert staged.call("--status") == 3
@@ -87,7 +89,7 @@ def test_trial_boot_ends_on_a_working_kernel_after_a_power_cut_at_any_step(tmp_p
             break
 
 
-def test_repeated_trial_boots_keep_the_last_good_kernel_when_apt_replaces_the_kernel(tmp_path):
+def test_board_falls_back_to_the_last_good_kernel_across_several_kernel_upgrades(tmp_path):
     board = Board(tmp_path)
     flashed = contents(board.boot)
     for kernel, ends_on in [
@@ -129,7 +131,7 @@ def test_canceled_or_damaged_trial_of_a_new_kernel_is_never_booted(tmp_path, end
         ("pi-os-12", {"new/kernel8.img": "x", "proc/cmdline": "edgekube.trial=slot-a"}, "running a trial"),
     ],
 )
-def test_rejected_request_for_a_trial_boot_changes_no_files(tmp_path, system, files, message):
+def test_board_try_command_changes_no_boot_files_when_it_fails_validation(tmp_path, system, files, message):
     board = Board(tmp_path, system)
     before = contents(write_files(tmp_path, files))
     with pytest.raises(EdgekubeError, match=message):

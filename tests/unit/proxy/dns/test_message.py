@@ -96,7 +96,7 @@ def test_dns_query_parser_rejects_responses_and_messages_that_are_too_short(data
 
 
 @pytest.mark.attack("pod", "blocks the agent with input that is slow to process")
-def test_dns_query_with_too_many_records_or_pointers_gets_formerr():
+def test_dns_query_with_too_many_records_or_compression_pointers_gets_a_format_error():
     """Thousands of records, each with a long chain of pointers, would block the agent for seconds."""
 
     def code(*, records, pointers):

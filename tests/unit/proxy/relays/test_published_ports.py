@@ -56,7 +56,7 @@ def test_a_load_balancer_without_node_ports_is_reached_at_its_cluster_ip():
     assert plan([service({"port": 80}, status=HAS_ADDRESS)]) == {("TCP", 80): [("10.96.0.7", 80)]}
 
 
-def test_ingress_publishes_only_the_ports_it_serves():
+def test_ingress_ports_80_and_443_are_published_on_the_host_only_when_they_are_served():
     assert plan(ingresses=[ingress()]) == {}
     assert plan(ingresses=[ingress(status=HAS_ADDRESS)]).keys() == {("TCP", 80)}
     assert plan(ingresses=[ingress(status=HAS_ADDRESS, tls=[{}])]).keys() == {("TCP", 80), ("TCP", 443)}

@@ -74,7 +74,9 @@ async def test_tcp_relay_closes_client_connection_when_upstream_refuses():
 
 
 @pytest.mark.parametrize(("max_clients", "expected_sockets"), [(2, 2), (1, 3)])
-async def test_udp_relay_returns_each_reply_to_its_client_and_limits_clients(max_clients, expected_sockets):
+async def test_udp_relay_returns_each_reply_to_the_right_client_within_its_client_limit(
+    max_clients, expected_sockets
+):
     loop = asyncio.get_running_loop()
     with (
         bound_socket(socket.SOCK_DGRAM) as server,

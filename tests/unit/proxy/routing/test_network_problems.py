@@ -62,7 +62,9 @@ def sub(name: str, *rules: Rule) -> Chain:
         ([forward(Rule((), Verdict.JUMP, "loop")), sub("loop", Rule((), Verdict.JUMP, "loop"))], False),
     ],
 )
-def test_firewall_chain_is_reported_only_if_it_certainly_drops_pod_traffic(chains, stopped):
+def test_firewall_chain_of_another_program_is_reported_only_if_it_certainly_drops_pod_traffic(
+    chains, stopped
+):
     assert bool(find_blocking_chains(chains, PACKETS)) is stopped
 
 
@@ -122,7 +124,7 @@ async def test_full_conntrack_table_is_reported_once_until_usage_drops():
 
 
 @pytest.mark.looptime
-async def test_blocking_firewall_chain_is_reported_once_and_again_when_it_returns():
+async def test_firewall_chain_that_drops_pod_traffic_is_reported_once_each_time_it_appears():
     foreign = MemoryForeignRules()
     async with running(MemoryServiceRules(), foreign) as recorder:
         for chains, event_count in (((), 0), ([forward()], 1), ([forward()], 1), ((), 1), ([forward()], 2)):

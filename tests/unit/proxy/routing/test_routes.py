@@ -53,7 +53,7 @@ def test_routing_peers_are_the_other_nodes_that_have_a_valid_address_and_pod_cid
     assert (plan.own, plan.conflicts) == ("10.0.0.1", ())
 
 
-def test_dual_stack_peer_has_both_pod_cidrs():
+def test_routing_information_for_a_dual_stack_node_includes_its_ipv4_and_ipv6_pod_cidrs():
     both = core_v1.Node(
         metadata=meta_v1.ObjectMeta(name="both"),
         spec=core_v1.NodeSpec(pod_cidr="10.244.2.0/24", pod_cidrs=("10.244.2.0/24", "fd00:244:0:2::/64")),
@@ -200,7 +200,7 @@ async def test_pod_cidr_conflict_is_reported_once_and_cleared_when_resolved():
         assert conflicts[1:] == [""]
 
 
-def test_node_probes_routes_to_other_nodes_while_its_own_ip_address_is_unknown():
+def test_node_without_a_known_ip_address_probes_whether_other_nodes_are_on_its_lan():
     meta = msgspec.structs.replace(
         REMOTE_NODE.metadata, labels={PROBES_LABEL: "true"}, annotations={PROBE_KEY_ANNOTATION: "key"}
     )

@@ -118,7 +118,7 @@ class TestLoop:
             await asyncio.sleep(1)
             assert rules.rules[PORT].backends[0].address == "10.244.1.9"
 
-    async def test_pods_without_host_ports_cause_no_rule_updates(self):
+    async def test_pods_without_host_ports_cause_no_updates_of_service_proxy_rules(self):
         cache = ClusterCache()
         rules = MemoryServiceRules()
         async with running(cache, rules, MemoryPodNetwork("10.244.1.0/28")) as network:

@@ -79,7 +79,7 @@ def test_endpoints_from_several_slices_are_merged_without_duplicates():
     assert backends(endpoint_slices) == (Backend("10.244.2.5", 8080), Backend("10.244.2.6", 8080))
 
 
-def test_services_without_a_cluster_ip_have_no_rules():
+def test_services_without_a_cluster_ip_get_no_forwarding_rules():
     for spec in (
         {"cluster_ip": "None"},
         {"cluster_ip": ""},
@@ -88,7 +88,7 @@ def test_services_without_a_cluster_ip_have_no_rules():
         assert plan_service(service(**spec), slices(endpoint("10.244.2.5")), NODE_CONTEXT) == {}
 
 
-def test_service_with_headless_label_has_no_rules():
+def test_service_with_the_headless_label_gets_no_forwarding_rules():
     labeled = meta_v1.ObjectMeta(labels={"service.kubernetes.io/headless": ""})
     headless = core_v1.Service(metadata=labeled, spec=service().spec)
     assert plan_service(headless, slices(endpoint("10.244.2.5")), NODE_CONTEXT) == {}
@@ -268,7 +268,7 @@ def test_topology_hints_of_not_ready_endpoints_are_ignored():
     assert rules[CLUSTER_IP].backends == (REMOTE_BACKEND,)
 
 
-def test_balance_annotation_enables_random_backend_selection():
+def test_service_annotated_with_balance_random_selects_its_endpoints_at_random():
     meta = meta_v1.ObjectMeta(namespace="a", name="web", annotations={"edgekube.io/balance": "random"})
     annotated = msgspec.structs.replace(service(), metadata=meta)
     assert plan_service(annotated, (), NODE_CONTEXT)[CLUSTER_IP].random
@@ -354,7 +354,7 @@ def test_dual_stack_service_has_separate_backends_per_ip_family():
     )
 
 
-def test_single_stack_service_has_no_rules_for_other_ip_family():
+def test_single_stack_service_gets_no_forwarding_rules_for_the_other_ip_family():
     both = (*slices(endpoint("10.244.2.5")), *slices6(endpoint("fd00:2::5")))
     outer = {"type": "LoadBalancer", "external_ips": ("192.0.2.7", "2001:db8::7")}
     ports = (core_v1.ServicePort(name="http", port=80, node_port=30080),)

@@ -90,7 +90,7 @@ class TestServiceProxy:
             await asyncio.sleep(1)
             assert {frontend.address for frontend in rules.rules} == {item.spec.cluster_ip for item in plain}
 
-    async def test_pod_with_malformed_host_port_does_not_block_other_rules(self):
+    async def test_pod_with_a_malformed_host_port_does_not_block_the_forwarding_rules_of_other_pods(self):
         cache = synced_cache()
         rules = MemoryServiceRules()
         for name, protocol in (("odd", ["TCP"]), ("plain", "TCP")):
@@ -247,7 +247,7 @@ class TestServiceProxy:
             await asyncio.sleep(5)
             assert list(rules.rules) == [WEB]
 
-    async def test_service_proxy_keeps_pending_changes_when_integrity_check_fails(self):
+    async def test_service_proxy_still_applies_endpoint_changes_when_verifying_its_rules_fails(self):
         class UncheckableRules(MemoryServiceRules):
             failures = 2
 

@@ -97,7 +97,7 @@ async def http_get(port, path):
             return int(head.split()[1]), body
 
 
-async def test_proxy_health_is_served_over_http_and_unhealthy_proxy_fails_service_checks():
+async def test_service_health_check_over_http_fails_when_the_service_proxy_is_unhealthy():
     ports = [free_port(), free_port()]
     case = HealthFixture()
     web = Key("a", "web")

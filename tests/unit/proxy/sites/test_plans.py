@@ -37,13 +37,13 @@ def exchange(a, other, *, now=0.0, seen_as=ADDRESS_A):
     return answers
 
 
-def test_when_two_nodes_share_an_ip_only_the_node_that_answers_probes_counts_as_on_the_lan():
+def test_of_two_nodes_with_the_same_ip_only_the_node_that_replies_is_a_lan_neighbor():
     a = table("a")
     exchange(a, table("b"))
     assert a.remote_nodes == {"far"}
 
 
-def test_lan_reachability_probe_rejects_wrong_keys_echoes_replays_and_nat():
+def test_lan_neighbor_detection_rejects_forged_reflected_replayed_and_nat_translated_replies():
     a = table("a")
     (recorded,) = exchange(table("a"), table("b"))
     exchange(a, table("b", key="guessed"))
@@ -55,7 +55,7 @@ def test_lan_reachability_probe_rejects_wrong_keys_echoes_replays_and_nat():
 
 
 @pytest.mark.parametrize("seconds", [LOST_SECONDS, VERIFY_SECONDS])
-def test_existing_direct_route_to_another_node_is_kept_until_reachability_probes_time_out(seconds):
+def test_existing_lan_route_to_another_node_is_kept_until_reachability_probes_time_out(seconds):
     a = table("a", routed={"10.244.2.0/24"})
     a.verify(["b"] if seconds == VERIFY_SECONDS else [], 0)
     for now in range(int(seconds)):
@@ -65,7 +65,7 @@ def test_existing_direct_route_to_another_node_is_kept_until_reachability_probes
     assert "b" in a.remote_nodes
 
 
-def test_node_outside_the_lan_gets_only_three_routed_reachability_probes():
+def test_lan_neighbor_detection_sends_only_three_probes_through_the_router_to_a_remote_node():
     a = table("a")
     assert sum(probe.is_routed for now in range(0, 86400, 60) for probe in a.probes(now)) == 2 * 3
 

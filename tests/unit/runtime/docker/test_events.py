@@ -11,7 +11,7 @@ from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.docker import open_runtime
 
 
-async def test_docker_inspects_exited_container_only_for_exit_code_137(tmp_path):
+async def test_docker_backend_inspects_an_exited_container_only_if_its_exit_code_is_137(tmp_path):
     requested_paths = []
     exit_events = "".join(
         json.dumps({"Action": "die", "Actor": {"ID": f"c{code}", "Attributes": {"exitCode": str(code)}}})

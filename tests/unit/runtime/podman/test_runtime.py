@@ -102,7 +102,7 @@ async def test_updated_container_limits_are_applied_to_cgroup(node):
         assert {name: (root / name).read_text().strip() for name in expected} == expected
 
 
-async def test_initialized_container_can_be_started_by_new_runtime_client(node):
+async def test_container_initialized_by_podman_init_can_be_started_after_reconnecting_to_podman(node):
     container = await node.runtime.containers.create(node.spec(*SLEEP))
     node.machine.podman("init", container)
     reopened = open_runtime(node.machine.paths.url)

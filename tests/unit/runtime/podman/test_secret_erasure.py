@@ -6,7 +6,7 @@ from contextlib import closing
 from edgekube.runtime.podman.secret_erasure import erase_bolt, erase_sqlite
 
 
-def test_erasing_a_sqlite_database_removes_deleted_data_from_its_file(tmp_path):
+def test_scrubbing_the_podman_sqlite_database_removes_deleted_rows_from_its_file(tmp_path):
     path = tmp_path / "db.sql"
     with closing(sqlite3.connect(path)) as podman:
         podman.execute("PRAGMA secure_delete = OFF")
@@ -23,7 +23,7 @@ def test_erasing_a_sqlite_database_removes_deleted_data_from_its_file(tmp_path):
     assert erase_sqlite(path) == 0, "a database without free pages must not be rewritten"
 
 
-def test_erasing_a_bolt_database_leaves_a_file_of_another_format_unchanged(tmp_path):
+def test_scrubbing_deleted_podman_data_leaves_a_file_that_is_not_a_bolt_database_unchanged(tmp_path):
     for content in (b"", b"x" * 100, bytes(range(256)) * 64):
         (tmp_path / "bolt_state.db").write_bytes(content)
         assert erase_bolt(tmp_path / "bolt_state.db") == 0

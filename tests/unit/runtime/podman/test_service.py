@@ -9,7 +9,7 @@ from edgekube.runtime.podman.service import PodmanService, ServicePaths
 
 
 @pytest.mark.looptime
-async def test_wait_for_podman_service_times_out_after_more_than_one_minute(tmp_path):
+async def test_wait_for_the_podman_service_lasts_at_least_one_minute_before_it_fails(tmp_path):
     started_at = asyncio.get_running_loop().time()
     with pytest.raises(RuntimeUnavailable):
         await PodmanService(ServicePaths(tmp_path, tmp_path)).ready()

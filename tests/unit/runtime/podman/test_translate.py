@@ -154,7 +154,7 @@ def test_podman_list_and_inspect_states_map_to_same_container_phase(state, phase
     assert (info.phase, info.exit_code) == (phase, 3 if phase is ContainerPhase.EXITED else 0)
 
 
-def test_image_with_wildcard_env_or_runtime_annotation_is_marked_unsafe():
+def test_image_is_marked_unsafe_if_it_has_a_wildcard_env_variable_or_an_oci_runtime_annotation():
     plain = {
         "Id": "1",
         "Size": 1,

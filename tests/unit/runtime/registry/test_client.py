@@ -120,7 +120,7 @@ async def manifest(relay):
         writer.close()
 
 
-async def test_manifest_request_is_retried_after_lost_or_503_response(tmp_path):
+async def test_image_manifest_request_is_retried_after_a_lost_response_or_http_503(tmp_path):
     async with FakeDockerHub() as hub:
         upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True), None)
         hub.failures = [b"", b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n"]
@@ -130,7 +130,9 @@ async def test_manifest_request_is_retried_after_lost_or_503_response(tmp_path):
         assert not relay.connection_error
 
 
-async def test_unresponsive_registry_is_not_retried_after_manifest_deadline(tmp_path, monkeypatch):
+async def test_unresponsive_registry_is_not_retried_after_the_time_limit_for_fetching_a_manifest(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr("edgekube.runtime.registry.client.CONNECT_TIMEOUT_SECONDS", 1.0)
     monkeypatch.setattr("edgekube.runtime.registry.pull_through.MANIFEST_DEADLINE_SECONDS", 0.1)
     # Loading the system's CA certificates may take longer than these timeouts.

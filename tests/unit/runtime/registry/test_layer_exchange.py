@@ -66,7 +66,7 @@ async def test_only_one_of_several_concurrent_nodes_fetches_layer_from_registry(
     assert await pull(late) == "neighbor"
 
 
-async def test_knowing_layer_digest_does_not_grant_access_to_shared_layer(nodes):
+async def test_knowing_the_digest_of_an_image_layer_is_not_enough_to_download_it_from_another_node(nodes):
     await pull(nodes[0])
     for repository, manifest in (("thief/own", MANIFEST), ("shop/private", MANIFEST + b" ")):
         assert await pull(nodes[1], tickets_of(repository, manifest)[DIGEST]) == "registry"

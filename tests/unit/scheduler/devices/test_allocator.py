@@ -61,7 +61,7 @@ def allocate(request_specs, constraints=(), *, devices, taken=(), **pool):
         ([device_request('colour == "red"')], [], "", None),
     ],
 )
-def test_device_allocator_honors_selectors_modes_counts_and_constraints(
+def test_device_allocator_honors_selectors_allocation_modes_device_counts_and_constraints(
     request_specs, constraints, taken, expected
 ):
     devices = [device("a", "csi"), device("b", "usb"), device("c", "usb")]
@@ -145,7 +145,7 @@ def test_device_partitions_consume_shared_counters_of_their_pool():
     assert allocate([device_request()], devices=devices, sharedCounters=chip, taken={"left"}) == "r0=right"
 
 
-def test_device_allocator_skips_untolerated_devices_and_incomplete_pools():
+def test_device_allocator_skips_devices_with_untolerated_taints_or_in_incomplete_pools():
     devices = [device("a", taints=[{"key": "hot", "effect": "NoSchedule"}]), device("b")]
     assert (
         allocate([device_request(), device_request(tolerations=[{"operator": "Exists"}])], devices=devices)

@@ -93,7 +93,7 @@ async def test_records_imported_into_etcd_get_new_revisions_so_writes_with_old_r
             await second.put(key, b"", expected=expected)
 
 
-async def test_leadership_fails_over_and_a_late_write_of_the_old_leader_is_rejected(stores):
+async def test_etcd_leader_election_fails_over_and_rejects_a_late_write_from_the_old_leader(stores):
     first, second = (
         Election(store, ServerIdentity(name, ""), lease_seconds=600)
         for store, name in zip(stores, "ab", strict=True)

@@ -21,7 +21,7 @@ pytestmark = [
 ]
 
 
-def test_power_cut_loses_no_durable_write_and_repeats_no_revision(tmp_path):
+def test_sqlite_store_loses_no_durable_write_and_reuses_no_revision_after_a_power_cut(tmp_path):
     command = [
         "unshare",
         "--mount",

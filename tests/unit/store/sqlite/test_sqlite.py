@@ -69,7 +69,7 @@ async def test_creating_a_memory_only_key_queries_sqlite_only_if_the_key_may_alr
     await again.close()
 
 
-async def test_reads_and_rejected_writes_do_not_touch_the_disk(store, path):
+async def test_sqlite_store_writes_nothing_to_disk_for_reads_and_rejected_writes(store, path):
     record = await store.put("/k", b"1", expected=0)
     commits = store.counters.commits
     before = files(path)
@@ -93,7 +93,7 @@ async def test_opening_and_reading_the_store_commits_nothing(path):
         await store.close()
 
 
-async def test_durable_delete_is_synced_before_it_returns(store):
+async def test_sqlite_store_syncs_a_deletion_to_disk_before_returning(store):
     record = await store.put("/k", b"0", expected=0)
     synced = store.counters.synced
     await store.delete("/k", expected=record.revision)
@@ -109,7 +109,7 @@ async def test_datastore_writes_with_deferred_fsync_are_not_synced_individually(
     assert store.counters.flushes == 0
 
 
-async def test_datastore_writes_with_deferred_fsync_are_synced_once_by_the_flush_timer(path):
+async def test_sqlite_store_syncs_a_write_with_deferred_fsync_exactly_once_after_the_flush_delay(path):
     store = SqliteStore(path, flush=0.01)
     try:
         await store.put("/k", b"0", expected=0)
@@ -165,7 +165,7 @@ async def test_store_restart_keeps_persisted_keys_drops_memory_only_keys_and_inc
         await store.close()
 
 
-async def test_revision_reserved_on_disk_never_falls_behind_the_current_revision(path, monkeypatch):
+async def test_sqlite_store_keeps_a_revision_on_disk_that_is_at_least_the_current_revision(path, monkeypatch):
     monkeypatch.setattr("edgekube.store.sqlite.writer.REVISION_BLOCK", 10)
     store = SqliteStore(path)
     revision = 0

@@ -43,7 +43,7 @@ def test_loopback_link_local_and_unspecified_endpoint_addresses_are_rejected(add
     assert create_errors(ENDPOINT_SLICES, endpoint_slice(address)) == [("endpoints[0].addresses[0]", message)]
 
 
-def test_ordinary_endpoint_addresses_and_loopback_for_the_kubernetes_service_are_accepted():
+def test_endpoint_validation_accepts_ordinary_ips_and_lets_the_kubernetes_service_use_loopback():
     assert (
         create_errors(ENDPOINTS, endpoints("10.0.0.1"))
         == create_errors(ENDPOINT_SLICES, endpoint_slice("fd00::1"))

@@ -76,7 +76,7 @@ async def test_mutating_policies_run_in_order_and_are_reinvoked_if_needed(api):
     assert (await api.post(MAPS, config(k="1")))["data"] == {"k": "1", "n": "3", "more": "x"}
 
 
-async def test_mutating_policy_can_use_variables_and_parameters(api):
+async def test_mutating_admission_policy_can_use_variables_and_parameters(api):
     await api.post(MAPS, config("limits", tier="gold"))
     tree = policy(
         "p",
@@ -107,7 +107,7 @@ async def test_mutating_admission_policy_error_is_handled_according_to_failure_p
     await api.post(MAPS, config())
 
 
-async def test_mutating_policy_apply_configuration_may_not_change_atomic_lists(api, account, pod):
+async def test_apply_configuration_of_mutating_admission_policy_cannot_change_atomic_lists(api, account, pod):
     await bound(api, policy("p", apply("Object{spec: Object.spec{tolerations: []}}"), resource="pods"))
     status = await api.post(PODS, pod("a"), 422)
     assert "may not mutate atomic arrays, maps or structs: .spec.tolerations" in status["message"]
@@ -131,7 +131,7 @@ async def test_invalid_mutating_admission_policy_is_rejected(api, change, field)
     assert field in {cause["field"] for cause in status["details"]["causes"]}
 
 
-async def test_mutating_policy_and_binding_tables_have_the_expected_columns(api):
+async def test_mutating_admission_policy_and_its_binding_have_the_expected_kubectl_get_columns(api):
     await bound(api, policy("p", apply("Object{}")))
     table = "application/json;as=Table;v=v1;g=meta.k8s.io"
     result = await api.get(POLICIES, accept=table)

@@ -92,7 +92,7 @@ async def test_no_quota_is_charged_when_one_of_two_quotas_is_exceeded(api, accou
     assert await used(api, "wide") == {"pods": "1"}
 
 
-async def test_quota_without_status_is_not_enforced(api, account, pod):
+async def test_resource_quota_without_status_is_not_enforced(api, account, pod):
     body = {"metadata": {"name": "q"}, "spec": {"hard": {"pods": "0"}}}
     await api.post(f"{NS}/resourcequotas", body)
     await api.post(PODS, pod("a"))

@@ -230,7 +230,7 @@ async def test_validating_policy_reads_parameters_and_denies_if_they_are_missing
     await api.post(MAPS, config("d", a="1", b="2"), 422)
 
 
-async def test_validating_policy_can_query_the_authorizer(api):
+async def test_validating_admission_policy_can_query_the_authorizer(api):
     policy = msgspec.json.decode(msgspec.json.encode(POLICY))
     allowed = "authorizer.group('').resource('pods').namespace('default').check('delete').allowed()"
     policy["spec"]["validations"] = [{"expression": allowed, "message": "only for those who may delete pods"}]

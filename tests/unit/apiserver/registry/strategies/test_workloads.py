@@ -54,7 +54,7 @@ async def table_row(api, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind[1])
-async def test_updating_a_new_workload_with_its_own_content_changes_nothing(api, kind):
+async def test_writing_back_a_newly_created_workload_object_unmodified_changes_nothing(api, kind):
     path = resource_of(kind).path("default")
     first = await api.post(path, manifest(kind))
     msgspec.convert(first, resource_of(kind).type)
@@ -166,7 +166,7 @@ async def test_invalid_workload_spec_is_rejected_and_the_error_names_the_field(a
     assert field in [cause["field"] for cause in refused["details"]["causes"]]
 
 
-async def test_job_cron_job_stateful_set_and_daemon_set_tables_have_the_expected_cells(api):
+async def test_kubectl_get_columns_of_job_cronjob_statefulset_and_daemonset_have_the_expected_values(api):
     await api.post(JOBS, manifest(("batch/v1", "Job"), completions=3, parallelism=2))
     job = await table_row(api, ("batch/v1", "Job"))
     assert (job["Status"], job["Completions"], job["Duration"], job["Images"]) == (
@@ -208,7 +208,7 @@ async def test_job_cron_job_stateful_set_and_daemon_set_tables_have_the_expected
     assert (daemons["Desired"], daemons["Node Selector"]) == (0, "<none>")
 
 
-async def test_autoscaler_disruption_budget_and_quota_tables_have_the_expected_cells(api):
+async def test_kubectl_get_columns_of_hpa_pdb_and_resource_quota_have_the_expected_values(api):
     hpas = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers"
     await api.post(hpas, manifest(("autoscaling/v2", "HorizontalPodAutoscaler")))
     scaler = await table_row(api, ("autoscaling/v2", "HorizontalPodAutoscaler"))

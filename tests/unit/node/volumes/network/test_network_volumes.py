@@ -9,7 +9,7 @@ from edgekube.node.volumes.claim import network_volume
 pytestmark = pytest.mark.attack("pod", "mounts the node's /proc through a network volume")
 
 
-def test_inline_iscsi_volume_rejects_file_system_types_that_expose_node(tmp_path):
+def test_inline_iscsi_volume_rejects_unsafe_file_system_types_such_as_proc(tmp_path):
     def inline(fs_type):
         disk = core_v1.ISCSIVolumeSource(target_portal="nas", iqn="iqn.2026-01.a:b", lun=0, fs_type=fs_type)
         return network_volume(

@@ -168,7 +168,9 @@ def files(tmp_path):
     return files
 
 
-def test_three_nodes_sharing_unreliable_connection_download_layer_once(run_in_machine, files, tmp_path):
+def test_three_nodes_that_share_an_unreliable_connection_download_an_image_layer_only_once(
+    run_in_machine, files, tmp_path
+):
     addresses = {"127.0.0.2", "127.0.0.3", "127.0.0.4"}
     exchanges = []
 
@@ -276,7 +278,7 @@ def test_image_pulled_by_digest_is_listed_under_that_digest(run_in_machine, regi
     assert "edgekube-pull" not in registry.podman("images", "--digests")
 
 
-def test_pull_errors_report_failed_authentication_and_unknown_manifest(run_in_machine):
+def test_image_pull_errors_distinguish_failed_authentication_from_an_unknown_manifest(run_in_machine):
     async def test(runtime):
         async with FlakyProxy().up():
             with pytest.raises(ImagePullError, match=r"big:1: .*authentication required"):
@@ -287,7 +289,7 @@ def test_pull_errors_report_failed_authentication_and_unknown_manifest(run_in_ma
     run_in_machine(test)
 
 
-async def test_partial_download_is_reusable_only_with_same_repository_and_credentials(tmp_path):
+async def test_partial_image_download_is_reused_only_with_the_same_repository_and_credentials(tmp_path):
     """Otherwise, anyone who knows a private layer's digest could obtain it by naming it in an image."""
     layer = b"private"
     digest = f"sha256:{hashlib.sha256(layer).hexdigest()}"
@@ -330,14 +332,16 @@ def test_authenticated_mirror_in_registries_yaml_serves_pulls_by_tag_and_digest(
 
 @pytest.mark.attack("pod", "accesses the node's files or devices through its image")
 @pytest.mark.parametrize("digest", ["sha256:/../../outside", f"sha256:{'0' * 64}/../../outside", "none:00"])
-async def test_malicious_layer_digest_cannot_access_node_files(tmp_path, digest):
+async def test_malicious_image_layer_digest_cannot_be_used_to_access_files_on_the_node(tmp_path, digest):
     cache = blobs.BlobCache(tmp_path / "downloads", (), owner="o")
     with pytest.raises(RegistryRefusal):
         await anext(cache.read(digest))
     assert not list(tmp_path.iterdir())
 
 
-def test_pull_over_size_limit_downloads_no_large_layer(run_in_machine, tmp_path):
+def test_image_pull_that_exceeds_the_size_limit_fails_before_downloading_large_layers(
+    run_in_machine, tmp_path
+):
     async def test(runtime):
         async with FlakyProxy().up():
             with pytest.raises(PullTooLarge):
