@@ -103,7 +103,12 @@ class Scheme:
             listener()
 
     def by_path(self, group: str, version: str, plural: str) -> AnyResource | None:
-        """Return the resource served at `/apis/<group>/<version>/<plural>`, or None if there is none."""
+        """Return the resource served at `/apis/<group>/<version>/<plural>`, or None if there is none.
+
+        Args:
+            group: The API group, such as "apps", or "" for the core group.
+            plural: The plural resource name, such as "deployments".
+        """
         return self._by_path.get((group, version, plural))
 
     def by_kind(self, api_version: str, kind: str) -> AnyResource | None:

@@ -84,7 +84,12 @@ async def bootstrap(client: Client, config: BootstrapConfig) -> None:
 
 
 async def advertise(client: Client, addresses: Sequence[str], *, port: int) -> None:
-    """Write the addresses of the API servers to the endpoints of the `kubernetes` Service."""
+    """Write the addresses of the API servers to the endpoints of the `kubernetes` Service.
+
+    Args:
+        addresses: The IP address of each API server, without a port.
+        port: The HTTPS port, which is the same for all API servers.
+    """
     await create_or_replace(client, ENDPOINTS, _endpoints(addresses, port))
     await create_or_replace(
         client, ENDPOINT_SLICES, endpoint_slice(KUBERNETES_SERVICE.name, addresses, ports={"https": port})

@@ -317,7 +317,12 @@ class Api:
     def json(
         self, method: str, path: str, body: object = None, *, content_type: str = "application/json"
     ) -> Any:
-        """Like `call`, but encode the request body and decode the response as JSON."""
+        """Like `call`, but encode the request body and decode the response as JSON.
+
+        Args:
+            path: The URL path, optionally with a query string.
+            body: The value to encode as JSON. If it is None, the request body is empty.
+        """
         data = b"" if body is None else msgspec.json.encode(body)
         return msgspec.json.decode(self.call(method, path, data, content_type=content_type))
 

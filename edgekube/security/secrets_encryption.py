@@ -199,13 +199,20 @@ class SecretsEncryption:
         """Handle a request for the names of the keys that encrypt Secrets.
 
         Only administrators are allowed.
+
+        Args:
+            user: The authenticated user, or None for an anonymous request.
         """
         return forbid_unless_admin(user) or _json({"keys": list(self._keys), "encrypted": 0})
 
     async def handle_rotation(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Handle a request to rotate the key that encrypts Secrets. Only administrators are allowed."""
+        """Handle a request to rotate the key that encrypts Secrets. Only administrators are allowed.
+
+        Args:
+            user: The authenticated user, or None for an anonymous request.
+        """
         if refused := forbid_unless_admin(user):
             return refused
         try:

@@ -86,7 +86,11 @@ class Snapshots:
     async def get(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Handle a request to download a new snapshot. Only administrators are allowed."""
+        """Handle a request to download a new snapshot. Only administrators are allowed.
+
+        Args:
+            user: The authenticated user, or None for an anonymous request.
+        """
         if refused := forbid_unless_admin(user):
             return refused
         try:
@@ -112,6 +116,9 @@ class Snapshots:
         """Handle an administrator's HTTP request for the key that encrypts snapshots.
 
         The key is returned in hexadecimal. Other users are rejected.
+
+        Args:
+            user: The authenticated user, or None for an anonymous request.
         """
         return forbid_unless_admin(user) or (200, "text/plain", f"{self._key.hex()}\n".encode())
 

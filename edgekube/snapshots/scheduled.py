@@ -86,7 +86,11 @@ class ScheduledSnapshots:
     async def handle_list(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Handle an administrator's request to list the scheduled snapshots, oldest first."""
+        """Handle an administrator's request to list the scheduled snapshots, oldest first.
+
+        Args:
+            user: The authenticated user, or None for an anonymous request.
+        """
         if refused := forbid_unless_admin(user):
             return refused
         entries = [
@@ -104,6 +108,11 @@ class ScheduledSnapshots:
         self, body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
         """Handle an administrator's request to delete the oldest scheduled snapshots.
+
+        Args:
+            body: A JSON object whose optional `retention` field is the number of snapshots to keep. Without
+                that field, the configured retention applies.
+            user: The authenticated user, or None for an anonymous request.
 
         Raises:
             BadRequest: The request body is malformed.

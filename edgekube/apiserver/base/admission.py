@@ -119,6 +119,9 @@ class ObjectReader(Protocol):
         """Yield the objects of one resource in a namespace, without blocking the event loop.
 
         Use this instead of `list` for resources that may have thousands of objects.
+
+        Args:
+            limit: The maximum number of objects, or 0 for no limit.
         """
         ...
 

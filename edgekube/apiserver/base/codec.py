@@ -340,7 +340,13 @@ class Codec:
 
 
 def check_kind(tree: JsonObject, api_version: str, kind: str) -> None:
-    """Set kind and apiVersion if they are missing. Raise BadRequest if they have other values."""
+    """Set kind and apiVersion if they are missing. Raise BadRequest if they have other values.
+
+    Args:
+        tree: The decoded object, which is changed in place.
+        api_version: The expected apiVersion, such as "apps/v1".
+        kind: The expected kind.
+    """
     actual = tree.setdefault("apiVersion", api_version), tree.setdefault("kind", kind)
     if actual[0] != api_version:
         raise BadRequest(

@@ -60,6 +60,10 @@ async def select_page_cooperatively(
     """Return one page of the cached objects that match a request's selectors.
 
     Unlike the function `select_page`, this one yields to the event loop while it filters a long list.
+
+    Args:
+        candidates: The cached objects that may match, before the selectors are applied.
+        limit: The maximum number of objects, or 0 for no limit.
     """
     if not watch_filter.has_selectors:
         return select_page(candidates, watch_filter, limit=limit)

@@ -245,6 +245,9 @@ class WatchCache:
 
         Unlike the `watch` method, this method does not block the event loop while it filters a large number
         of objects.
+
+        Args:
+            namespace: The namespace to watch, or "" for all namespaces.
         """
         watcher = self.watch(self.revision, namespace=namespace, labels=labels, fields=fields)
         try:

@@ -65,6 +65,10 @@ def apply_update(
 async def configuration(context: RequestContext, api_version: str, kind: str) -> JsonObject:
     """Decode the object in the body of a server-side apply request.
 
+    Args:
+        api_version: The apiVersion that the body must have, such as "apps/v1".
+        kind: The kind that the body must have.
+
     Raises:
         BadRequest: The body is malformed, or does not have the given apiVersion and kind.
     """

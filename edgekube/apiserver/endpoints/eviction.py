@@ -110,6 +110,11 @@ def may_evict_unhealthy(budget: JsonObject, pod: JsonObject) -> bool:
 def take_disruption(budget: JsonObject, pod_name: str, now: datetime) -> None:
     """Record an eviction in the status of a PodDisruptionBudget, which is changed in place.
 
+    Args:
+        budget: The whole PodDisruptionBudget.
+        pod_name: The name of the pod to evict, without its namespace.
+        now: The time of the eviction, which is recorded in `status.disruptedPods`.
+
     Raises:
         TooManyRequests: The budget allows no disruption, or its status is outdated.
         Forbidden: `disruptionsAllowed` is negative, or too many earlier evictions still await confirmation by

@@ -156,6 +156,11 @@ class RequestContext(msgspec.Struct):
 def check_body(context: RequestContext, tree: JsonObject, api_version: str, kind: str) -> JsonObject:
     """Check a request body against the schema of a kind, and return it normalized.
 
+    Args:
+        tree: The decoded request body. A missing apiVersion or kind is set in place.
+        api_version: The expected apiVersion, such as "apps/v1".
+        kind: The expected kind.
+
     Raises:
         BadRequest: The body has another kind or does not match the schema.
         Invalid: A required field is missing.

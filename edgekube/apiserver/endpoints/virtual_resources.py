@@ -281,5 +281,9 @@ _BY_PATH = {
 
 
 def by_path(group: str, version: str, plural: str) -> ReviewResource | ReadOnlyResource | None:
-    """Return the non-stored resource at a path, or None if there is none."""
+    """Return the non-stored resource at a path, or None if there is none.
+
+    Args:
+        plural: The plural name of the resource, such as "subjectaccessreviews".
+    """
     return _BY_PATH.get((group, version, plural))

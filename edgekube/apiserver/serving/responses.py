@@ -61,7 +61,13 @@ async def send_body(raw: web.BaseRequest, response: Response, *, keep_alive: boo
 
 
 async def send_events(raw: web.BaseRequest, response: Response, *, events: Events) -> web.StreamResponse:
-    """Send the events of a watch as HTTP chunks, until the watch ends or the client stops reading."""
+    """Send the events of a watch as HTTP chunks, until the watch ends or the client stops reading.
+
+    Args:
+        raw: The aiohttp request whose connection receives the events.
+        response: The source of the status code, content type and headers. Its body is not sent.
+        events: The watch events, in batches. Each batch is sent as one chunk.
+    """
     output = web.StreamResponse(status=response.code, headers=_headers_of(response))
     output.enable_chunked_encoding()
     await output.prepare(raw)

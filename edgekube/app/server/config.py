@@ -57,7 +57,11 @@ def component_client(api: ApiServer, user: str) -> Client:
 
 
 def api_config(options: ServerOptions, secret: Credentials, paths: ServerPaths) -> ApiServerConfig:
-    """Return the configuration of the API server."""
+    """Return the configuration of the API server.
+
+    Args:
+        secret: The server's keys, certificates and tokens.
+    """
     stem = paths.tls / "front-proxy-client"
     return ApiServerConfig(
         front_proxy=FrontProxy(certificate=stem.with_suffix(".crt"), key=stem.with_suffix(".key")),
@@ -78,7 +82,12 @@ def api_config(options: ServerOptions, secret: Credentials, paths: ServerPaths) 
 
 
 def controller_options(options: ServerOptions, secret: Credentials, scheme: Scheme) -> ControllerOptions:
-    """Return the options of the Kubernetes controllers that the server runs."""
+    """Return the options of the Kubernetes controllers that the server runs.
+
+    Args:
+        secret: The server's credentials. Only the certificate authorities are used.
+        scheme: The registry of API resources.
+    """
     return ControllerOptions(
         cluster_cidr=options.cluster_cidr,
         root_ca=secret.authorities.server.certificate.decode(),

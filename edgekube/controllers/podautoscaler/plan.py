@@ -89,7 +89,13 @@ class _Conditions:
     found: dict[str, v2.HorizontalPodAutoscalerCondition] = field(default_factory=dict)
 
     def set(self, kind: str, status: str, reason: str, message: str) -> None:
-        """Set one condition in the HorizontalPodAutoscaler's new status."""
+        """Set one condition in the HorizontalPodAutoscaler's new status.
+
+        Args:
+            kind: The type of the condition, such as "AbleToScale".
+            status: "True" or "False". The previous transition time is kept if the status has not changed.
+            reason: The reason in CamelCase, such as "ReadyForNewScale".
+        """
         before = find_condition(self.old, kind)
         since = before.last_transition_time if before and before.status == status else format_time(self.now)
         self.found[kind] = v2.HorizontalPodAutoscalerCondition(

@@ -20,7 +20,12 @@ class ResyncHandler:
         self._mark_written = mark_written
 
     def resync_received(self, node: str, _envelope: Envelope, request: Resync) -> None:
-        """Handle a node's resync request by scheduling a snapshot of the API objects that it needs."""
+        """Handle a node's resync request by scheduling a snapshot of the API objects that it needs.
+
+        Args:
+            node: The name of the node that sent the message.
+            request: The versions of the objects that the node has, and the Services whose endpoints it needs.
+        """
         session = self._sessions.get_or_create(node)
         session.sync = resync_state.resync_requested(session.sync, request)
         self._downlink.set_used(node, request.used)
@@ -37,7 +42,12 @@ class ResyncHandler:
             session.sync = resync_state.ack_received(session.sync, ack.node_seq)
 
     def used_services_received(self, node: str, envelope: Envelope, used: UsedServices) -> None:
-        """Record which Services' endpoints a node needs, and acknowledge the node's message."""
+        """Record which Services' endpoints a node needs, and acknowledge the node's message.
+
+        Args:
+            node: The name of the node that sent the message.
+            envelope: The message's envelope, which has the sequence number to acknowledge.
+        """
         self._downlink.set_used(node, used)
         self._mark_written(node, (envelope.seq,))
 

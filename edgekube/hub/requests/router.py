@@ -76,6 +76,11 @@ class NodeRequestServer:
 
         The request is ignored if it is already being handled, or if the node has too many requests in
         progress.
+
+        Args:
+            node: The name of the node that sent the message.
+            envelope: The message's envelope. Its epoch, the node's name and the request's ID together
+                identify a duplicate request.
         """
         key = (node, envelope.epoch, request.id)
         group = self._tasks.group

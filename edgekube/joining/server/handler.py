@@ -104,7 +104,12 @@ class JoinHandler:
     _log_lines: TokenBucket = field(default_factory=lambda: TokenBucket(1 / 60, 10))
 
     async def route(self, body: bytes, headers: Mapping[str, str], _user: object) -> tuple[int, str, bytes]:
-        """Handle a POST to the join route, and return the status code, content type and body."""
+        """Handle a POST to the join route, and return the status code, content type and body.
+
+        Args:
+            body: The JSON-encoded JoinRequest.
+            headers: The request headers. The API server adds the client's IP address under `PEER_HEADER`.
+        """
         try:
             answer = await self.join(body, headers[PEER_HEADER])
         except StatusError as error:

@@ -184,7 +184,12 @@ class StreamChannel(Channel):
         return self._connection.protocol
 
     async def call(self, method: str, request: Message, *, reply: type[M]) -> M:
-        """Make a unary call without a deadline, and return its reply. Raises RpcError."""
+        """Make a unary call without a deadline, and return its reply. Raises RpcError.
+
+        Args:
+            method: The full name of the method, in the form `/package.Service/Method`.
+            reply: The message class into which the reply is decoded.
+        """
         return await race(unary_call(self, method, request=request, reply=reply), self._connection.receive())
 
     async def watch(

@@ -25,7 +25,12 @@ class EventRecorder:
         self._is_over_budget = is_over_budget
 
     def node_event(self, reason: str, message: str, *, warning: bool = False) -> None:
-        """Record an event about the node. Like the Kubernetes kubelet, it uses the node's name as the UID."""
+        """Record an event about the node. Like the Kubernetes kubelet, it uses the node's name as the UID.
+
+        Args:
+            reason: The reason in CamelCase, such as "ImageGCFailed".
+            warning: Whether the event's type is Warning instead of Normal.
+        """
         event = NodeEvent(
             path="v1/nodes",
             key=Key("", self._node_name),

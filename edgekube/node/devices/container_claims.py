@@ -67,6 +67,9 @@ def container_claims(
 ) -> ContainerClaims:
     """Return the devices that the node's ResourceClaims assign to or withhold from a container.
 
+    Args:
+        claims: The node's cache of ResourceClaims, including those of other pods.
+
     Raises:
         ConfigError: One of the pod's claims is not reserved for it yet.
     """

@@ -165,6 +165,10 @@ class DeviceManager:
 
         A restarted container gets the same devices as before if possible.
 
+        Args:
+            claims: The devices that ResourceClaims assign to the container or withhold from it, as returned
+                by `container_claims`.
+
         Raises:
             DeviceError: The devices are not available.
             OSError: The assignment cannot be saved.

@@ -39,6 +39,10 @@ class Sources:
 def environment(pod: core_v1.Pod, container: core_v1.Container, sources: Sources) -> dict[str, str]:
     """Return the environment variables of a container.
 
+    Args:
+        sources: The data from which the variables get their values, such as ConfigMaps, Secrets and env
+            files.
+
     Raises:
         ConfigError: A required ConfigMap, Secret, file or key does not exist.
         UnknownField: A downward API reference is not supported.

@@ -29,6 +29,11 @@ class HubSequences:
 
         The agent may have to resynchronize its objects or resend its status reports. The result is None if
         the message is outdated or a duplicate.
+
+        Args:
+            topic: The MQTT topic on which the message arrived.
+            is_broadcast: Whether the topic is the one for all nodes instead of this node's own topic. The
+                sequence numbers of the two topics are tracked separately.
         """
         position = position_of(envelope)
         if is_stale(position, self._newest_by_topic.get(topic)):

@@ -122,6 +122,10 @@ def container_views(
     """Return the spec and runtime state of each container of a pod, in spec order.
 
     Init, regular and ephemeral containers are included.
+
+    Args:
+        observed: The observed state of the pod's containers.
+        worker_state: The pod worker's in-memory state, such as recent failures and restarts.
     """
     by_name: dict[str, list[ContainerInfo]] = {}
     for info in observed.containers:

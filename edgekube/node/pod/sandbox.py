@@ -62,6 +62,9 @@ class SandboxFailures:
         """Store and return a failure to set up a pod's network or volumes.
 
         The failure is also recorded as a Warning event.
+
+        Args:
+            reason: The reason of the failure and its event, such as "FailedCreatePodSandBox".
         """
         now = self._clock()
         failure = Failure(

@@ -62,7 +62,12 @@ class Handler(Protocol):
 
 
 async def check(probe: core_v1.Probe, target: ProbeTarget, sessions: SessionManager) -> ProbeResult:
-    """Run a probe once, and fail it if it exceeds its timeout."""
+    """Run a probe once, and fail it if it exceeds its timeout.
+
+    Args:
+        target: The container to check and the IP address of its pod.
+        sessions: The container runtime's interface for running commands. Only an exec action uses it.
+    """
     seconds = float(probe.timeout_seconds or 1)
     try:
         async with asyncio.timeout(seconds):
@@ -74,7 +79,13 @@ async def check(probe: core_v1.Probe, target: ProbeTarget, sessions: SessionMana
 
 
 async def run_handler(handler: Handler, target: ProbeTarget, sessions: SessionManager) -> ProbeResult:
-    """Run the action of a probe or lifecycle hook, without a timeout."""
+    """Run the action of a probe or lifecycle hook, without a timeout.
+
+    Args:
+        handler: The probe or lifecycle hook. If it has no exec, httpGet or tcpSocket action, it succeeds.
+        target: The container on which the action runs and the IP address of its pod.
+        sessions: The container runtime's interface for running commands. Only an exec action uses it.
+    """
     if handler.exec is not None:
         return await run_command(handler.exec.command, target.id, sessions)
     if handler.http_get is not None:
@@ -85,7 +96,13 @@ async def run_handler(handler: Handler, target: ProbeTarget, sessions: SessionMa
 
 
 async def run_command(command: tuple[str, ...], container: str, sessions: SessionManager) -> ProbeResult:
-    """Run a command in the container with the given ID. Exit code 0 means success."""
+    """Run a command in the container with the given ID. Exit code 0 means success.
+
+    Args:
+        command: The program and its arguments.
+        container: The container ID.
+        sessions: The container runtime's interface for running commands.
+    """
     try:
         result = await sessions.exec_sync(container, command)
     except RuntimeUnavailable as error:

@@ -50,7 +50,13 @@ class ProbeHistory:
 
 
 def advance(history: ProbeHistory, probe: core_v1.Probe, *, success: bool) -> ProbeHistory:
-    """Add a result to a probe's history, and change the verdict if the threshold is reached."""
+    """Add a result to a probe's history, and change the verdict if the threshold is reached.
+
+    Args:
+        history: The history before this result. It is not modified.
+        probe: The probe's spec. An unset threshold defaults to 1 for successes and 3 for failures.
+        success: Whether the latest run of the probe succeeded.
+    """
     run = history.run + 1 if history.last is success else 1
     needed = (probe.success_threshold if success else probe.failure_threshold) or (1 if success else 3)
     return ProbeHistory(success, run, success if run >= needed else history.verdict)

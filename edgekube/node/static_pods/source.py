@@ -244,7 +244,12 @@ class MirrorReporter:
         self._static[pod.metadata.uid] = (key_of(pod), None)
 
     def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
-        """Report a pod's status. The status of a static pod goes to its mirror pod."""
+        """Report a pod's status. The status of a static pod goes to its mirror pod.
+
+        Args:
+            key: The pod's namespace and name.
+            uid: The pod's UID. For a static pod, this is its own UID, not that of its mirror pod.
+        """
         if uid not in self._static:
             self._reporter.pod_status(key, uid, status)
             return

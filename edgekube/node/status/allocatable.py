@@ -45,7 +45,12 @@ def allocatable_resources(
 
 
 def capacity_of(facts: BoardFacts, usage: BoardStats, config: KubeletConfig) -> dict[str, str]:
-    """Return the node's CPU, memory, ephemeral storage and pod capacity as quantities."""
+    """Return the node's CPU, memory, ephemeral storage and pod capacity as quantities.
+
+    Args:
+        facts: The hardware description, which provides the CPU count and the memory size in bytes.
+        usage: The board's current metrics. Only the disk capacity is used.
+    """
     return {
         "cpu": str(facts.cpus),
         "memory": f"{facts.memory // 1024}Ki",

@@ -119,6 +119,9 @@ def key_of_claim(pod: core_v1.Pod, volume: core_v1.Volume) -> Key:
 def bound_volume(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> core_v1.PersistentVolume:
     """Return the PersistentVolume that a pod's volume is bound to through its claim.
 
+    Args:
+        volume: The entry of the pod's `spec.volumes` that refers to the claim.
+
     Raises:
         VolumeError: The claim does not exist or is not bound.
     """
@@ -135,6 +138,9 @@ def bound_volume(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) 
 
 def path_of(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
     """Return the path on the node of the hostPath or local PersistentVolume behind a claim.
+
+    Args:
+        volume: The entry of the pod's `spec.volumes` that refers to the claim.
 
     Raises:
         VolumeError: The claim is missing or unbound, or the volume has another type.
@@ -155,6 +161,11 @@ async def make(context: VolumeContext, volume: core_v1.Volume, folder: Path) -> 
 
     A local volume must already exist. The directory of a volume that edgekube provisioned is created on first
     use.
+
+    Args:
+        volume: The entry of the pod's `spec.volumes` that refers to the claim.
+        folder: The pod's directory for this volume. It is not used, because the data is at the
+            PersistentVolume's path.
 
     Raises:
         VolumeError: The claim is not bound, or the volume's path cannot be used.

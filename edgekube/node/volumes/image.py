@@ -10,7 +10,12 @@ from edgekube.node.volumes.base import MountedVolume, VolumeContext
 
 
 async def make(_context: VolumeContext, _volume: core_v1.Volume, folder: Path) -> MountedVolume:
-    """Do nothing, because the volume's image is pulled together with the container's image."""
+    """Do nothing, because the volume's image is pulled together with the container's image.
+
+    Args:
+        folder: The pod's directory for this volume. It is returned as the volume's path, but it is not
+            created.
+    """
     return MountedVolume(folder)
 
 

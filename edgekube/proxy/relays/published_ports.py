@@ -58,6 +58,10 @@ def plan_published_ports(
 
     Load balancers and Ingresses are published once they have an address in their status. If both
     need the same port, the load balancer gets it, as it does on a node.
+
+    Args:
+        nodes: The nodes whose internal IP addresses can receive the relayed connections. Ready nodes are
+            tried first.
     """
     addresses = _node_addresses(nodes)
     ports: dict[HostPort, PortTarget] = {}

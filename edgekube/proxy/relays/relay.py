@@ -72,6 +72,9 @@ async def connect_socket(
 ) -> socket.socket:
     """Connect a new socket to an IP address and port, and return it.
 
+    Args:
+        upstream: An unconnected socket of the address's IP family. It is switched to non-blocking mode.
+
     Raises:
         OSError: The connection failed or timed out. The socket is closed.
     """

@@ -68,6 +68,10 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Validate an update of a CertificateSigningRequest.
 
     The update must not approve the request or set its certificate.
+
+    Args:
+        tree: The updated CertificateSigningRequest.
+        old: The stored CertificateSigningRequest, before the update.
     """
     _condition_changes(tree, old, errors, approves=False)
     _certificate(tree, old, errors, signs=False)
@@ -77,6 +81,10 @@ def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Validate an update of the `/status` subresource of a CertificateSigningRequest.
 
     The update may add a certificate, but it may not approve or deny the request.
+
+    Args:
+        tree: The whole CertificateSigningRequest after the write, not only its status.
+        old: The stored CertificateSigningRequest, before the write.
     """
     _condition_changes(tree, old, errors, approves=False)
     _certificate(tree, old, errors, signs=True)
@@ -87,6 +95,10 @@ def approval(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Validate an update of the `/approval` subresource of a CertificateSigningRequest.
 
     The update may approve or deny the request.
+
+    Args:
+        tree: The whole CertificateSigningRequest after the write, not only its status.
+        old: The stored CertificateSigningRequest, before the write.
     """
     _condition_changes(tree, old, errors, approves=True)
     _certificate(tree, old, errors, signs=False)
@@ -191,6 +203,9 @@ def signer_name(name: str, path: str, errors: FieldErrors) -> None:
     """Validate a signer name, such as `example.com/signer-name`.
 
     The name must consist of a domain with at least two labels and a path with at least one segment.
+
+    Args:
+        path: The field path of the name in error messages, such as "spec.signerName".
     """
     if not name:
         errors.required(path)

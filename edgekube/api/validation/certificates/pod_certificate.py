@@ -20,7 +20,12 @@ REFRESH_MARGIN = timedelta(minutes=10)
 
 
 def projection(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the podCertificate source of a projected volume."""
+    """Validate the podCertificate source of a projected volume.
+
+    Args:
+        tree: The value of the podCertificate field, not the whole volume.
+        path: The field path of the source in error messages.
+    """
     _shared_fields(tree, path, errors, annotations_field="userAnnotations")
     errors.one_of(tree, "keyType", path, supported=KEY_TYPES)
     if not any(map(tree.get, PATHS)):
@@ -45,12 +50,22 @@ def request(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the spec of a PodCertificateRequest."""
+    """Check that an update does not change the spec of a PodCertificateRequest.
+
+    Args:
+        tree: The updated PodCertificateRequest.
+        old: The stored PodCertificateRequest, before the update.
+    """
     errors.unchanged(tree, old, "spec", "")
 
 
 def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate the status of a PodCertificateRequest, which the signer may set only once."""
+    """Validate the status of a PodCertificateRequest, which the signer may set only once.
+
+    Args:
+        tree: The whole PodCertificateRequest after the write, not only its status.
+        old: The stored PodCertificateRequest, before the write.
+    """
     new_status = tree.get("status", {})
     before = old.get("status", {})
     if new_status == before:

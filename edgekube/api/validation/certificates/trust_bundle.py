@@ -35,12 +35,22 @@ def trust_bundle(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the signer name of a ClusterTrustBundle."""
+    """Check that an update does not change the signer name of a ClusterTrustBundle.
+
+    Args:
+        tree: The updated ClusterTrustBundle.
+        old: The stored ClusterTrustBundle, before the update.
+    """
     errors.unchanged(tree.get("spec", {}), old["spec"], "signerName", "spec")
 
 
 def projection(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a clusterTrustBundle volume source, which selects by name or by signer and labels."""
+    """Validate a clusterTrustBundle volume source, which selects by name or by signer and labels.
+
+    Args:
+        tree: The value of the clusterTrustBundle field, not the whole volume.
+        path: The field path of the source in error messages.
+    """
     if bool(tree.get("name")) == bool(tree.get("signerName")):
         errors.invalid(path, tree, "exactly one of name and signerName must be specified")
     elif tree.get("signerName"):

@@ -37,7 +37,12 @@ def config_map(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def config_map_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the data of an immutable ConfigMap."""
+    """Check that an update does not change the data of an immutable ConfigMap.
+
+    Args:
+        tree: The updated ConfigMap.
+        old: The stored ConfigMap, before the update.
+    """
     _immutable_fields(tree, old, ("data", "binaryData"), errors)
 
 
@@ -52,7 +57,12 @@ def secret(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def secret_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update changes neither a Secret's type nor an immutable Secret's data."""
+    """Check that an update changes neither a Secret's type nor an immutable Secret's data.
+
+    Args:
+        tree: The updated Secret.
+        old: The stored Secret, before the update.
+    """
     errors.unchanged(tree, old, "type", "")
     _immutable_fields(tree, old, ("data", "stringData"), errors)
 

@@ -25,6 +25,10 @@ def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
 
     A status update must pass these checks too. Otherwise, a status update could store an invalid Node. Later
     updates, such as cordoning or tainting that Node, would then be rejected.
+
+    Args:
+        tree: The whole Node after the write, not only its status.
+        _old: The stored Node. This rule does not use it.
     """
     budgets(tree, errors)
     for part in ("capacity", "allocatable"):
@@ -34,7 +38,12 @@ def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change a Node's pod CIDRs or provider ID once they are set."""
+    """Check that an update does not change a Node's pod CIDRs or provider ID once they are set.
+
+    Args:
+        tree: The updated Node.
+        old: The stored Node, before the update.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     for field, path, name in (

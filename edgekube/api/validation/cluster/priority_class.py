@@ -31,7 +31,12 @@ def priority_class(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the value or preemption policy of a PriorityClass."""
+    """Check that an update does not change the value or preemption policy of a PriorityClass.
+
+    Args:
+        tree: The updated PriorityClass.
+        old: The stored PriorityClass, before the update.
+    """
     if tree.get("value", 0) != old.get("value", 0):
         errors.forbidden("value", "may not be changed in an update.")
     errors.unchanged(tree, old, "preemptionPolicy", "")

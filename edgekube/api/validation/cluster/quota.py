@@ -73,7 +73,12 @@ def resource_quota(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def resource_quota_status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Validate the resource names and quantities in the status of a ResourceQuota."""
+    """Validate the resource names and quantities in the status of a ResourceQuota.
+
+    Args:
+        tree: The whole ResourceQuota after the write, not only its status.
+        _old: The stored ResourceQuota. This rule does not use it.
+    """
     for field in ("hard", "used"):
         _amounts(tree.get("status", {}).get(field, {}), f"status.{field}", errors)
 
@@ -85,7 +90,12 @@ def _amounts(amounts: Mapping[str, str], path: str, errors: FieldErrors) -> None
 
 
 def resource_quota_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the scopes of a ResourceQuota."""
+    """Check that an update does not change the scopes of a ResourceQuota.
+
+    Args:
+        tree: The updated ResourceQuota.
+        old: The stored ResourceQuota, before the update.
+    """
     new = tree.get("spec", {}).get("scopes", [])
     before = old.get("spec", {}).get("scopes", [])
     if set(new) != set(before):
@@ -93,7 +103,12 @@ def resource_quota_update(tree: JsonObject, old: JsonObject, errors: FieldErrors
 
 
 def quota_resource(name: str, path: str, errors: FieldErrors) -> None:
-    """Check that a name is a resource that a quota can limit."""
+    """Check that a name is a resource that a quota can limit.
+
+    Args:
+        name: The resource name, such as "requests.cpu".
+        path: The field path of the quota entry in error messages. It already includes the resource name.
+    """
     errors.each(path, name, names.qualified(name))
     if (
         "/" not in name

@@ -38,7 +38,12 @@ def cluster_role_binding(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def binding_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the roleRef of a RoleBinding or ClusterRoleBinding."""
+    """Check that an update does not change the roleRef of a RoleBinding or ClusterRoleBinding.
+
+    Args:
+        tree: The updated binding.
+        old: The stored binding, before the update.
+    """
     if tree.get("roleRef") != old.get("roleRef"):
         errors.invalid("roleRef", tree.get("roleRef"), "cannot change roleRef")
 

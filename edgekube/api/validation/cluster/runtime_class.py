@@ -24,7 +24,12 @@ def runtime_class(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the handler of a RuntimeClass."""
+    """Check that an update does not change the handler of a RuntimeClass.
+
+    Args:
+        tree: The updated RuntimeClass.
+        old: The stored RuntimeClass, before the update.
+    """
     errors.unchanged(tree, old, "handler", "")
 
 

@@ -16,7 +16,11 @@ _REASON_ERROR = (
 
 
 def standard(conditions: Sequence[JsonObject], path: str, errors: FieldErrors) -> None:
-    """Validate a list of metav1.Condition."""
+    """Validate a list of metav1.Condition.
+
+    Args:
+        path: The field path of the list in error messages, such as "status.conditions".
+    """
     _unique(conditions, path, errors)
     for index, condition in enumerate(conditions):
         item_path = f"{path}[{index}]"
@@ -33,7 +37,12 @@ def standard(conditions: Sequence[JsonObject], path: str, errors: FieldErrors) -
 
 
 def keyed(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Check that each condition in an object's status has a unique, non-empty type."""
+    """Check that each condition in an object's status has a unique, non-empty type.
+
+    Args:
+        tree: The whole object after the write, not only its status.
+        _old: The stored object. This rule does not use it.
+    """
     conditions = tree.get("status", {}).get("conditions", ())
     _unique(conditions, "status.conditions", errors)
     for index, condition in enumerate(conditions):

@@ -10,7 +10,12 @@ from edgekube.lib.json_types import JsonObject
 
 
 def offline_policy(annotations: Mapping[str, str], path: str, errors: FieldErrors) -> None:
-    """Validate the annotation that selects whether a pod runs or stops while its node is offline."""
+    """Validate the annotation that selects whether a pod runs or stops while its node is offline.
+
+    Args:
+        annotations: All annotations of a pod or a pod template.
+        path: The field path of the annotation map in error messages, such as "metadata.annotations".
+    """
     if (value := annotations.get(WHEN_CUT_OFF, RUN)) not in {RUN, STOP}:
         errors.invalid(f"{path}[{WHEN_CUT_OFF}]", value, f'must be "{RUN}" or "{STOP}"')
 
@@ -20,6 +25,10 @@ def offline_policy_update(tree: JsonObject, old: JsonObject, errors: FieldErrors
 
     If the pod is set to stop, changes to its tolerations are rejected too. An offline node would not receive
     either change. The server could then treat the pod as stopped while it is still running.
+
+    Args:
+        tree: The updated Pod.
+        old: The stored Pod, before the update.
     """
     stops, stopped_before = (_annotations(each).get(WHEN_CUT_OFF) == STOP for each in (tree, old))
     if stops != stopped_before:

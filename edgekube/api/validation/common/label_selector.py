@@ -11,7 +11,11 @@ _WITHOUT_VALUES = ("Exists", "DoesNotExist")
 
 
 def label_selector(selector: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a LabelSelector."""
+    """Validate a LabelSelector.
+
+    Args:
+        path: The field path of the selector in error messages.
+    """
     metadata.labels(selector.get("matchLabels", {}), f"{path}.matchLabels", errors)
     for index, term in enumerate(selector.get("matchExpressions", ())):
         item_path = f"{path}.matchExpressions[{index}]"

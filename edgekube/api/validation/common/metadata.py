@@ -32,7 +32,13 @@ The same is true for custom resources.
 
 
 def create(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
-    """Validate the metadata of a new object."""
+    """Validate the metadata of a new object.
+
+    Args:
+        resource: The API resource of the object. It determines the rules for the name, the namespace and the
+            finalizers.
+        metadata: The `metadata` field of the object.
+    """
     _name(resource, metadata, errors)
     _namespace(resource, metadata, errors)
     _common(resource, metadata, errors)
@@ -72,14 +78,24 @@ def update(resource: AnyResource, metadata: JsonObject, old: JsonObject, *, erro
 
 
 def labels(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the keys and values of a map of labels."""
+    """Validate the keys and values of a map of labels.
+
+    Args:
+        tree: The map from label keys to values, not the object that contains it.
+        path: The field path of the map in error messages, such as "metadata.labels".
+    """
     for key, value in tree.items():
         errors.each(path, key, names.qualified(key))
         errors.each(path, value, names.label_value(value))
 
 
 def annotations(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the keys and the total size of a map of annotations. Keys may be uppercase."""
+    """Validate the keys and the total size of a map of annotations. Keys may be uppercase.
+
+    Args:
+        tree: The map from annotation keys to values, not the object that contains it.
+        path: The field path of the map in error messages, such as "metadata.annotations".
+    """
     size = 0
     for key, value in tree.items():
         errors.each(path, key, names.qualified(key.lower()))
@@ -89,7 +105,11 @@ def annotations(tree: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def finalizer(name: str, path: str, errors: FieldErrors) -> None:
-    """Check that a finalizer name is either a standard name or has a domain prefix."""
+    """Check that a finalizer name is either a standard name or has a domain prefix.
+
+    Args:
+        path: The field path of the list item in error messages, such as "metadata.finalizers[0]".
+    """
     errors.each(path, name, names.qualified(name))
     if "/" not in name and name not in _FINALIZERS:
         errors.invalid(path, name, "name is neither a standard finalizer name nor is it fully qualified")

@@ -12,7 +12,11 @@ _UNSATISFIABLE = ("DoNotSchedule", "ScheduleAnyway")
 
 
 def placement(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the affinity and the topologySpreadConstraints of a PodSpec."""
+    """Validate the affinity and the topologySpreadConstraints of a PodSpec.
+
+    Args:
+        path: The field path of the PodSpec in error messages.
+    """
     affinity = spec.get("affinity", {})
     if "nodeAffinity" in affinity:
         _node_affinity(affinity["nodeAffinity"], f"{path}.affinity.nodeAffinity", errors)
@@ -23,7 +27,12 @@ def placement(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def node_requirement(term: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a NodeSelectorRequirement."""
+    """Validate a NodeSelectorRequirement.
+
+    Args:
+        term: One requirement, with `key`, `operator` and `values`. It is not a whole NodeSelectorTerm.
+        path: The field path of the requirement in error messages.
+    """
     operator = term.get("operator", "")
     values = term.get("values", ())
     if operator in ("In", "NotIn"):
@@ -45,7 +54,12 @@ def node_requirement(term: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def node_selector(selector: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a NodeSelector."""
+    """Validate a NodeSelector.
+
+    Args:
+        selector: An object with `nodeSelectorTerms`. It is not the `nodeSelector` label map of a PodSpec.
+        path: The field path of the selector in error messages, such as "spec.nodeAffinity.required".
+    """
     terms = selector.get("nodeSelectorTerms", ())
     item_path = f"{path}.nodeSelectorTerms"
     if not terms:

@@ -14,6 +14,10 @@ def requirements(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Validate the names and quantities in ResourceRequirements.
 
     A request must not exceed its limit.
+
+    Args:
+        tree: An object with optional `limits` and `requests`, which map resource names to quantities.
+        path: The field path of the ResourceRequirements in error messages.
     """
     limits = tree.get("limits", {})
     requests = tree.get("requests", {})
@@ -77,7 +81,12 @@ def _is_page_multiple(name: str, amount: str) -> bool:
 
 
 def container_resource(name: str, path: str, errors: FieldErrors) -> None:
-    """Check that a name is a resource that a container can request."""
+    """Check that a name is a resource that a container can request.
+
+    Args:
+        name: The resource name, such as "cpu" or "hugepages-2Mi".
+        path: The field path of the resource in error messages.
+    """
     errors.each(path, name, names.qualified(name))
     if "/" not in name and name not in _STANDARD and not name.startswith("hugepages-"):
         errors.invalid(path, name, "must be a standard resource type or fully qualified")

@@ -59,12 +59,22 @@ def template(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def spec_unchanged(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the spec of a ResourceClaim or ResourceClaimTemplate."""
+    """Check that an update does not change the spec of a ResourceClaim or ResourceClaimTemplate.
+
+    Args:
+        tree: The updated claim or template.
+        old: The stored claim or template, before the update.
+    """
     errors.unchanged(tree, old, "spec", "")
 
 
 def claim_status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate a write to the status of a ResourceClaim."""
+    """Validate a write to the status of a ResourceClaim.
+
+    Args:
+        tree: The whole ResourceClaim after the write, not only its status.
+        old: The stored ResourceClaim, before the write.
+    """
     status = tree.get("status", {})
     before = old.get("status", {})
     users = []
@@ -113,13 +123,22 @@ def _device_id(tree: JsonObject) -> str:
 
 
 def driver_name(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check that the required `driver` field is a valid name for a DRA device driver."""
+    """Check that the required `driver` field is a valid name for a DRA device driver.
+
+    Args:
+        tree: The object that contains the `driver` field, such as the spec of a ResourceSlice.
+        path: The field path of that object in error messages. This function appends ".driver".
+    """
     if errors.check_present(tree, "driver", path):
         errors.each(f"{path}.driver", tree["driver"], names.subdomain(tree["driver"].lower()))
 
 
 def pod_claims(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the `resourceClaims` of a PodSpec, and check that containers use only those claims."""
+    """Validate the `resourceClaims` of a PodSpec, and check that containers use only those claims.
+
+    Args:
+        path: The field path of the PodSpec in error messages.
+    """
     entries = named_items(spec, f"{path}.resourceClaims", errors) if "resourceClaims" in spec else []
     sources = ("resourceClaimName", "resourceClaimTemplateName")
     for item_path, entry in entries:

@@ -55,7 +55,12 @@ def resource_slice(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the driver, node or pool name of a ResourceSlice."""
+    """Check that an update does not change the driver, node or pool name of a ResourceSlice.
+
+    Args:
+        tree: The updated ResourceSlice.
+        old: The stored ResourceSlice, before the update.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     for name in ("driver", "nodeName"):

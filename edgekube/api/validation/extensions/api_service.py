@@ -44,7 +44,12 @@ def api_service(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Validate the conditions in the status of an APIService."""
+    """Validate the conditions in the status of an APIService.
+
+    Args:
+        tree: The whole APIService after the write, not only its status.
+        _old: The stored APIService. This rule does not use it.
+    """
     for index, condition in enumerate(tree.get("status", {}).get("conditions", ())):
         if condition.get("status") not in ("True", "False", "Unknown"):
             errors.unsupported(

@@ -46,6 +46,10 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
     The group and the plural name can never change. The scope and the kind cannot change once the definition
     is established. A stored version cannot be removed.
+
+    Args:
+        tree: The updated CustomResourceDefinition.
+        old: The stored CustomResourceDefinition, before the update.
     """
     new = tree.get("spec", {})
     before = old.get("spec", {})

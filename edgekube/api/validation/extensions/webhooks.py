@@ -86,7 +86,12 @@ def _choice(
 
 
 def rule(webhook_rule: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a RuleWithOperations."""
+    """Validate a RuleWithOperations.
+
+    Args:
+        webhook_rule: One rule of a webhook, or one resource rule of an admission policy.
+        path: The field path of the rule in error messages.
+    """
     operations = webhook_rule.get("operations", ())
     if not operations:
         errors.required(f"{path}.operations")
@@ -136,7 +141,11 @@ def _resources(resources: list[str], path: str, errors: FieldErrors) -> None:
 
 
 def client_config(config: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a WebhookClientConfig, which must have either a URL or a Service reference."""
+    """Validate a WebhookClientConfig, which must have either a URL or a Service reference.
+
+    Args:
+        path: The field path of the client configuration in error messages.
+    """
     url = config.get("url")
     service = config.get("service")
     if (url is None) == (service is None):
@@ -212,7 +221,12 @@ def compiles(expression: str, path: str, errors: FieldErrors, *, result_type: st
 
 
 def match_conditions(conditions: Sequence[JsonObject], path: str, errors: FieldErrors) -> None:
-    """Validate the matchConditions of a webhook or an admission policy."""
+    """Validate the matchConditions of a webhook or an admission policy.
+
+    Args:
+        conditions: The match conditions. Each has a `name` and a CEL `expression`.
+        path: The field path of the list in error messages, such as "spec.matchConditions".
+    """
     if len(conditions) > MAX_MATCH_CONDITIONS:
         errors.too_many(path, len(conditions), MAX_MATCH_CONDITIONS)
     seen: set[str] = set()

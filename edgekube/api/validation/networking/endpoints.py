@@ -62,7 +62,12 @@ def endpoint_slice(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def endpoint_slice_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the address type of an EndpointSlice."""
+    """Check that an update does not change the address type of an EndpointSlice.
+
+    Args:
+        tree: The updated EndpointSlice.
+        old: The stored EndpointSlice, before the update.
+    """
     errors.unchanged(tree, old, "addressType", "")
 
 

@@ -22,7 +22,12 @@ def ingress(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Validate the load balancer addresses in the status of an Ingress."""
+    """Validate the load balancer addresses in the status of an Ingress.
+
+    Args:
+        tree: The whole Ingress after the write, not only its status.
+        _old: The stored Ingress. This rule does not use it.
+    """
     balancer = tree.get("status", {}).get("loadBalancer", {})
     for index, entry in enumerate(balancer.get("ingress", ())):
         path = f"status.loadBalancer.ingress[{index}]"
@@ -124,7 +129,12 @@ def _service(service: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def typed_reference(reference: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a TypedLocalObjectReference."""
+    """Validate a TypedLocalObjectReference.
+
+    Args:
+        reference: An object with `kind`, `name` and an optional `apiGroup`.
+        path: The field path of the reference in error messages.
+    """
     group = reference.get("apiGroup")
     if group is not None:
         errors.each(f"{path}.apiGroup", group, names.subdomain(group))
@@ -150,7 +160,12 @@ def ingress_class(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def ingress_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the controller of an IngressClass."""
+    """Check that an update does not change the controller of an IngressClass.
+
+    Args:
+        tree: The updated IngressClass.
+        old: The stored IngressClass, before the update.
+    """
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "controller", "spec")
 
 

@@ -37,6 +37,10 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
     These are the load balancer class, the health check port, the cluster IPs and the primary IP family. The
     IPs and the family may change if the old or the new type is ExternalName.
+
+    Args:
+        tree: The updated Service.
+        old: The stored Service, before the update.
     """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
@@ -61,7 +65,12 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate the load balancer addresses in the status of a Service."""
+    """Validate the load balancer addresses in the status of a Service.
+
+    Args:
+        tree: The whole Service after the write, not only its status.
+        old: The stored Service, before the write.
+    """
     balancer = tree.get("status", {}).get("loadBalancer", {})
     entries = balancer.get("ingress", ())
     # After the type has changed from LoadBalancer, the old addresses may stay until the controller removes
@@ -109,7 +118,12 @@ FORBIDDEN_FOR_EXTERNAL_NAME = {
 
 
 def app_protocol(port: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the `appProtocol` of a port, if it is set."""
+    """Validate the `appProtocol` of a port, if it is set.
+
+    Args:
+        port: One port entry of a Service, an Endpoints object or an EndpointSlice.
+        path: The field path of the port in error messages. This function appends ".appProtocol".
+    """
     if "appProtocol" in port:
         errors.each(f"{path}.appProtocol", port["appProtocol"], names.qualified(port["appProtocol"]))
 

@@ -27,7 +27,12 @@ def service_cidr(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def service_cidr_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate an update of a ServiceCIDR, which may only add a CIDR of the other IP family."""
+    """Validate an update of a ServiceCIDR, which may only add a CIDR of the other IP family.
+
+    Args:
+        tree: The updated ServiceCIDR.
+        old: The stored ServiceCIDR, before the update.
+    """
     cidrs = tree.get("spec", {}).get("cidrs", [])
     before = old.get("spec", {}).get("cidrs", [])
     if cidrs == before:
@@ -63,7 +68,12 @@ def ip_address(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def ip_address_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the parentRef of an IPAddress."""
+    """Check that an update does not change the parentRef of an IPAddress.
+
+    Args:
+        tree: The updated IPAddress.
+        old: The stored IPAddress, before the update.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     if before.get("parentRef"):

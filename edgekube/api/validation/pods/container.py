@@ -78,7 +78,11 @@ def ephemeral_container(tree: JsonObject, path: str, errors: FieldErrors, *, vol
 
 
 def ports(container_ports: list[JsonObject], path: str, errors: FieldErrors) -> None:
-    """Validate the names, numbers and protocols of a container's ports."""
+    """Validate the names, numbers and protocols of a container's ports.
+
+    Args:
+        path: The field path of the list of ports in error messages.
+    """
     seen: set[str] = set()
     for index, port in enumerate(container_ports):
         item_path = f"{path}[{index}]"

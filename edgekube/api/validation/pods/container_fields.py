@@ -50,6 +50,9 @@ def targets(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check that the ephemeral containers of a PodSpec target existing containers.
 
     They also must not mount a subpath of a volume.
+
+    Args:
+        path: The field path of the PodSpec in error messages.
     """
     known = {entry.get("name") for field in ("containers", "initContainers") for entry in spec.get(field, ())}
     for index, entry in enumerate(spec.get("ephemeralContainers", ())):
@@ -70,6 +73,9 @@ def within_pod(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Validate the container fields whose rules depend on other fields of the PodSpec.
 
     These container fields are the `sleep` lifecycle hooks, `resizePolicy` and `volumeDevices`.
+
+    Args:
+        path: The field path of the PodSpec, such as "spec.template.spec".
     """
     grace = spec.get("terminationGracePeriodSeconds", 0)
     for field in ("initContainers", "containers"):
@@ -98,7 +104,11 @@ def _block_volumes(container: JsonObject, spec: JsonObject, path: str, errors: F
 
 
 def env_files(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Check that each `fileKeyRef` variable refers to an emptyDir volume of the pod (KEP-3721)."""
+    """Check that each `fileKeyRef` variable refers to an emptyDir volume of the pod (KEP-3721).
+
+    Args:
+        path: The field path of the PodSpec, such as "spec.template.spec".
+    """
     volumes = {entry.get("name"): entry for entry in spec.get("volumes", ())}
     for field in ("initContainers", "containers", "ephemeralContainers"):
         for index, entry in enumerate(spec.get(field, ())):

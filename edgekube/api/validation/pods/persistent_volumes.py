@@ -35,6 +35,10 @@ def volume_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> Non
     """Check that an update does not change a PersistentVolume's source, mode or node affinity.
 
     The volumeAttributesClassName also cannot be removed once it is set.
+
+    Args:
+        tree: The updated PersistentVolume.
+        old: The stored PersistentVolume.
     """
     spec = tree.get("spec", {})
     before = old.get("spec", {})

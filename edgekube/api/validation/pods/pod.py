@@ -26,6 +26,10 @@ def mirror_unchanged(tree: dict[str, Any], old: dict[str, Any], errors: FieldErr
     """Check that an update does not add, change or remove the mirror pod annotation.
 
     Drains, evictions and Services rely on this annotation.
+
+    Args:
+        tree: The updated Pod.
+        old: The stored Pod.
     """
     current, before = (
         (each.get("metadata", {}).get("annotations") or {}).get(MIRROR_ANNOTATION) for each in (tree, old)

@@ -23,7 +23,11 @@ _POLICIES = ("Never", "PreemptLowerPriority")
 
 
 def extras(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate less common PodSpec fields, such as scheduling gates, host aliases and sysctls."""
+    """Validate less common PodSpec fields, such as scheduling gates, host aliases and sysctls.
+
+    Args:
+        path: The field path of the PodSpec, such as "spec.template.spec".
+    """
     _gates(spec, path, errors)
     if "hostnameOverride" in spec:
         _hostname_override(spec, f"{path}.hostnameOverride", errors)
@@ -49,7 +53,12 @@ def extras(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def apparmor(context: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the AppArmor profile in the security context of a pod or container."""
+    """Validate the AppArmor profile in the security context of a pod or container.
+
+    Args:
+        context: A PodSecurityContext or the SecurityContext of a container.
+        path: The field path of the security context, for error messages.
+    """
     if "appArmorProfile" not in context:
         return
     profile = context["appArmorProfile"]

@@ -11,7 +11,12 @@ _LISTS = ("containers", "initContainers")
 
 
 def resize(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate a pod resize, which may change only CPU and memory and must keep the QoS class."""
+    """Validate a pod resize, which may change only CPU and memory and must keep the QoS class.
+
+    Args:
+        tree: The whole Pod after the write.
+        old: The stored Pod.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     if MIRROR_ANNOTATION in old.get("metadata", {}).get("annotations", {}):

@@ -21,7 +21,11 @@ _LISTS = (
 
 
 def pod_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a PodSpec, including its containers and volumes."""
+    """Validate a PodSpec, including its containers and volumes.
+
+    Args:
+        path: The field path of the PodSpec, such as "spec.template.spec".
+    """
     volume_names = volumes(spec, path, errors)
     _containers(spec, path, errors, volume_names=volume_names)
     errors.one_of(spec, "restartPolicy", path, supported=_RESTART_POLICIES)
@@ -95,7 +99,11 @@ def _names(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def tolerations(entries: list[JsonObject], path: str, errors: FieldErrors) -> None:
-    """Validate a list of Tolerations."""
+    """Validate a list of Tolerations.
+
+    Args:
+        path: The field path of the list, such as "spec.tolerations".
+    """
     for index, toleration in enumerate(entries):
         item_path = f"{path}[{index}]"
         key = toleration.get("key", "")

@@ -14,7 +14,12 @@ _ONE_OF_EACH = "may specify no more than one IP for each IP family"
 
 
 def pod_status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate a write to the status of a Pod. IP addresses are parsed only if they changed."""
+    """Validate a write to the status of a Pod. IP addresses are parsed only if they changed.
+
+    Args:
+        tree: The whole Pod after the write.
+        old: The stored Pod.
+    """
     status = tree.get("status") or {}
     before = old.get("status") or {}
     errors.at_least(status, "observedGeneration", "status")

@@ -15,7 +15,12 @@ _LISTS = {"containers": "containers", "initContainers": "init containers"}
 
 
 def pod(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate an update of a Pod's metadata and spec."""
+    """Validate an update of a Pod's metadata and spec.
+
+    Args:
+        tree: The updated Pod.
+        old: The stored Pod.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     if not _same_containers(spec, before, errors):
@@ -32,7 +37,12 @@ def pod(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def ephemeral_containers(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate an update of the `ephemeralcontainers` subresource, which may only add containers."""
+    """Validate an update of the `ephemeralcontainers` subresource, which may only add containers.
+
+    Args:
+        tree: The whole Pod after the write.
+        old: The stored Pod.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     current = {entry.get("name"): entry for entry in spec.get("ephemeralContainers", ())}

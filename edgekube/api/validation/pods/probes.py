@@ -11,7 +11,11 @@ _NUMBERS = ("initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successTh
 
 
 def probes(container: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the probes and lifecycle hooks of a container."""
+    """Validate the probes and lifecycle hooks of a container.
+
+    Args:
+        path: The field path of the container, such as "spec.containers[0]".
+    """
     for name in _PROBES:
         if name in container:
             _probe(name, container[name], f"{path}.{name}", errors=errors)

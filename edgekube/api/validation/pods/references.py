@@ -61,7 +61,12 @@ def field_reference(tree: JsonObject, path: str, errors: FieldErrors, *, in_volu
 
 
 def resource_reference(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the resource name and the divisor of a ResourceFieldSelector."""
+    """Validate the resource name and the divisor of a ResourceFieldSelector.
+
+    Args:
+        tree: The ResourceFieldSelector.
+        path: The field path of the selector, for error messages.
+    """
     if not errors.check_present(tree, "resource", path):
         return
     name = tree["resource"]

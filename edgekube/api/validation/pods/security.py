@@ -10,7 +10,11 @@ _PROPAGATION = ("Bidirectional", "HostToContainer", "None")
 
 
 def pod(context: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a PodSecurityContext."""
+    """Validate a PodSecurityContext.
+
+    Args:
+        path: The field path of the security context, such as "spec.securityContext".
+    """
     _ids(context, ("fsGroup", "runAsUser", "runAsGroup"), path, errors=errors)
     for index, group in enumerate(context.get("supplementalGroups", ())):
         if not 0 <= group < 2**31:

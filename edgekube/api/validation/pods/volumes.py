@@ -76,7 +76,11 @@ Each entry has the name of the source, its validation function and the fields th
 
 
 def volumes(spec: JsonObject, path: str, errors: FieldErrors) -> frozenset[str]:
-    """Validate the volumes of a PodSpec and return their names."""
+    """Validate the volumes of a PodSpec and return their names.
+
+    Args:
+        path: The field path of the PodSpec, not of its `volumes` field, for error messages.
+    """
     seen: set[str] = set()
     for index, volume in enumerate(spec.get("volumes", ())):
         item_path = f"{path}.volumes[{index}]"

@@ -28,7 +28,12 @@ def claim(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def ephemeral(source: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the claim template of a pod's generic ephemeral volume."""
+    """Validate the claim template of a pod's generic ephemeral volume.
+
+    Args:
+        source: The value of the `ephemeral` field of a volume.
+        path: The field path of that field, for error messages.
+    """
     if not errors.check_present(source, "volumeClaimTemplate", path):
         return
     template = source["volumeClaimTemplate"]
@@ -42,7 +47,11 @@ def ephemeral(source: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def claim_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the spec of a PersistentVolumeClaim or of a claim template."""
+    """Validate the spec of a PersistentVolumeClaim or of a claim template.
+
+    Args:
+        path: The field path of the spec, for error messages.
+    """
     modes_and_classes(spec, path, errors, no_mode="at least 1 access mode is required")
     label_selector(spec.get("selector", {}), f"{path}.selector", errors)
     amount = spec.get("resources", {}).get("requests", {}).get("storage")
@@ -65,6 +74,10 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
     The volume name and the storage class may be set if they were unset. The requested size and the volume
     attributes class may change once the claim is bound. The rest of the spec is immutable.
+
+    Args:
+        tree: The updated PersistentVolumeClaim.
+        old: The stored PersistentVolumeClaim.
     """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
@@ -98,7 +111,11 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
-    """Validate the quantities and resize states in the status of a PersistentVolumeClaim."""
+    """Validate the quantities and resize states in the status of a PersistentVolumeClaim.
+
+    Args:
+        tree: The whole PersistentVolumeClaim after the write.
+    """
     new_status = tree.get("status", {})
     for field in ("capacity", "allocatedResources"):
         for name, amount in new_status.get(field, {}).items():
@@ -144,6 +161,11 @@ def modes_and_classes(spec: JsonObject, path: str, errors: FieldErrors, *, no_mo
 
 
 def storage(amount: str, path: str, errors: FieldErrors) -> None:
-    """Check that a storage quantity is greater than zero."""
+    """Check that a storage quantity is greater than zero.
+
+    Args:
+        amount: A Kubernetes quantity, such as "10Gi".
+        path: The field path of the quantity, for error messages.
+    """
     if quantity.parse(amount) <= 0:
         errors.invalid(path, amount, "must be greater than zero")

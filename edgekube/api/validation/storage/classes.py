@@ -32,6 +32,10 @@ def storage_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors)
     """Check that an update does not change the immutable fields of a StorageClass.
 
     These are the parameters, the provisioner, the reclaim policy and the volume binding mode.
+
+    Args:
+        tree: The updated StorageClass.
+        old: The stored StorageClass.
     """
     for field in ("parameters", "provisioner", "reclaimPolicy"):
         if tree.get(field) != old.get(field):
@@ -48,7 +52,12 @@ def volume_attributes_class(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def volume_attributes_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the driver or parameters of a VolumeAttributesClass."""
+    """Check that an update does not change the driver or parameters of a VolumeAttributesClass.
+
+    Args:
+        tree: The updated VolumeAttributesClass.
+        old: The stored VolumeAttributesClass.
+    """
     for field in ("driverName", "parameters"):
         if tree.get(field) != old.get(field):
             errors.forbidden(field, f"updates to {field} are forbidden.")
@@ -72,13 +81,22 @@ def volume_attachment(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def volume_attachment_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the spec of a VolumeAttachment."""
+    """Check that an update does not change the spec of a VolumeAttachment.
+
+    Args:
+        tree: The updated VolumeAttachment.
+        old: The stored VolumeAttachment.
+    """
     if tree.get("spec") != old.get("spec"):
         errors.invalid("spec", tree.get("spec"), IMMUTABLE)
 
 
 def provisioner(name: str, path: str, errors: FieldErrors) -> None:
-    """Check that the name of a provisioner is a non-empty qualified name."""
+    """Check that the name of a provisioner is a non-empty qualified name.
+
+    Args:
+        path: The field path of the name, for error messages.
+    """
     if name:
         errors.each(path, name, names.qualified(name.lower()))
     else:
@@ -86,7 +104,11 @@ def provisioner(name: str, path: str, errors: FieldErrors) -> None:
 
 
 def driver_name(name: str, path: str, errors: FieldErrors) -> None:
-    """Validate the length and format of a CSI driver name."""
+    """Validate the length and format of a CSI driver name.
+
+    Args:
+        path: The field path of the name, for error messages.
+    """
     if not name:
         errors.required(path)
         return
@@ -96,7 +118,11 @@ def driver_name(name: str, path: str, errors: FieldErrors) -> None:
 
 
 def parameters(entries: dict[str, str], path: str, errors: FieldErrors) -> None:
-    """Validate the number, keys and total size of the parameters of a storage class."""
+    """Validate the number, keys and total size of the parameters of a storage class.
+
+    Args:
+        path: The field path of the parameters, for error messages.
+    """
     if len(entries) > MAX_PARAMETERS:
         errors.too_many(path, len(entries), MAX_PARAMETERS)
     for key in entries:

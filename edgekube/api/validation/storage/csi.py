@@ -47,7 +47,12 @@ def csi_driver(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def csi_driver_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change a CSIDriver's attachRequired or volumeLifecycleModes."""
+    """Check that an update does not change a CSIDriver's attachRequired or volumeLifecycleModes.
+
+    Args:
+        tree: The updated CSIDriver.
+        old: The stored CSIDriver.
+    """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
     for field in ("attachRequired", "volumeLifecycleModes"):
@@ -68,7 +73,12 @@ def csi_node(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def csi_node_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update changes only the `allocatable` field of a CSINode's existing drivers."""
+    """Check that an update changes only the `allocatable` field of a CSINode's existing drivers.
+
+    Args:
+        tree: The updated CSINode.
+        old: The stored CSINode.
+    """
     before = {driver.get("name"): driver for driver in old.get("spec", {}).get("drivers", ())}
     for index, driver in enumerate(tree.get("spec", {}).get("drivers", ())):
         old_driver = before.get(driver.get("name"))
@@ -109,6 +119,11 @@ def csi_storage_capacity(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def csi_storage_capacity_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change a CSIStorageCapacity's topology or storage class."""
+    """Check that an update does not change a CSIStorageCapacity's topology or storage class.
+
+    Args:
+        tree: The updated CSIStorageCapacity.
+        old: The stored CSIStorageCapacity.
+    """
     for field in ("nodeTopology", "storageClassName"):
         errors.unchanged(tree, old, field, "")

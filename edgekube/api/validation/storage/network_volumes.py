@@ -21,14 +21,24 @@ MAX_LUN = 255
 
 
 def nfs(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate an NFS volume source."""
+    """Validate an NFS volume source.
+
+    Args:
+        tree: The value of the `nfs` field of a volume.
+        path: The field path of that field, for error messages.
+    """
     errors.check_present(tree, "server", path)
     if errors.check_present(tree, "path", path) and not tree["path"].startswith("/"):
         errors.invalid(f"{path}.path", tree["path"], "must be an absolute path")
 
 
 def iscsi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate an iSCSI volume source."""
+    """Validate an iSCSI volume source.
+
+    Args:
+        tree: The value of the `iscsi` field of a volume.
+        path: The field path of that field, for error messages.
+    """
     errors.check_present(tree, "targetPortal", path)
     errors.check_present(tree, "iqn", path)
     for field in filter(tree.get, ("iqn", "initiatorName")):
@@ -45,6 +55,10 @@ def csi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Validate a CSI volume source.
 
     Only the source of a PersistentVolume has a volume handle and can reference Secrets in other namespaces.
+
+    Args:
+        tree: The value of the `csi` field of a volume.
+        path: The field path of that field, for error messages.
     """
     driver_name(tree.get("driver", ""), f"{path}.driver", errors)
     is_persistent = "volumeHandle" in tree

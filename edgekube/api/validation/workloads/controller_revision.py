@@ -12,5 +12,10 @@ def controller_revision(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the data of a ControllerRevision."""
+    """Check that an update does not change the data of a ControllerRevision.
+
+    Args:
+        tree: The updated ControllerRevision.
+        old: The stored ControllerRevision.
+    """
     errors.unchanged(tree, old, "data", "")

@@ -19,7 +19,12 @@ def daemon_set(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the selector of a DaemonSet."""
+    """Check that an update does not change the selector of a DaemonSet.
+
+    Args:
+        tree: The updated DaemonSet.
+        old: The stored DaemonSet.
+    """
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")
 
 

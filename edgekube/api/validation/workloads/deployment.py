@@ -21,12 +21,21 @@ def deployment(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the selector of a Deployment."""
+    """Check that an update does not change the selector of a Deployment.
+
+    Args:
+        tree: The updated Deployment.
+        old: The stored Deployment.
+    """
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")
 
 
 def int_or_percent(value: int | str, path: str, errors: FieldErrors) -> None:
-    """Check that a value is a non-negative integer or a percentage such as "25%"."""
+    """Check that a value is a non-negative integer or a percentage such as "25%".
+
+    Args:
+        path: The field path of the value, for error messages.
+    """
     if isinstance(value, str):
         errors.each(path, value, names.percent(value))
     elif value < 0:
@@ -34,7 +43,11 @@ def int_or_percent(value: int | str, path: str, errors: FieldErrors) -> None:
 
 
 def share_of_pods(value: int | str, path: str, errors: FieldErrors) -> None:
-    """Check that a value is a non-negative integer or a percentage of at most 100%."""
+    """Check that a value is a non-negative integer or a percentage of at most 100%.
+
+    Args:
+        path: The field path of the value, for error messages.
+    """
     int_or_percent(value, path, errors)
     if isinstance(value, str) and not names.percent(value) and int(value[:-1]) > 100:
         errors.invalid(path, value, "must not be greater than 100%")

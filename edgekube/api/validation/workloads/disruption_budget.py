@@ -30,6 +30,11 @@ def disruption_budget(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate the counters and conditions in the status of a PodDisruptionBudget."""
+    """Validate the counters and conditions in the status of a PodDisruptionBudget.
+
+    Args:
+        tree: The whole PodDisruptionBudget after the write.
+        old: The stored PodDisruptionBudget.
+    """
     workload.counts(tree, old, errors)
     conditions.standard(tree.get("status", {}).get("conditions", ()), "status.conditions", errors)

@@ -65,7 +65,11 @@ def job(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def job_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the JobSpec of a Job or of a CronJob's template, except for its selector."""
+    """Validate the JobSpec of a Job or of a CronJob's template, except for its selector.
+
+    Args:
+        path: The field path of the JobSpec, for error messages.
+    """
     for number in _NUMBERS:
         errors.at_least(spec, number, path)
     mode = spec.get("completionMode")
@@ -90,6 +94,10 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
     A suspended Job without active pods may change the node selection and the resources in its template
     (KEP-5440).
+
+    Args:
+        tree: The updated Job.
+        old: The stored Job.
     """
     spec = tree.get("spec", {})
     before = old.get("spec", {})

@@ -18,7 +18,11 @@ _INTERVAL = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?", re.ASCII)
 
 
 def failure_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the podFailurePolicy of a JobSpec."""
+    """Validate the podFailurePolicy of a JobSpec.
+
+    Args:
+        path: The field path of the JobSpec, not of the policy, for error messages.
+    """
     if "podFailurePolicy" not in spec:
         return
     field_path = f"{path}.podFailurePolicy.rules"
@@ -40,7 +44,11 @@ def failure_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def success_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the successPolicy of a JobSpec."""
+    """Validate the successPolicy of a JobSpec.
+
+    Args:
+        path: The field path of the JobSpec, not of the policy, for error messages.
+    """
     if "successPolicy" not in spec:
         return
     if spec.get("completionMode") != "Indexed":

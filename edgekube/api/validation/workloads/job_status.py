@@ -18,7 +18,12 @@ _ANY_INDEX = 2**31
 
 
 def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate a write to the status of a Job."""
+    """Validate a write to the status of a Job.
+
+    Args:
+        tree: The whole Job after the write.
+        old: The stored Job.
+    """
     spec = tree["spec"]
     current = tree.get("status", {})
     before = old.get("status", {})

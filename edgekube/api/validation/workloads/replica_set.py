@@ -14,5 +14,10 @@ def replica_set(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the selector of a ReplicaSet."""
+    """Check that an update does not change the selector of a ReplicaSet.
+
+    Args:
+        tree: The updated ReplicaSet.
+        old: The stored ReplicaSet.
+    """
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")

@@ -69,7 +69,12 @@ def _with_claim_volumes(tree: JsonObject) -> JsonObject:
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the immutable spec fields of a StatefulSet."""
+    """Check that an update does not change the immutable spec fields of a StatefulSet.
+
+    Args:
+        tree: The updated StatefulSet.
+        old: The stored StatefulSet.
+    """
     new = tree.get("spec", {})
     before = old.get("spec", {})
     if any(new.get(name) != before.get(name) for name in (new.keys() | before.keys()) - set(_MAY_CHANGE)):

@@ -17,7 +17,12 @@ _AT_MOST = (
 
 
 def workload(tree: JsonObject, kind: str, errors: FieldErrors) -> None:
-    """Validate the selector and pod template of a Deployment, ReplicaSet, StatefulSet or DaemonSet."""
+    """Validate the selector and pod template of a Deployment, ReplicaSet, StatefulSet or DaemonSet.
+
+    Args:
+        tree: The whole object.
+        kind: The kind of the object, such as "DaemonSet". It is used only in error messages.
+    """
     spec = tree.get("spec", {})
     selector = spec.get("selector")
     template = spec.get("template", {})
@@ -44,7 +49,12 @@ def workload(tree: JsonObject, kind: str, errors: FieldErrors) -> None:
 
 
 def counts(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that the counters in a workload's status are non-negative and consistent."""
+    """Check that the counters in a workload's status are non-negative and consistent.
+
+    Args:
+        tree: The whole object after the write.
+        old: The stored object.
+    """
     status = tree.get("status", {})
     for name, value in status.items():
         if isinstance(value, int):
@@ -58,7 +68,11 @@ def counts(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def pod_template(template: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate a PodTemplateSpec."""
+    """Validate a PodTemplateSpec.
+
+    Args:
+        path: The field path of the template, such as "spec.template".
+    """
     meta = template.get("metadata", {})
     metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)
     annotations = meta.get("annotations", {})

@@ -10,6 +10,10 @@ def prepare_csr_status(resource: AnyResource, new: JsonObject, old: JsonObject) 
     """Prepare an update of a CertificateSigningRequest's `status` subresource.
 
     The update cannot change the spec. New conditions get timestamps.
+
+    Args:
+        new: The object from the request. It is modified in place.
+        old: The stored object before the update.
     """
     prepare_status(resource, new, old)
     _stamp_conditions(new, old)
@@ -19,6 +23,10 @@ def prepare_approval(resource: AnyResource, new: JsonObject, old: JsonObject) ->
     """Prepare an update of a CertificateSigningRequest's `approval` subresource.
 
     The update may change the conditions, but not the certificate. New conditions get timestamps.
+
+    Args:
+        new: The object from the request. It is modified in place.
+        old: The stored object before the update.
     """
     prepare_status(resource, new, old)
     status = new.setdefault("status", {})

@@ -47,6 +47,10 @@ def prepare_resize(_resource: AnyResource, new: JsonObject, old: JsonObject) -> 
     """Restrict a write to a pod's `/resize` to resources and resize policies (KEP-1287).
 
     If the update changes the list of containers, the changed list is kept so that validation can reject it.
+
+    Args:
+        new: The pod from the request. It is overwritten with the pod to store.
+        old: The stored pod before the update.
     """
     desired = new.get("spec") or {}
     spec = {name: value for name, value in old["spec"].items() if name != "resources"}
@@ -64,7 +68,12 @@ def prepare_resize(_resource: AnyResource, new: JsonObject, old: JsonObject) -> 
 
 
 def prepare_ephemeral(_resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Restrict a write to `/ephemeralcontainers` to the ephemeral containers."""
+    """Restrict a write to `/ephemeralcontainers` to the ephemeral containers.
+
+    Args:
+        new: The pod from the request. It is overwritten with the pod to store.
+        old: The stored pod before the update.
+    """
     spec = dict(old["spec"])
     if containers := (new.get("spec") or {}).get("ephemeralContainers"):
         spec["ephemeralContainers"] = containers

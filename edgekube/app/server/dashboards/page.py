@@ -73,6 +73,9 @@ class DashboardPage:
         """Create a sign-in URL for the web dashboard, for the user who sent the HTTP request.
 
         Return the status code, content type and body of the response.
+
+        Args:
+            user: The authenticated user, or None for an anonymous request.
         """
         try:
             return 200, "application/json", msgspec.json.encode(await self._link(user))

@@ -69,7 +69,12 @@ class VolumePlugin(Protocol):
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
-        """Mount the volume for one pod."""
+        """Mount the volume for one pod.
+
+        Args:
+            volume: The volume's spec and the path at which to mount it.
+            record: The information needed to undo the mount. The caller has already saved it to disk.
+        """
         ...
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:

@@ -70,7 +70,12 @@ class CsiPlugin:
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
-        """Stage the volume if the driver supports staging, then publish it for the pod."""
+        """Stage the volume if the driver supports staging, then publish it for the pod.
+
+        Args:
+            record: The mount's record, which provides the driver name, the volume ID, and the staging and
+                target paths.
+        """
         source = _source(volume)
         settings = _settings(context, record.server)
         capabilities = await self._capabilities(record)

@@ -73,7 +73,12 @@ class IscsiPlugin:
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
-        """Log in to the target, format the disk if it is blank, and mount it."""
+        """Log in to the target, format the disk if it is blank, and mount it.
+
+        Args:
+            record: The mount's record. Its `server` is the iSCSI portal, and its `handle` is the iSCSI
+                target.
+        """
         source = volume.spec.iscsi
         assert source is not None
         await _log_in(context, source, record=record)
