@@ -246,7 +246,7 @@ class ForwardingRule:
     """The Service port as `namespace/service:port`. It appears in the comments of the packet rules."""
     backends: tuple[Backend, ...]
     affinity_seconds: int = 0
-    """How long a client address keeps its backend after its last connection.
+    """The time for which a client address keeps its backend after its last connection.
 
     Zero disables session affinity.
     """

@@ -26,7 +26,7 @@ class NodeNetworkConfig:
     mtu: int = 0
     """The MTU of pod interfaces, in bytes. Zero selects the smallest MTU of the routes to other nodes."""
     mode: RoutingMode = RoutingMode.AUTO
-    """How traffic is routed to pods on other nodes."""
+    """The method by which traffic is routed to pods on other nodes."""
 
     pod_cidr6: str = ""
     """This node's IPv6 pod CIDR. Its prefix length is at most 96."""

@@ -52,7 +52,7 @@ class SyncState(Enum):
 
 
 class SyncAction(Enum):
-    """What the server sends to a node next, such as a snapshot of its objects or only changes."""
+    """The data that the server sends to a node next, such as a snapshot of its objects or only changes."""
 
     NOTHING = auto()
     POSTPONE = auto()

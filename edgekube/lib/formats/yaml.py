@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from edgekube.lib.errors import EdgekubeError
 
 MAX_EXPANSION_BYTES = 4 * 1024 * 1024
-"""How much a document may grow when its aliases are expanded."""
+"""The limit on the growth of a YAML document when its aliases are expanded."""
 NODE_BYTES = 64
 """The size that each key or value counts toward the expansion limit, in addition to its text."""
 MAX_NODES = 200_000

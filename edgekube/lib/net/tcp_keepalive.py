@@ -15,7 +15,7 @@ from collections.abc import Iterator
 SYS_PIDFD_GETFD = 438
 """The system call number on both ARM and x86. glibc has a wrapper only from version 2.36."""
 PROBING_SECONDS = 6
-"""How long probes are sent, one per second, before a connection is closed. Shorter outages close nothing."""
+"""A connection is closed after this many seconds of unanswered keepalive probes, sent once per second."""
 TCP_INFO = struct.Struct("BxBB48xII")
 """The needed fields of `struct tcp_info`.
 

@@ -21,7 +21,7 @@ ANNOUNCEMENT_COUNT = 5
 ANNOUNCE_INTERVAL_SECONDS = 1.0
 """The time between two announcements of an address."""
 PROBE_TIMEOUT_SECONDS = 2.0
-"""How long to wait for a reply to a probe."""
+"""The time to wait for a reply to an ARP or NDP probe."""
 REPROBE_INTERVAL_SECONDS = 60.0
 """The time until a held or yielded address is probed again."""
 

@@ -33,7 +33,7 @@ class ServiceTable:
         self._logs = logs
         self._frontends = ServiceChains(cidrs.family, cidrs.cluster_cidr)
         self._hairpins: Counter[str] = Counter()
-        """How many times each pod on this node is a Service backend, by pod address."""
+        """The number of times that each pod on this node is a Service backend, by pod address."""
         self._base_rule_count = 0
         """The number of rules that do not depend on any Service."""
         self._maps = count(1)

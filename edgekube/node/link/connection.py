@@ -39,7 +39,7 @@ class HubConnection:
         await asyncio.gather(*map(self._publish_one, payloads))
 
     async def announce_shutdown(self) -> None:
-        """Send a DISCONNECT message if possible, so that the server can tell a shutdown from a crash."""
+        """Try to send a DISCONNECT message, which lets the server distinguish a shutdown from a crash."""
         if not self.connected.is_set():
             return
         payload = self.sequence.encode(MessageKind.DISCONNECT)

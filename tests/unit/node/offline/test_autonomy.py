@@ -127,7 +127,7 @@ async def test_node_over_its_daily_data_limit_still_reports_that_events_were_los
     assert [len(await cluster.events(reason)) for reason in ("Thaw", "RecordsLost")] == [0, 1]
 
 
-def test_read_only_api_on_a_node_tells_the_root_user_to_use_a_server_for_a_forbidden_request():
+def test_read_only_api_on_a_node_refers_the_root_user_to_a_server_for_a_forbidden_request():
     authorizer = AuthorizerChain([ReadMostlyAuthorizer()])
     root = User("root", ())
     authorizer.require(root, AccessRequest(verb="list", plural="pods"))
