@@ -82,7 +82,7 @@ format: $(VENV)/test.stamp
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-## Regenerate the types and schemas from Kubernetes' published definitions.
+## Regenerate the types and schemas from Kubernetes' published definitions, and the index of modules.
 generate: $(VENV)/test.stamp
 	$(BIN)/python -m tools.generate
 

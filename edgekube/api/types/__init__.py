@@ -1,0 +1,1 @@
+"""The Python types of Kubernetes API objects, which `make generate` writes from the published schemas."""
