@@ -80,6 +80,14 @@ export class Log extends Component {
     if (!isAtEnd && !this.paused) { this.paused = { lines: [...this.lines], total: this.total }; set(); }
   };
 
+  /* The browser animates the Home key, and lines that arrive during the animation would move its target. Jump at once instead. */
+  jumpToStart = (event) => {
+    if (event.key !== "Home") return;
+    event.preventDefault();
+    this.box.scrollTop = 0;
+    this.moved();
+  };
+
   choose = (previous) => {
     if (previous === this.state.previous) return;
     Object.assign(this, { lines: [], paused: null });
@@ -94,7 +102,7 @@ export class Log extends Component {
     return html`<div class="log"><div class="bar">
         <${Choice} label="Container run" options=${[[false, "Current run"], [true, "Previous run"]].slice(0, status.restartCount ? 2 : 1)} value=${previous} choose=${this.choose} />
         <input type="search" aria-label="Find in the log" placeholder="Find in the log" onInput=${(e) => this.setState({ find: e.target.value.toLowerCase() }, this.resume)} /><span>${statusText}</span></div>
-      <div class="lines" ref=${(e) => (this.box = e)} onScroll=${this.moved} tabindex="0" role="log" aria-live="off" aria-label="Log">${shown.map((line) => html`<${Memo} key=${line.id} of=${line} draw=${() =>
+      <div class="lines" ref=${(e) => (this.box = e)} onScroll=${this.moved} onKeyDown=${this.jumpToStart} tabindex="0" role="log" aria-live="off" aria-label="Log">${shown.map((line) => html`<${Memo} key=${line.id} of=${line} draw=${() =>
         html`<p class=${line.cssClass}>${line.stamp && html`<time>${new Date(line.stamp).toTimeString().slice(0, 8)}</time>`}<span>${line.text}</span></p>`} />`)}</div>
       ${paused && html`<button class="primary newest" onClick=${this.resume}>${this.total > paused.total ? plural(this.total - paused.total, "new line") : "Newest"}</button>`}</div>`;
   }
