@@ -91,7 +91,8 @@ class Fields:
 class Schedule:
     """A parsed cron schedule.
 
-    It has either `fields` in the time zone `zone`, or an interval of `every` seconds.
+    A five-field schedule is stored in `fields` and is evaluated in the time zone `zone`. For an `@every`
+    schedule, `fields` is None and `every` is the interval in seconds.
     """
 
     fields: Fields | None

@@ -73,7 +73,7 @@ class CustomKind:
     """A value that changes whenever the CustomResourceDefinition changes."""
 
     def prune(self, tree: JsonObject, embedded: PruneMetadata | None = None) -> list[str]:
-        """Remove from a custom resource the fields that its schema lacks, and return their paths."""
+        """Remove the fields that the custom resource's schema does not declare, and return their paths."""
         return [] if self.preserve else structural.prune(tree, self.schema, embedded=embedded)
 
     def fill(self, tree: JsonObject) -> None:

@@ -170,7 +170,7 @@ def short_path_segment(text: str) -> list[str]:
 
 
 def as_prefix(rule: Rule, text: str) -> list[str]:
-    """Validate a `generateName` with a rule for names. A trailing `-` is allowed."""
+    """Validate a `generateName` prefix with the name validator `rule`, but allow a trailing `-`."""
     return rule(f"{text[:-1]}a" if len(text) > 1 and text.endswith("-") else text)
 
 

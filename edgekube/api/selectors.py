@@ -207,7 +207,7 @@ def requirement(key: str, operator: str, values: tuple[str, ...]) -> Requirement
 
     Args:
         key: The label key.
-        operator: One of the symbols listed for `Requirement.operator`.
+        operator: The operator in selector syntax, such as "=", "in" or "exists". See `Requirement.operator`.
         values: The label values. They must be empty for `exists` and `!`.
 
     Raises:

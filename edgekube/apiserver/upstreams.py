@@ -17,7 +17,7 @@ SummarySource = Callable[[str], bytes | Awaitable[bytes | None] | None]
 
 
 class UpstreamRouter:
-    """Selects where to proxy an API request, such as an extension API server or a pod.
+    """Selects the destination of a proxied API request, such as an extension API server or a pod.
 
     To save memory, the module of each proxy is imported on first use.
     """

@@ -79,7 +79,7 @@ def settings_of(lines: Collection[str], passed: Collection[str]) -> dict[str, st
 def os_file(folder: Path, settings: Mapping[str, str], name: str) -> Path:
     """Return the path from which the firmware loads a kernel, initramfs or command line file.
 
-    Like the firmware, this ignores an `os_prefix` that contains no kernel.
+    Like the firmware, this ignores the `os_prefix` setting if there is no kernel file under that prefix.
 
     Args:
         folder: The boot partition.

@@ -356,7 +356,7 @@ class Broker:
     async def _watch(self) -> None:
         """Wait until Mosquitto accepts a connection, and then set the `up` event.
 
-        Afterward, manage TCP keep-alive on Mosquitto's connections.
+        This also enables TCP keep-alive on Mosquitto's connections, and then checks them until canceled.
         """
         host = self._options.bind or "127.0.0.1"
         deadline = asyncio.get_running_loop().time() + START_TIMEOUT_SECONDS

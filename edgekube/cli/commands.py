@@ -189,7 +189,10 @@ BY_NAME = {command.name: command for command in COMMANDS}
 
 
 def belongs_to_kubectl(name: str, arguments: Sequence[str]) -> bool:
-    """Return True if kubectl provides the command. Only edgekube provides `top boards`."""
+    """Return True if kubectl provides the command.
+
+    The command `top` belongs to kubectl, except for `top boards`, which only edgekube provides.
+    """
     if name == "top":
         return split_command_name(arguments)[0] not in {"boards", "board"}
     return name in kubectl.COMMANDS

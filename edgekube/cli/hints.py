@@ -38,7 +38,7 @@ def repeat_with_sudo() -> str:
 
 
 def ssh_tunnel_advice(address: str, port: int) -> str:
-    """Return instructions for opening a loopback port in a browser through an SSH tunnel.
+    """Return instructions for reaching a loopback port of this machine from a browser, via an SSH tunnel.
 
     The result is empty if the user is not logged in over SSH or `address` is not a loopback address.
     """

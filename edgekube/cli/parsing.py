@@ -238,7 +238,9 @@ def ip_address_text(text: str) -> str:
     except ValueError as error:
         raise argparse.ArgumentTypeError(f"{text!r} is not an IP address") from error
     if address.is_unspecified:
-        raise argparse.ArgumentTypeError(f"clients cannot connect to {text}. Specify one address.")
+        raise argparse.ArgumentTypeError(
+            f"{text} is a wildcard address, which clients cannot connect to. Use a specific IP address."
+        )
     return str(address)
 
 

@@ -181,7 +181,8 @@ def open_server_session(options: argparse.Namespace) -> AbstractContextManager[S
     """Open an API session for a command that needs access to the whole cluster.
 
     Raises:
-        UsageError: The only available kubeconfig is for the agent's local API, which covers only one node.
+        UsageError: The only available kubeconfig connects to this machine's agent instead of a server. The
+            agent's API covers only its own node.
     """
     if tuple(kubeconfig_files(options.kubeconfig, os.environ)) == (BOARD,):
         raise UsageError(

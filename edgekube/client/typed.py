@@ -25,7 +25,11 @@ class _RawList(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class ObjectList(Generic[T]):
-    """One page of a list at `resource_version`. `continue_` is "" on the last page."""
+    """One page of the objects that a list request returns.
+
+    `resource_version` is the resourceVersion of the list. `continue_` is the token for requesting the next
+    page, or "" on the last page.
+    """
 
     items: Sequence[T]
     resource_version: str

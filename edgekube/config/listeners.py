@@ -16,8 +16,8 @@ It allows binding to an address that the machine does not have yet, such as one 
 def listening_sockets(options: ServerOptions) -> list[socket.socket]:
     """Return the API server's listening sockets.
 
-    These are the socket inherited as `options.listen_fd`, if there is one, and a new socket for each bind
-    address.
+    A new socket is opened for each address in `options.bind`. If the parent process passed a listening socket
+    as `options.listen_fd`, the result includes that socket too.
 
     Raises:
         OSError: An address cannot be bound. The error names the address and the port.

@@ -108,7 +108,10 @@ def sysctls(text: str) -> tuple[str, ...]:
     found = tuple(part.replace("/", ".") for part in _split_list(text))
     for pattern in found:
         if not pattern.startswith((NET, *IPC)) or not re.fullmatch(r"[a-z0-9_.-]+\*?", pattern):
-            raise ValueError(f"the sysctl {pattern!r} is not known to be namespaced")
+            raise ValueError(
+                f"the sysctl {pattern!r} is not known to be namespaced, so a pod that sets it could affect "
+                "the whole machine"
+            )
     return found
 
 
@@ -156,7 +159,8 @@ def _parse_label(text: str) -> tuple[str, str]:
         rf"((?=[^/]{{1,253}}/){_DNS_LABEL}(\.{_DNS_LABEL})*/)?{_NAME}=({_NAME})?", f"{key}={value}"
     ):
         raise ValueError(
-            f"{text!r} should be [domain/]name=value, each of at most 63 letters, digits, '-', '_' or '.'"
+            f"{text!r} should be [domain/]name=value. The name and the value can each have at most 63 "
+            "letters, digits, '-', '_' or '.'"
         )
     return key, value
 

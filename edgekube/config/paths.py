@@ -157,9 +157,10 @@ class AgentPaths:
 
     @property
     def local_credentials(self) -> Path:
-        """The PEM file with the TLS key, certificate and CA certificate for the agent's local API.
+        """The PEM file with the TLS credentials for the Kubernetes API that the agent serves on its node.
 
-        The agent serves this API on its own node. The API and its only client both use this file.
+        That API lets root inspect the node's own pods without contacting a server. The file holds a key, a
+        certificate and a CA certificate, which both ends of the connection use.
         """
         return self.root / "tls" / "local-api.pem"
 

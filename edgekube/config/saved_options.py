@@ -89,8 +89,8 @@ def check_options(requested: UpOptions, saved: SavedOptions, *, is_running: bool
         saved_value = getattr(saved, field)
         if value != saved_value:
             raise OptionRefused(
-                f"{option} {value}: this option was fixed at {saved_value} when the cluster was "
-                "created. To create another cluster, choose another --data-dir"
+                f"{option} {value}: the cluster was created with the value {saved_value}, which cannot be "
+                "changed. To create another cluster, choose another --data-dir"
             )
     if not is_running:
         return

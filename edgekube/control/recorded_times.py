@@ -76,7 +76,7 @@ class RecordedTimes:
         """Correct a Unix timestamp for the jumps of the wall clock since it was recorded.
 
         A timestamp from before this process started is returned unchanged. After a backward jump, the clock
-        shows some times twice. Such a timestamp is assumed to be from after the jump.
+        repeats a period of time. A timestamp within that period is assumed to be from after the jump.
         """
         current = self._current()
         for era in reversed(self._eras):

@@ -1,7 +1,7 @@
 """Creates pods in growing batches and limits how many are created at once.
 
-Any user can set `replicas`, `parallelism` or `completions` as high as 2,147,483,647. These limits keep one
-workload from using up the control plane's memory and CPU time.
+Any user can set `replicas`, `parallelism` or `completions` as high as 2,147,483,647. Limiting pod creation
+keeps one workload from using up the control plane's memory and CPU time.
 """
 
 import asyncio

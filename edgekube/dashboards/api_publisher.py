@@ -46,8 +46,8 @@ def differs_in_metrics_only(old: Board, new: Board) -> bool:
 class ApiPublisher(Generic[T]):
     """A controller that copies objects from an in-memory cache to the API server's storage.
 
-    A change is normally written immediately. If `can_wait` returns true for it, the change is throttled so
-    that watchers receive at most `WATCH_BYTES_PER_SECOND` of such changes.
+    A change is normally written immediately. If `can_wait(old, new)` returns true, the change is not urgent
+    and may be delayed. Watchers receive at most `WATCH_BYTES_PER_SECOND` of these non-urgent changes.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Export Prometheus metrics about nodes on the /metrics endpoint of the leading server.
+"""Export Prometheus metrics about nodes on the /metrics endpoint of the server that is the elected leader.
 
 Offline nodes have no usage metrics.
 """

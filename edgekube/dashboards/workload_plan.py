@@ -113,7 +113,7 @@ def plan_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
 def _container_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     """Return a workload problem if its pods fail on nodes that are Ready.
 
-    Pods on other nodes are ignored, because their status may be stale.
+    Pods on nodes that are not Ready are ignored, because their status may be stale.
     """
     failing = [
         (pod.spec.node_name, found)

@@ -47,7 +47,7 @@ class Roster:
     async def admit(self, request: ServerJoinRequest) -> ServerJoinAnswer:
         """Add a joining server to the control plane.
 
-        It replaces any offline server that has the same name or address.
+        The joining server replaces any offline server that has the same name or address.
         """
         options = self._options
         new = ServerIdentity(request.name, request.address)
@@ -142,7 +142,7 @@ class Roster:
         """Maintain the etcd cluster until canceled. Only the control plane's leader runs this.
 
         It promotes etcd learners to voting members. It also moves the etcd leadership to another server, so
-        that one failure does not take out both leaders.
+        that the etcd leader and the control plane's leader do not fail together.
         """
         now = asyncio.get_running_loop().time
         last_seen_at: dict[int, float] = {}

@@ -81,8 +81,8 @@ async def import_embedded_store(paths: ServerPaths, state: MemberState, *, store
     """
     if await store.count():
         raise MembershipError(
-            "--store: this etcd has a cluster already. Join it with --server and --token-file, "
-            "or use another key prefix"
+            "--store: this etcd already holds the data of a cluster. Join that cluster with --server and "
+            "--token-file, or use another key prefix"
         )
     if paths.store.exists():
         page = backup.read_all(paths.store)

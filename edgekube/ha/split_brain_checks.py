@@ -31,8 +31,8 @@ async def check_virtual_ip(options: ServerOptions) -> None:
         return
     writer.close()
     raise MembershipError(
-        "--virtual-ip: a server answers there already, so starting this server would create a "
-        "second cluster. To join the existing cluster, omit --cluster-init and pass --server "
+        "--virtual-ip: a server already responds at this address, so starting this server would "
+        "create a second cluster. To join the existing cluster, omit --cluster-init and pass --server "
         f"https://{url_host(options.virtual_ip)}:{options.port} --token-file FILE"
     )
 
@@ -43,8 +43,9 @@ async def yield_to_newer_cluster(options: ServerOptions, state: MemberState) -> 
     Every reset or restore increases the cluster's generation number.
 
     Returns:
-        `state` unchanged if none of this server's former peers runs with a newer generation. Otherwise, the
-        newly saved state, in which this server is an ordinary member of the previous generation.
+        `state` unchanged if no running server has completed a reset or restore in the meantime. Otherwise,
+        the newly saved state, in which this server is an ordinary member again and has the generation number
+        from before its own reset or restore.
     """
     paths = ServerPaths(options.data_dir)
     previous = msgspec.structs.replace(
@@ -57,8 +58,8 @@ async def yield_to_newer_cluster(options: ServerOptions, state: MemberState) -> 
         # The certificates may be missing, which is one reason for a restore. They are reissued later.
         return state
     log.warning(
-        "another server was also reset or restored, and started first. This server uses the cluster "
-        "state of that server"
+        "canceling this server's cluster reset or snapshot restore, because another server completed one "
+        "first. This server uses the cluster state of that server"
     )
     return save_state(paths, previous)
 

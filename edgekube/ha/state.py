@@ -134,7 +134,7 @@ def effective_options(options: ServerOptions, state: MemberState) -> ServerOptio
     """
     if options.is_advertise_fixed and options.advertise != state.address:
         raise MembershipError(
-            f"--advertise {options.advertise}: the other servers know this one as "
+            f"--advertise {options.advertise}: this server is registered in its cluster with the address "
             f"{state.address}. To change the address, delete {options.data_dir} and join again. "
             "If this is the only server, run it once with --cluster-reset instead"
         )

@@ -78,7 +78,7 @@ def _bytes(text: str) -> int:
 def _ranges(text: str) -> tuple[str, ...]:
     # Reject IPv6 zones (after "%"), because a zone may contain arbitrary text.
     if text.count(",") >= MAX_RANGES or "%" in text:
-        raise ValueError(f"must be at most {MAX_RANGES} CIDRs")
+        raise ValueError(f"must be a list of at most {MAX_RANGES} CIDRs, without IPv6 zones (%)")
     return tuple(str(ip_network(part.strip(), strict=False)) for part in text.split(","))
 
 

@@ -48,7 +48,9 @@ def check_certificate(certificate: bytes, key: bytes) -> CertificateProblem | No
             f"tls.crt has {len(certificate)} bytes, but clients accept at most {MAX_CHAIN_BYTES}"
         )
     if len(key) > MAX_KEY_BYTES:
-        return CertificateProblem(f"tls.key has {len(key)} bytes: use RSA with 4096 bits at most, or ECDSA")
+        return CertificateProblem(
+            f"tls.key is too large ({len(key)} bytes). Use an RSA key of at most 4096 bits, or an ECDSA key"
+        )
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         _load(server, certificate + b"\n" + key)

@@ -219,7 +219,7 @@ class _TableBuilder:
         """Add an Ingress backend to the routing table, and return its HAProxy backend name.
 
         Return "nowhere" if the backend names no Service port, or if the Ingress is blocked because of its
-        annotations. That is a built-in backend that always responds with status 503.
+        annotations. "nowhere" is a built-in backend that always responds with status 503.
         """
         if desired.service is None or desired.service.port is None:
             self._add_problem(

@@ -75,7 +75,8 @@ def terminate_pods(cgroup: str, *, seconds: float) -> None:
 def _processes(podman: Path | None, cgroup: str) -> Iterator[int]:
     """Yield the PIDs of the pods' processes and of their container monitors (conmon).
 
-    A conmon process is included if one of its arguments starts with the path `podman`.
+    `podman` is the agent's podman directory. A conmon process is included if one of its arguments is a path
+    in that directory. Pass None to skip this search for conmon processes.
     """
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):

@@ -121,7 +121,7 @@ def _deploy(api: Api, report: ProgressReporter, *, host_address: str, node_addre
 
 
 def _choose_node_port(services: Sequence[dict[str, Any]], host_address: str) -> int:
-    """Return the NodePort of the demo's Service, or the first free candidate if it has none yet."""
+    """Return the existing NodePort of the demo's Service, or choose a free port for a new Service."""
     taken = set()
     for each in services:
         ports = [port["nodePort"] for port in each["spec"].get("ports", ()) if port.get("nodePort")]

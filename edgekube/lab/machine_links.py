@@ -57,7 +57,8 @@ class MachineLinks:
         cables = self._machines.spec(name).cables
         if len(cables) != 1:
             raise LabError(
-                f"{name} has {len(cables)} simulated network cables. Choose a machine that has exactly one"
+                f"{name} has {len(cables)} simulated network cables, but network faults can be set only "
+                "for a machine that has exactly one"
             )
         with self._machines.file.edit(name) as state:
             yield state

@@ -126,7 +126,7 @@ class Machines:
         """
         if name not in self.topology:
             raise LabError(
-                f"no machine {name!r}; there are {', '.join(self.topology)} in the simulated cluster"
+                f"the simulated cluster has no machine {name!r}. Choose from: {', '.join(self.topology)}"
             )
         return self.topology[name]
 

@@ -129,7 +129,8 @@ class StateFile:
                 )
             if machine not in state.machines:
                 raise LabError(
-                    f"no machine {machine!r}; there are {', '.join(state.machines)} in the simulated cluster"
+                    f"the simulated cluster has no machine {machine!r}. "
+                    f"Choose from: {', '.join(state.machines)}"
                 )
             yield state.machines[machine]
             self._write(state)

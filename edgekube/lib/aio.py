@@ -143,9 +143,9 @@ class Signal:
 class SharedCall(Generic[T]):
     """Shares one call of an async function between concurrent callers.
 
-    Only one call runs at a time. A caller never gets the result of a call that was already running when the
-    caller arrived. If a call raises an exception, all waiting callers receive it, so that no caller has to
-    wait for two timeouts in a row.
+    Only one call runs at a time. Callers that arrive during a call wait for it to end, and then share the
+    next call, so that their result is not stale. If the running call raises an exception, these callers
+    receive it too, so that no caller has to wait for two timeouts in a row.
     """
 
     def __init__(self, call: Callable[[], Coroutine[Any, Any, T]]) -> None:
@@ -156,8 +156,8 @@ class SharedCall(Generic[T]):
     async def __call__(self) -> T:
         """Run the shared function, and return its result. Concurrent callers share one run.
 
-        A caller never gets the result of a run that started before the call. It waits for such a run to end,
-        and receives its exception if it fails.
+        If a run has already started, wait for it to end, and return the result of the next run. If the
+        earlier run fails, raise its exception instead.
         """
         if self._task is not None and self._has_started and not self._task.done():
             await asyncio.shield(self._task)

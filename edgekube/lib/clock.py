@@ -1,7 +1,7 @@
 """Wall-clock time, and the RFC 3339 timestamps in which the Kubernetes API records it.
 
 A time is either Unix seconds or a datetime with a time zone. An unset time is 0 in Unix seconds and
-the empty string in an API object, and the functions of this module convert each into the other.
+the empty string in an API object. Formatting 0 therefore gives "", and `parse_time` converts "" to 0.
 """
 
 from collections.abc import Callable

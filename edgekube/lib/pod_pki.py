@@ -1,6 +1,7 @@
 """Generates keys and parses certificates for pods (KEP-3257, KEP-4317).
 
-Users choose the signers and key algorithms of these certificates, unlike those that the `pki` module handles.
+Users choose the signers and key algorithms of pod certificates. The cluster's own certificates are in `pki`.
+
 The agent runs this module as a separate process, with the key type as its argument. The agent therefore does
 not keep the `cryptography` package (19 MB) in memory.
 """

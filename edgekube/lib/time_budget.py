@@ -27,10 +27,10 @@ MAX_WAKEUPS = 64
 
 
 class TimeBudget:
-    """Limits how long a loop may run in each iteration of the asyncio event loop.
+    """Limits how long a task may run in each iteration of the asyncio event loop.
 
-    A time slice begins when the loop first checks the budget, and it is renewed when the event loop runs
-    again. A loop that also suspends for other reasons therefore rarely has to wait for a new slice. Tasks
+    A time slice begins when the task first checks the budget, and it is renewed when the event loop runs
+    again. A task that also suspends for other reasons therefore rarely has to wait for a new slice. Tasks
     that share a budget share its slice, and they continue in the order in which they arrived.
     """
 

@@ -21,10 +21,10 @@ DEFAULT_SWITCH_SECONDS = 0.005
 
 
 class WorkerThreads:
-    """Runs functions in a few threads that are shared fairly between owners.
+    """Runs functions in a few threads that are shared fairly between callers.
 
-    Owners are served round-robin, and each uses at most one thread at a time. A function must not access data
-    that the event loop modifies.
+    Each call names its owner, which is the caller on whose behalf it runs. Owners are served round-robin, and
+    each uses at most one thread at a time. A function must not access data that the event loop modifies.
     """
 
     def __init__(self) -> None:

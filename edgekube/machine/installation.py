@@ -119,10 +119,13 @@ def check_change(before: Settings, after: Settings) -> None:
         return
     name = after.values.get("node-name")
     if name is not None and str(name) not in {str(before.values.get("node-name")), joined.node_name}:
-        raise ProvisionError(f"node-name: this machine has joined as {joined.node_name}; {START_OVER}")
+        raise ProvisionError(
+            f"node-name: this machine has joined as {joined.node_name} and cannot be renamed; {START_OVER}"
+        )
     if before.role == AGENT and after.role in {BOTH, SANDBOX} and "server" not in after.values:
         raise ProvisionError(
-            f"role: this machine is a node of the cluster {joined.facts.cluster}; {START_OVER}"
+            f"role: this machine is a node of the cluster {joined.facts.cluster}, so it cannot create "
+            f"a cluster of its own; {START_OVER}"
         )
     for key in ("run-dir", "cgroup-root"):
         if is_installed() and before.values.get(key) != after.values.get(key):

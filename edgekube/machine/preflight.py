@@ -19,7 +19,7 @@ from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 
 
 class PreflightError(EdgekubeError):
-    """The machine failed a startup check that edgekube cannot run without passing."""
+    """The machine failed a required system check, so edgekube cannot start."""
 
 
 def check(report: Callable[[str], None]) -> None:

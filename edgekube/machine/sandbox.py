@@ -206,7 +206,7 @@ def kill(handle: MachineRef) -> None:
 
 
 def kill_strays(logs: Path) -> int:
-    """Kill every sandbox (processes in their own namespaces) that logs under `logs`.
+    """Kill every sandbox (processes in their own namespaces) whose log directory is under `logs`.
 
     Each sandbox is found by the command line of its supervisor process, so no state file is needed.
 

@@ -164,7 +164,7 @@ def tunnel_endpoint(peer: Peer) -> TunnelEndpoint:
 
 
 def gateway_of(pod_cidr: str) -> str:
-    """Return the gateway address of a pod CIDR, which belongs to the node itself."""
+    """Return the address in a node's pod CIDR that the node itself uses as the gateway for its pods."""
     if ":" in pod_cidr:
         return str(IPv6Network(pod_cidr)[1])
     first, last = _range(pod_cidr)

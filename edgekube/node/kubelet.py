@@ -660,8 +660,9 @@ class Kubelet:
         return worker is not None and worker.state.final
 
     def _offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Return the local pod that started this Job pod's work while the node was offline.
+        """Return the pod that this node created offline for the same CronJob run as `pod`.
 
+        `pod` is a pod from the server. If it matches such a run, it does not run the Job a second time.
         Return None if there is no such pod, or if `pod` already has a worker.
         """
         return None if pod.metadata.uid in self._workers else self._hooks.offline_run(pod)
@@ -679,9 +680,9 @@ class Kubelet:
         return self._offline_run(pod) or pod
 
     def _is_known_pod(self, uid: str) -> bool:
-        """Return whether a pod still owns its containers, network and files on the node.
+        """Return whether a pod is still known, so that its containers, network and files must be kept.
 
-        A pod whose worker has finished owns nothing.
+        A pod whose worker has finished counts as unknown, even if it is still in the cluster cache.
         """
         worker = self._workers.get(uid)
         if worker is not None:

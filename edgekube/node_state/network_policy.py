@@ -151,15 +151,15 @@ def _query(namespace: str, peer: networking_v1.NetworkPolicyPeer) -> PeerQuery:
 
 
 def named_port_queries(rule: PolicyRule) -> Iterator[PeerQuery]:
-    """Yield the pod selectors that resolve the named ports of an egress rule on its peer pods."""
+    """Yield the queries that look up the numbers of an egress rule's named ports on its peer pods."""
     # A rule without peers applies to every pod that has such a port.
     yield from _with_ports((_ALL_PODS,) if rule.any_peer else rule.queries, rule)
 
 
 def ip_block_port_queries(rule: PolicyRule) -> Iterator[PeerQuery]:
-    """Yield the pod selectors that resolve the named ports of a NetworkPolicy egress rule.
+    """Yield the queries that look up the numbers of an egress rule's named ports for `ipBlock` peers.
 
-    These selectors are for the rule's `ipBlock` peers.
+    An `ipBlock` can contain the address of any pod, so the queries select all pods of the cluster.
     """
     yield from _with_ports((_ALL_PODS,) if rule.ip_blocks else (), rule)
 

@@ -88,7 +88,7 @@ class AptDownloader:
         output_of(("env", "--chdir", folder, *self._apt_get(), "download", *packages))
 
     def satisfy(self, depends: str, folder: Path) -> None:
-        """Download all direct and indirect dependencies of a `Depends` field into a directory."""
+        """Download the packages that a `Depends` field lists, and their dependencies, into a directory."""
         (folder / "partial").mkdir(parents=True, exist_ok=True)
         archives = f"-oDir::Cache::archives={folder.absolute()}"
         output_of((*self._apt_get(), archives, "satisfy", "--download-only", depends))

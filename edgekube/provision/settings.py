@@ -111,7 +111,7 @@ def parse(content: bytes, source: object) -> Settings:
     except yaml.YamlError as error:
         raise ProvisionError(f"{source}: {error}") from error
     if not isinstance(tree, dict):
-        raise ProvisionError(f"{source}: the settings must be lines of `key: value`")
+        raise ProvisionError(f"{source}: the settings must be a YAML mapping, with lines of `key: value`")
     role = str(tree.pop("role", ""))
     if role and role not in ROLES:
         raise ProvisionError(f"{source}: role: must be server, agent or both, not {role}")
@@ -132,8 +132,9 @@ def load(root: Path = Path("/")) -> Settings:
 def in_effect(root: Path = Path("/")) -> Settings:
     """Load the settings with which a machine's services would start now.
 
-    Some settings, on which the stored data depends, take effect only after `edgekube install` has validated
-    them. Later edits of those settings are ignored. This raises the same errors as `load`.
+    The machine's data depends on some settings, such as data-dir and node-name. These keep the values that
+    `edgekube install` last accepted, even if the settings file was edited afterward. This function raises the
+    same errors as `load`.
     """
     written = load(root)
     return Settings(written.role, fixed_settings.applied_to(written.values, below(root, fixed_settings.FILE)))

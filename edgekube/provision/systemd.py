@@ -88,6 +88,7 @@ class RestartUnit:
             output_of(("systemctl", "restart", self.unit))
         except ProvisionError as error:
             raise ProvisionError(
-                f"{self.unit} did not start; systemd keeps trying.\n{log_tail(self.unit) or error}\n"
-                f"For more: journalctl -u {self.unit}"
+                f"{self.unit} did not start. systemd will keep trying to start it.\n"
+                f"{log_tail(self.unit) or error}\n"
+                f"To see the full log, run: journalctl -u {self.unit}"
             ) from error

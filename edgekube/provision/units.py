@@ -166,6 +166,7 @@ def _quoted(words: Sequence[str]) -> str:
     for word in words:
         if re.search(r"""["'\\$\x00-\x1f]""", word):
             raise ProvisionError(
-                f"{word!r}: a systemd unit's paths cannot have quotes, backslashes, $ or line breaks"
+                f"cannot use {word!r} in a systemd unit. "
+                "Choose a path without quotes, backslashes, $ or line breaks"
             )
     return " ".join(f'"{word}"' if " " in word else word for word in words).replace("%", "%%")

@@ -233,9 +233,9 @@ def _ensure_leaf(
 ) -> bool:
     """Issue `<stem>.crt` and `<stem>.key` unless usable ones exist. Return True if they were issued.
 
-    An existing certificate is usable if `authority` signed it, it becomes valid no later than the CA, it
-    covers all hosts, and more than half of its lifetime is left. If `now` is None, the time is unknown and
-    the remaining lifetime is ignored.
+    An existing certificate is usable if `authority` signed it, it covers all hosts, and more than half of its
+    lifetime is left. Its notBefore time must also be no later than that of the CA certificate. If `now` is
+    None, the time is unknown and the remaining lifetime is ignored.
     """
     certificate = tls / f"{stem}.crt"
     key = tls / f"{stem}.key"

@@ -99,7 +99,8 @@ def build_token_secret(
         token: The join token.
         description: A description of the token for administrators.
         expiration: The expiration time in RFC 3339 format, or "" if the token never expires.
-        terms: Additional entries for the Secret, which set conditions on the use of the token.
+        terms: Additional entries for the Secret that restrict the token, such as the number of times that it
+            can be used or the node names that it is valid for.
     """
     data = {
         "token-id": token.id,

@@ -1,4 +1,4 @@
-"""Create the TLS credentials for the node's local API.
+"""Create the TLS credentials for the node's own Kubernetes API, which serves kubectl while offline.
 
 Run this module with `python -m`, and pass the output file as the only argument. The credentials work only on
 this node. They are valid from 1970 to 2200, so a wrong clock does not affect them.

@@ -143,9 +143,8 @@ class Store(Protocol):
 
         Args:
             expected: The key's current revision.
-            durability: Whether and how soon the deletion must reach the disk. The deletion has the same
-                guarantee as a write with this durability, provided that no write of the key used a weaker
-                one.
+            durability: Whether and how soon the deletion must reach the disk. This guarantee holds only if
+                the key was never written with a weaker durability.
 
         Returns:
             The last value, with the revision of the deletion.

@@ -102,7 +102,7 @@ class VolatilePrimary:
         self._memory.replace(RecordPage(records, first))
 
     def end(self) -> None:
-        """Disconnect all other servers from this server, which is the control plane's leader."""
+        """Close the connections to all other servers, because this server's leadership has ended."""
         for follower in self._followers.values():
             follower.close()
 

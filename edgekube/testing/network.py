@@ -221,7 +221,7 @@ class MemoryServiceRules:
         )
         if not backends:
             if rule.drop_without_backends:
-                raise TimeoutError("no backend on this node")
+                raise TimeoutError("the connection is dropped, because the rule has no backends")
             return None
         previous, expires_at = self._affinities.get((frontend, client), (None, 0.0))
         if rule.affinity_seconds and previous in backends and now < expires_at:

@@ -29,7 +29,7 @@ class MemoryPolicyRules:
         Raise NetworkError if the test has deleted the rules with `flush`.
         """
         if not self._intact:
-            raise NetworkError("the rules are gone")
+            raise NetworkError("cannot update the network policy rules, because they were deleted")
         await self.replace(desired)
 
     async def intact(self) -> bool:
@@ -108,4 +108,4 @@ class MemoryPolicyRules:
         for names, known in named:
             missing = set(names) - set(known)
             if missing:
-                raise NetworkError(f"nothing is named {missing.pop()}")
+                raise NetworkError(f"the rules refer to an undefined policy or set: {missing.pop()}")

@@ -1,7 +1,8 @@
 """An in-memory MQTT broker for tests, with topic filters, last wills and connections that tests can break.
 
-It models only what the session layer needs. Messages arrive in order, and each subscriber receives them in
-its own task. A broken connection loses the messages in flight and publishes the client's will.
+It models only the MQTT features that the agent and the server use. Messages arrive in order, and each
+subscriber receives them in its own task. A broken connection loses the messages in flight and publishes the
+client's will.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """Implements the transport with MQTT 5, using aiomqtt.
 
-Every connection uses a clean start. The broker keeps nothing for an offline client, because a resync restores
-all state. Handlers are called directly from paho's callback, without a task or queue in between, so messages
-keep their order of arrival.
+Every connection uses a clean start. The broker keeps nothing for an offline client, because a node and the
+server resynchronize their state after they reconnect. Handlers are called directly from paho's callback,
+without a task or queue in between, so messages keep their order of arrival.
 """
 
 import asyncio

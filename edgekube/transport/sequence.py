@@ -98,8 +98,9 @@ class SequenceReceiver:
     def _follow_epoch(self, envelope: Envelope) -> ReceiveResult:
         """Start tracking a different epoch, unless this is a late message from an old one.
 
-        An epoch is an ID that changes whenever the sender restarts its numbering. If the sequence number of
-        an old epoch has advanced, its sender is still running, so that epoch is tracked again.
+        An epoch is an ID that changes whenever the sender restarts its numbering. A message from an old epoch
+        can have a higher sequence number than any received before in that epoch. Its sender is then still
+        running, so that epoch is tracked again.
         """
         if envelope.seq <= self._former.get(envelope.epoch, 0):
             self.duplicates += 1

@@ -45,8 +45,8 @@ def encode_delta(previous: bytes, summary: bytes) -> StatsDelta | None:
 class PackedSummary(msgspec.Struct, frozen=True, gc=False):
     """A node's metrics summary in the compressed form in which the server stores it.
 
-    Once the node has sent its first incremental update, the values are stored separately from the JSON text
-    around them. That text is then parsed and compressed only once.
+    After the node's first incremental update, the numbers and timestamps are stored separately from the JSON
+    text around them. Later updates change only those values, so the text is not parsed and compressed again.
     """
 
     text: bytes

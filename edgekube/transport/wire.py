@@ -331,7 +331,7 @@ The node repeats it until the reply is a PodCertificate.
 
 
 class PodCertificateOrder(msgspec.Struct, array_like=True, frozen=True):
-    """A node's request for the certificate of one source in a pod's projected volume.
+    """A node's request for the certificate of a `podCertificate` source in a pod's projected volume.
 
     `source` is the index of that source. `stub` is a PKCS#10 request as base64-encoded DER.
     """

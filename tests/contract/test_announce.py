@@ -183,7 +183,9 @@ async def assert_owners_stay(testbed, *names, seconds):
     await until(testbed, *names)
 
 
-async def test_node_answers_for_load_balancer_ip_only_between_duplicate_address_check_and_release(testbed):
+async def test_node_answers_for_a_load_balancer_ip_only_after_a_conflict_check_and_until_it_is_unassigned(
+    testbed,
+):
     testbed.announcers["one"].set_addresses({testbed.address})
     assert await testbed.owners(testbed.address) == []
     await until(testbed, "one")

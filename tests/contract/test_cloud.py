@@ -99,7 +99,7 @@ async def test_invalid_cloud_config_is_rejected_and_the_previous_config_stays_ac
     assert await cloud.load_balancers.ensure(balancer(1), NODES) == before
 
 
-async def test_cloud_instance_lookup_of_unknown_node_finds_none_in_fake_but_succeeds_in_edge_provider(cloud):
+async def test_instance_of_an_unknown_node_is_missing_in_the_fake_cloud_but_running_in_the_edge_cloud(cloud):
     if cloud.name == "fake":
         assert await cloud.instances.instance(NODES[0]) is None
     else:

@@ -38,7 +38,7 @@ NO_REPLY_SECONDS = 0.5
 class TestInMemory:
     """Checks that `MemoryServiceRules` behaves like the kernel does in the tests below."""
 
-    async def test_fake_service_rules_send_pod_traffic_to_the_backends_for_internal_clients(self):
+    async def test_fake_service_rules_use_separate_backends_for_pods_and_for_external_clients(self):
         rules = MemoryServiceRules("10.244.0.0/16")
         far = Backend("10.244.2.2", 80)
         near = Backend("10.244.1.2", 80, local=True)
@@ -383,7 +383,9 @@ async def test_random_backend_selection_spreads_connections_across_all_backends(
 
 
 @pytest.mark.root
-async def test_nft_can_parse_rules_with_traffic_policies_source_ranges_and_random_selection(each_node):
+async def test_nft_command_can_parse_service_rules_with_traffic_policies_source_ranges_and_random_backends(
+    each_node,
+):
     desired = ForwardingRule(
         "a/web",
         each_node.backends(0),
@@ -551,7 +553,7 @@ async def test_changing_a_service_backend_address_updates_only_nftables_elements
 
 
 @pytest.mark.root
-async def test_service_rule_with_watched_flag_forwards_connections_and_reports_them_to_a_callback(each_node):
+async def test_service_rule_can_report_the_connections_that_it_forwards_to_a_callback(each_node):
     reported = asyncio.Queue()
     rule = ForwardingRule("a/web", each_node.backends(0), watched=True)
     dns_frontend = WEB._replace(transport=UDP, port=53)

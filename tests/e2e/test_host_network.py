@@ -262,7 +262,7 @@ class TestOnlineCluster:
         assert "<html" in host.page(link.strip(), "--insecure")
 
 
-def test_cluster_with_offline_flag_publishes_ports_but_pods_cannot_reach_internet(host):
+def test_cluster_started_with_offline_flag_is_reachable_from_the_host_but_has_no_internet_access(host):
     with host.cluster("offline", "--offline", "--publish-address=127.0.0.2") as output:
         assert output.split()[-1] == "http://127.0.0.2:30080/"
         assert "Hello from demo-" in host.page("http://127.0.0.2:30080/")

@@ -17,7 +17,7 @@ subprocess.run(["nsenter", f"--net={sys.argv[1]}", "busybox", "nslookup", "-type
 """  # noqa: E501
 
 
-def test_node_behaves_like_k3s_for_log_paths_and_port_53_and_node_ports_on_localhost_and_exec(
+def test_node_matches_k3s_in_log_paths_port_53_use_localhost_node_ports_and_exec_in_terminating_pods(
     cluster, namespace_name, k
 ):
     script = (

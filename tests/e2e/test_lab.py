@@ -75,7 +75,7 @@ def test_partitioned_node_keeps_its_containers_and_becomes_ready_again(lab):
     assert after == before
 
 
-def test_root_on_node_can_inspect_and_restart_local_pods_but_not_label_them(lab):
+def test_root_user_on_a_node_can_inspect_and_restart_local_pods_but_not_label_them(lab):
     def on_board(*args, path=BIN):
         """Run edgekube on the node. It uses kubectl if `path` is the directory that contains kubectl."""
         command = ["env", "-u", "KUBECONFIG", "HOME=/run/home", f"PATH={path}", str(BIN / "edgekube"), *args]

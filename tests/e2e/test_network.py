@@ -131,7 +131,7 @@ def test_nodes_reach_pods_on_all_nodes(web_lab):
         assert found == list(web_lab.pods)
 
 
-def test_routes_to_pod_cidrs_of_other_nodes_use_eth0_only_if_routing_mode_is_routes(web_lab):
+def test_traffic_to_pods_on_other_nodes_is_routed_without_a_tunnel_only_in_the_routes_mode(web_lab):
     routes = web_lab.lab.run("node1", ["ip", "route"]).stdout.splitlines()
     for node in ("node2", "node3"):
         prefix = web_lab.pods[node].address.rpartition(".")[0]

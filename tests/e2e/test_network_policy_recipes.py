@@ -289,7 +289,7 @@ def test_dns_resolves_for_pod_whose_egress_policy_allows_only_dns(policy_lab):
         policy_lab.undo()
 
 
-def test_replacing_namespace_wide_deny_policy_leaves_only_selected_pod_isolated(policy_lab):
+def test_replacing_a_deny_all_policy_with_a_policy_for_one_pod_leaves_only_that_pod_isolated(policy_lab):
 
     try:
         both = Step(put=(DENY,), reach=CLOSED.reach)

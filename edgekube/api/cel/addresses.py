@@ -17,7 +17,7 @@ def parse_ip(text: str) -> IPv4Address | IPv6Address:
     """
     address = ip_address(text)
     if isinstance(address, IPv6Address) and (address.scope_id or address.ipv4_mapped):
-        raise ValueError(f"IP address {text} has a zone or is IPv4-mapped")
+        raise ValueError(f"IP address {text} must not have a zone (such as %eth0) or be IPv4-mapped")
     return address
 
 

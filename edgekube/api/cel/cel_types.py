@@ -105,7 +105,8 @@ def type_of_schema(
             `metadata`.
 
     Returns:
-        The type, or None if the schema specifies none. Rules cannot access such a field.
+        The CEL type, or None if the schema does not specify a type. A CEL expression cannot access a field
+        that has no type.
     """
     if "$ref" in schema:
         schema = find(schema["$ref"])

@@ -58,8 +58,8 @@ def _rule_costs(schema: Schema, path: str, *, count: int | None) -> Iterator[tup
     """Yield the field path and the estimated cost of each CEL rule in a schema.
 
     Args:
-        count: How many values with this schema one object can contain at most. If None, the maximum is the
-            number of values that fit in a request.
+        count: The maximum number of times that a value with this schema can occur in one custom resource.
+            If None, the maximum is the number of such values that fit in an API request body.
     """
     for number, rule in enumerate(schema.get(RULES) or ()):
         try:

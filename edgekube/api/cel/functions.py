@@ -83,7 +83,7 @@ def _format(text: str, values: list[Any]) -> str:
     try:
         return re.sub(r"%(\.\d+)?([sdfebxXo%])", format_specifier, text)
     except StopIteration as error:
-        raise ValueError("format: too few arguments") from error
+        raise ValueError("format: the string has more format specifiers than there are arguments") from error
 
 
 _FORMATTERS: Mapping[str, Callable[[Any, int], str]] = {

@@ -97,7 +97,9 @@ SEMVER = "semver"
 
 
 def _semver(text: str, normalize: Any = None) -> dict[str, Any]:
-    """Parse a semantic version (semver.org) into a list that sorts by precedence.
+    """Parse a semantic version (semver.org) into the map that represents it in CEL.
+
+    The map has one value, which is a list that sorts older versions before newer ones.
 
     If `normalize` is true, a leading `v`, leading zeros and a missing minor or patch number are accepted.
     """

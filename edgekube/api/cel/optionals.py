@@ -45,8 +45,8 @@ def _first(results: list[Any]) -> Any:
 def _flat(results: list[Any]) -> Any:
     """Convert the list that an `optFlatMap` loop produces to a CEL optional.
 
-    The CEL library replaces a non-empty optional with its plain value. An item of `results` that is still an
-    optional is therefore always empty.
+    `results` has at most one item. The third-party CEL library unwraps every optional that has a value before
+    it passes the list to Python. If the item is still an optional, it is therefore `optional.none()`.
     """
     empty = results and isinstance(results[0], engine().OptionalValue)
     return results[0] if empty else _first(results)

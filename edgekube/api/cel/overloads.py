@@ -59,7 +59,7 @@ _BINARY_OVERLOADS: Mapping[str, Sequence[Overload]] = {
 
 
 def is_assignable(one: CelType, other: CelType) -> bool:
-    """Return whether a value can have both of the given CEL types at run time."""
+    """Return whether two CEL types are compatible, so that one can be used in place of the other."""
     if one.open or other.open:
         return True
     if "null" in {one.name, other.name}:

@@ -182,9 +182,9 @@ class Budget:
     def metered_function(self, name: str) -> Callable[..., Any]:
         """Return the named CEL function, wrapped so that its calls count against this cost budget.
 
-        The budget limits CPU time and loop iterations. The CPU time is checked after every fixed number of
-        calls. A call to a regular expression function also uses up loop iterations, in proportion to its
-        matching work.
+        The budget limits CPU time and loop iterations. The wrapper checks the CPU time periodically, not on
+        every call. A call to a regular expression function is also charged as loop iterations, in proportion
+        to the string length times the pattern size.
         """
         if name == CHARGE_FUNCTION:
             return lambda: self.charge()  # noqa: PLW0108 - an expression must not set the amount
@@ -294,7 +294,7 @@ def compile_with(text: str, known: Collection[str]) -> Program:
     """Compile an expression that may use only the variables in `known`.
 
     Raises:
-        CelError: The expression is invalid or uses another variable.
+        CelError: The expression is invalid, or uses a variable that is not in `known`.
     """
     program = compile_expression(text)
     _reject_undeclared(program.variables.difference(known))

@@ -57,7 +57,7 @@ def _parse_hours(text: str) -> tuple[tuple[int, int], ...]:
     ranges = []
     for part in text.split(",", MAX_RANGES - 1):
         if (found := re.fullmatch(f"{_TIME}-{_TIME}", part.strip())) is None:
-            raise ValueError("must be ranges of times of day, e.g. 08:00-12:00,14:00-22:00")
+            raise ValueError("must be a comma-separated list of time ranges, e.g. 08:00-12:00,14:00-22:00")
         ranges.append((int(found[1]) * 60 + int(found[2]), int(found[3]) * 60 + int(found[4])))
     return tuple(ranges)
 

@@ -16,13 +16,13 @@ from edgekube.api.types import core_v1
 
 
 def outage_of(node: core_v1.Node | None) -> core_v1.NodeCondition | None:
-    """Return the node's Ready condition if the node's pods must be marked as not Ready.
+    """Return a node's Ready condition if it is False or Unknown, and None otherwise.
 
-    Otherwise, return None.
+    If a condition is returned, the node's pods must be marked as not Ready.
 
-    A node whose agent was stopped is a special case. Its containers keep running, and the agent is usually
-    just being restarted or upgraded. As with a stopped kubelet, the pods stay Ready until the node's Lease
-    expires. At that point, the node's Ready condition changes from False to Unknown.
+    As an exception, the result is None if the condition is False because the node's agent was stopped. The
+    containers keep running, and the agent is usually just being restarted or upgraded. As with a stopped
+    kubelet, the pods stay Ready until the node's Lease expires and the condition changes to Unknown.
     """
     if node is None:
         return None

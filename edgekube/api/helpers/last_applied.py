@@ -39,10 +39,11 @@ def with_last_applied(manifest: JsonObject) -> JsonObject:
 
 
 def refresh_annotation(applied: JsonObject, manifest: JsonObject, *, max_bytes: int) -> JsonObject:
-    """Update an object's last-applied annotation after a server-side apply, if it has one.
+    """Return the object with its last-applied annotation updated after a server-side apply.
 
-    Otherwise, a later client-side apply would compare with an outdated manifest and leave removed fields in
-    place. The source is `lastappliedupdater.go` in apimachinery.
+    An object without the annotation is returned unchanged. If the annotation were not updated, a later
+    client-side apply would compare with an outdated manifest and leave removed fields in place. The behavior
+    follows `lastappliedupdater.go` in apimachinery.
 
     Args:
         applied: The object after the apply.

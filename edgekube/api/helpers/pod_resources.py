@@ -21,7 +21,11 @@ def amounts(texts: Mapping[str, str] | None) -> Amounts:
 
 
 def text(amount: Decimal, *like: str) -> str:
-    """Format an amount as a quantity, with a binary suffix if any quantity in `like` has one."""
+    """Format a resource amount as a Kubernetes quantity string.
+
+    `like` holds example quantities. A whole amount uses the binary format, as in "3Mi", if any example has a
+    binary suffix. All other amounts use the decimal format.
+    """
     if amount == amount.to_integral_value() and any("i" in other for other in like):
         return quantity.format_binary(int(amount))
     return quantity.canonical(format(amount.normalize(), "f"))

@@ -157,13 +157,13 @@ def _compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
 def added_fields(item: Any, child: FieldSchema | None, parent: FieldSchema) -> Fields:
     """Return the FieldsV1 set for a value that was newly added to an object.
 
-    The set includes the value's own path (".") if a field manager owns that path separately from the value's
-    children.
+    The set lists the fields inside the value. If there are any, it can also have the key ".", which stands
+    for the value itself. That key is added if the value is a map, a map entry or a list item.
 
     Args:
         item: The new value.
         child: Describes which parts of `item` can have separate field managers. None if it has no such parts.
-        parent: The same description for the map, struct or list that contains `item`.
+        parent: The `FieldSchema` of the map, struct or list that contains `item`.
     """
     inner = _nested_fields(item, child, strict=False) if child is not None else {}
     includes_self = parent.form is not Ownership.STRUCT or (child is not None and child.form is Ownership.MAP)

@@ -70,7 +70,7 @@ def remove(tree: Any, candidates: Fields, owned: Fields, field_schema: FieldSche
         tree: A dict or a list.
         candidates: The fields to remove unless they are owned, such as those of the previous apply.
         owned: The fields that any manager still owns.
-        field_schema: The ownership schema of `tree`.
+        field_schema: Describes which parts of `tree` can have separate field managers.
     """
     if isinstance(tree, dict):
         return _remove_fields(tree, candidates, owned, field_schema)

@@ -184,7 +184,10 @@ def _walk(root: dict[str, Any], tokens: tuple[str, ...], path: tuple[str, ...], 
 
 
 def _index(items: list[Any], token: str, path: tuple[str, ...], last: int) -> int:
-    """Parse a list index in the range from 0 to `last`. The index -1 means `last`."""
+    """Convert a JSON Pointer segment to a list index between 0 and `last`.
+
+    A negative index counts from the end, so -1 means `last`.
+    """
     if not _INDEX.fullmatch(token) or not -last - 1 <= int(token) <= last:
         raise _DoesNotApply(
             f"Unable to access invalid index: {token} at {_format_pointer(path)} of {len(items)} items"

@@ -117,7 +117,10 @@ def _merge_objects(before: list[JsonObject], patch: list[JsonObject], field: Pat
 def _merge_by_key(
     remaining: list[JsonObject], patched: list[JsonObject], before: list[JsonObject], field: PatchMeta
 ) -> list[JsonObject]:
-    """Merge each item of the patch into the item with the same merge key, or append it."""
+    """Merge each list item of a patch into the existing item that has the same merge key value.
+
+    A patch item that matches no existing item is added to the list.
+    """
     key = field.merge_key
     merged = list(remaining)
     indexes = positions(merged, key)

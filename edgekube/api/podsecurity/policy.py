@@ -82,8 +82,8 @@ class Policy:
 def policy_of(labels: Mapping[str, str], default: Policy = Policy()) -> Policy:
     """Return the Pod Security policy that the labels of a Namespace define.
 
-    An invalid level is treated as `restricted`, and an invalid version as `latest`. A mode without labels
-    uses its standard from `default`.
+    An invalid level is treated as `restricted`, and an invalid version as `latest`. If the Namespace has no
+    labels for a mode (enforce, audit or warn), that mode gets its level and version from `default`.
     """
     if PREFIX not in "".join(labels):
         return default

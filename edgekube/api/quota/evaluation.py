@@ -87,9 +87,9 @@ def _counting(resource: str) -> Evaluator:
 
 
 def resources_of(names: Iterable[str]) -> set[str]:
-    """Return the API resources whose objects count toward the given ResourceQuota names.
+    """Return the API resources whose objects count toward the given limits of a ResourceQuota.
 
-    For example, the name `requests.cpu` gives `pods`.
+    `names` are keys of the quota's `spec.hard`. For example, the result for `requests.cpu` is `pods`.
     """
     found = set()
     for name in names:

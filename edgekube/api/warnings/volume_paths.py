@@ -63,5 +63,5 @@ def _format_path(path: str, source: str) -> str:
 
 
 def _overlaps(one: str, other: str) -> bool:
-    """Return whether two paths are equal or one contains the other."""
+    """Return whether two file paths are equal, or one is a directory above the other."""
     return f"{one}/".startswith(f"{other}/") or f"{other}/".startswith(f"{one}/")

@@ -1,7 +1,8 @@
-"""Protects the annotation that selects the node that announces a load balancer's IP addresses.
+"""Prevents ordinary users from changing the `edgekube.io/announced-by` annotation of a Service.
 
-The service controller chooses that node, and agents trust the annotation. A user who could set it could make
-one node answer ARP requests for the addresses of all other nodes.
+The annotation names the node that answers ARP requests for the Service's load balancer addresses. The service
+controller chooses that node, and agents trust the annotation. Without this protection, a user could make one
+node answer ARP requests for the addresses of all other nodes.
 """
 
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION

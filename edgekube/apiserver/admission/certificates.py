@@ -70,7 +70,7 @@ class CertificateRequests:
 
 
 class SignerAuthorization:
-    """Requires a permission on the signer to write ClusterTrustBundles or issue pod certificates."""
+    """Checks that a user may act for the `signerName` of a ClusterTrustBundle or PodCertificateRequest."""
 
     verbs = frozenset({"create", "update"})
     resources = frozenset(SIGNER_PROTECTED_FIELDS)

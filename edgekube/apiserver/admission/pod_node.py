@@ -93,7 +93,7 @@ class PodResize:
 
 
 def _required_features(spec: JsonObject, old_spec: JsonObject) -> Iterator[str]:
-    """Yield the node features that are required to resize a pod from `old_spec` to `spec`."""
+    """Yield the features that a node must declare (KEP-5328) to resize a pod from `old_spec` to `spec`."""
     if spec.get("resources") != old_spec.get("resources"):
         yield RESIZE_POD_LEVEL
     for container, old_container in zip(

@@ -79,11 +79,11 @@ class ServiceAccount:
 
 
 def _mountable_secrets(spec: JsonObject) -> Iterator[tuple[str, str]]:
-    """Yield each Secret that the ServiceAccount annotation `enforce-mountable-secrets` restricts.
+    """Yield the Secrets that a pod uses in secret volumes, projected volumes and environment variables.
 
-    Each result is a description of where the pod spec refers to the Secret, and the Secret's name. As in
-    Kubernetes, only the Secrets that a container can read are restricted. For all Secrets of a pod, use the
-    function `pod_secret_names`.
+    If the pod's ServiceAccount has the annotation `enforce-mountable-secrets`, it must list these Secrets.
+    Each result is a pair of the reference's location, for error messages, and the Secret's name. To get all
+    Secrets of a pod, use the function `pod_secret_names`.
     """
     for volume in spec.get("volumes") or ():
         projected = [
@@ -188,7 +188,7 @@ def token_volume(name: str) -> JsonObject:
 
 
 class DefaultTolerationSeconds:
-    """Lets Pods tolerate five minutes on a node that is not ready or unreachable."""
+    """Adds tolerations that let a Pod stay on a not-ready or unreachable node for five minutes."""
 
     verbs = CREATE | {"update"}
     resources = PODS

@@ -109,7 +109,9 @@ class ServiceAddressAllocation:
             )
             if leaked or ports:
                 shown = [*leaked, *map(str, ports)]
-                log.warning("released leaked Service addresses and ports: %s", ", ".join(shown))
+                log.warning(
+                    "released cluster IPs and node ports that no Service was using: %s", ", ".join(shown)
+                )
 
     async def admit(self, attributes: Attributes) -> None:
         """Allocate the Service's cluster IPs and node ports.

@@ -129,7 +129,7 @@ async def _read_limited(content: "aiohttp.StreamReader") -> bytes:
 
 def _decode_response(raw: bytes) -> JsonObject:
     if len(raw) > MAX_RESPONSE_BYTES:
-        raise WebhookError("the webhook's response is too large")
+        raise WebhookError(f"the webhook's response exceeds the limit of {MAX_RESPONSE_BYTES} bytes")
     try:
         tree = decode_json(raw)
     except MalformedData as error:
@@ -145,4 +145,6 @@ def _ssl_context(bundle: str) -> ssl.SSLContext:
         authority = base64.b64decode(bundle).decode() if bundle else None
         return ssl.create_default_context(cadata=authority)
     except (ValueError, binascii.Error, ssl.SSLError) as error:
-        raise WebhookError(f"caBundle cannot be read: {error}") from error
+        raise WebhookError(
+            f"the webhook's caBundle cannot be read as base64-encoded PEM certificates: {error}"
+        ) from error

@@ -71,9 +71,10 @@ class ApiServiceController:
         """A counter that increases whenever the set of aggregated APIs changes."""
 
     def find(self, path: str) -> TrackedExtension | None:
-        """Return the extension API server for a URL path, or None if this server handles it.
+        """Return the extension API server that serves a URL path, or None if the path is served locally.
 
-        The path is below `/apis/<group>/<version>` or names that group version's OpenAPI document.
+        An extension API server serves the paths below `/apis/<group>/<version>` for its group version. It
+        also serves the OpenAPI v3 document of that group version, unless it has only a v2 document.
         """
         if not self._extensions:
             return None
@@ -145,7 +146,7 @@ class ApiServiceController:
                     )
 
     def _track(self, api_service: JsonObject) -> bool:
-        """Record the extension API server of an APIService. Return False if the APIService is local."""
+        """Record the extension API server that an APIService points to, and return whether there is one."""
         remote = extension_server_of(api_service)
         if remote is None:
             self._forget(api_service)

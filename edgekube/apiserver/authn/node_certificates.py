@@ -1,6 +1,6 @@
 """Authenticates the client certificates of nodes.
 
-A certificate is valid only while the Node object that the machine joined as still exists.
+A certificate is valid only while its Node object exists and belongs to the same machine as the certificate.
 """
 
 from edgekube.api.edge.board_annotations import board_identity

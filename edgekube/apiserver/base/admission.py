@@ -155,12 +155,12 @@ class Plugin(Protocol):
     A plugin defines one or more of these async methods, each of which takes `Attributes`:
 
     - `admit` may change the object, or reject the write by raising a StatusError. It runs before the
-      validation of the kind.
-    - `readmit` does the same again after a webhook or a policy has changed the object.
+      object is validated.
+    - `readmit` may also change or reject the object. It runs only if a webhook or a policy has changed it.
     - `validate` may only reject the write. It runs after all changes to the object.
 
-    A plugin that is configured by API objects may also define `idle`. If that method returns True, no such
-    objects exist and the plugin is skipped.
+    A plugin that is configured by API objects may also define `idle`. That method returns True if no such
+    objects exist, and the plugin is then skipped.
     """
 
     verbs: frozenset[str]

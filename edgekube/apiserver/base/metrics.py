@@ -87,7 +87,8 @@ class RequestMetrics:
         """Count a finished request.
 
         Args:
-            access: The action that was requested, or None to count the request as "other".
+            access: The action that was requested, or None if it is unknown. The request is then counted
+                under the generic labels in `OTHER_REQUESTS`.
             code: The HTTP status code.
             seconds: The duration of the request.
         """

@@ -200,7 +200,7 @@ class WatchCaches:
 
     @property
     def is_following(self) -> bool:
-        """Whether the watch caches receive changes from the store, as they do during the `run` method."""
+        """Whether the `run` method, which keeps the watch caches synchronized with the store, is running."""
         return self._group is not None
 
     def collect_metrics(self, resources: Iterable[AnyResource]) -> Iterable[MetricFamily]:

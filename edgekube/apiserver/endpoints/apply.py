@@ -178,7 +178,10 @@ class _ApplyPatch:
     def _is_client_side_upgrade(
         self, resource: AnyResource, unmanaged: JsonObject, error: managed_fields.Conflicts
     ) -> bool:
-        """Return True if all conflicts are with values from kubectl's last client-side apply."""
+        """Return True if every conflicting field still has the value from the last client-side apply.
+
+        Those values are read from kubectl's last-applied-configuration annotation.
+        """
         text = (unmanaged["metadata"].get("annotations") or {}).get(last_applied.ANNOTATION)
         if not text:
             return False

@@ -72,7 +72,8 @@ Middleware = Callable[[Serve, Request, RequestInfo | None, AccessRequest], Await
 class NonResourcePaths:
     """The handlers of non-resource paths.
 
-    `exact` matches a whole path and takes precedence. `below` matches the first segment, as in `/openapi/…`.
+    `exact` maps a whole path to its handler, and takes precedence. `below` maps a first path segment, such as
+    `openapi`, to the handler for all paths that start with that segment.
     """
 
     exact: Mapping[str, PathHandler] = field(default_factory=dict)
@@ -151,7 +152,9 @@ class ApiHandler:
         return response
 
     def begin_audit(self, request: Request, address: RequestInfo | None) -> AuditContext | None:
-        """Start auditing a request that bypasses the `answer` method, which audits all others.
+        """Start auditing a request that is not served by the `answer` method.
+
+        The `answer` method audits its requests itself.
 
         Returns:
             The audit context, or None if the request is not audited.

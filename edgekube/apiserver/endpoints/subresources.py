@@ -146,7 +146,7 @@ async def request_token(context: RequestContext) -> Response:
 
 
 def _lifetime(seconds: int) -> int:
-    """Return the lifetime of a requested ServiceAccount token in seconds.
+    """Validate the requested lifetime of a ServiceAccount token, and return it unchanged.
 
     Raises:
         Invalid: The lifetime is too short or too long.

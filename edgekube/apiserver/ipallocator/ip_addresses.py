@@ -147,7 +147,9 @@ class AddressRegistry:
                 "IPAddress %s was not deleted because it changed while its Service was being deleted", address
             )
         except StoreUnavailable as error:
-            log.warning("cannot delete IPAddress %s: %s; the next repair will delete it", address, error)
+            log.warning(
+                "cannot delete IPAddress %s: %s. A periodic cleanup will delete it later", address, error
+            )
 
     async def repair(self, services: Sequence[JsonObject], now: datetime, grace: timedelta) -> None:
         """Create missing IPAddress objects and delete stale ones.

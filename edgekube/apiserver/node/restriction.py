@@ -229,7 +229,10 @@ def _check_mirror_pod(attributes: Attributes, node: str) -> None:
 
 
 def _is_deletion_step(attributes: Attributes) -> bool:
-    """Return whether an update is a step that the server performs for a deletion or eviction."""
+    """Return whether a write is to the main resource of an object that has a deletionTimestamp.
+
+    The server makes such updates while it deletes or evicts the object.
+    """
     return bool(attributes.obj["metadata"].get("deletionTimestamp")) and not attributes.subresource
 
 

@@ -67,7 +67,7 @@ class LinkRewriter:
     prefix: str
 
     def url(self, url: str) -> str:
-        """Rewrite a link to an absolute path on the proxied backend, so that it uses the proxy.
+        """Make a link go through the proxy if it points to an absolute path on the proxied backend.
 
         Relative links and links to other hosts are returned unchanged.
         """

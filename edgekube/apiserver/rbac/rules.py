@@ -1,4 +1,4 @@
-"""Checks whether a PolicyRule allows a request, and whether rules cover other rules.
+"""Checks whether a PolicyRule allows a request, and compares the permissions of two sets of rules.
 
 The functions in this module do no I/O.
 """

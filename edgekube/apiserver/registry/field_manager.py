@@ -94,7 +94,7 @@ class FieldManager:
     def forms(self, storage: AnyResource) -> versioned_entries.Forms:
         """Return the server-side apply schema and the conversion function for each API version.
 
-        `storage` is the storage version of the resource whose API versions are returned.
+        `storage` is the resource in its storage version. The result is keyed by apiVersion.
         """
         views = self._versions.served_versions(storage) or {}
         forms = {version: self._form(view.resource, view.convert) for version, view in views.items()}

@@ -183,7 +183,7 @@ class ObjectStorage:
         return record.revision
 
     async def adopt_events(self) -> None:
-        """Make this server expire the Events that other servers wrote.
+        """Make this server responsible for deleting old Events that other servers wrote.
 
         Those servers may be offline and unable to delete their own old Events.
         """

@@ -96,7 +96,7 @@ class ServedVersion:
 
 
 class VersionRegistry:
-    """Tracks the served versions of all kinds that have versions besides the storage version."""
+    """Tracks the API versions whose objects must be converted to and from a storage version."""
 
     def __init__(self, views: Mapping[tuple[str, str, str], ServedVersion] | None = None) -> None:
         self._views = {
@@ -110,7 +110,10 @@ class VersionRegistry:
             self._index_by_kind(view)
 
     def of(self, resource: AnyResource) -> ServedVersion | None:
-        """Return the `ServedVersion` of a resource, or None if the resource is the storage version."""
+        """Return the `ServedVersion` that converts objects between `resource` and its storage version.
+
+        Return None if no conversion is needed, because objects are stored in the API version of `resource`.
+        """
         return self._views.get((resource.group, resource.version, resource.plural)) if self._views else None
 
     def stored(self, resource: AnyResource) -> AnyResource:
@@ -119,7 +122,10 @@ class VersionRegistry:
         return resource if view is None else view.storage
 
     def served_versions(self, storage: AnyResource) -> Mapping[str, ServedVersion] | None:
-        """Return the other served versions of a stored resource by apiVersion, or None if it has none."""
+        """Return the API versions of a resource that are served by converting from its storage version.
+
+        The result is keyed by apiVersion. It is None if the resource has no such versions.
+        """
         return self._kinds.get((storage.group, storage.plural))
 
     def _index_by_kind(self, view: ServedVersion) -> None:

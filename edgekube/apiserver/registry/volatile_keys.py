@@ -19,8 +19,9 @@ from edgekube.store.volatile import VolatileKeys
 def volatile_keys() -> VolatileKeys:
     """Describe the datastore keys of the resources that are kept only in memory.
 
-    The result has their key prefixes, and specifies which keys a newly elected leader server takes over. That
-    server also renews the Leases that have a holder, as a single server does when it starts.
+    The result contains the key prefixes of these resources, and specifies which keys a newly elected leader
+    server takes over. It also contains a function with which the new leader renews the Leases that have a
+    holder. A standalone server renews them in the same way when it starts.
     """
     prefixes = tuple(
         prefix_of(resource) for resource in Scheme() if resource.durability is Durability.VOLATILE

@@ -31,7 +31,8 @@ class BodyReader:
 
         Raises:
             RequestEntityTooLarge: The body exceeds the limit for this user.
-            TooManyRequests: The body is large, and all upload slots of the user are taken.
+            TooManyRequests: The body is large, and the user is already sending `UPLOADS_PER_USER` large
+                bodies.
             Timeout: The body did not arrive within the request timeout.
             BadRequest: The chunked encoding is malformed.
         """

@@ -1,9 +1,14 @@
 """Accepts connections on listening sockets, and limits the number of concurrent TLS handshakes.
 
 A handshake costs milliseconds of CPU time, and an unauthenticated client chooses when it happens. A
-connection therefore passes three stages. It waits for its ClientHello, then for a handshake slot of its
-client address, and then for a lock that all addresses share. Nothing that is shared between addresses is held
-while the server waits for a client, so a stalled client delays only its own address.
+connection therefore waits in three stages before its handshake starts:
+
+1. It waits until the client's ClientHello message has arrived.
+2. It waits until its client address has fewer than `HANDSHAKES_PER_ADDRESS` handshakes in progress.
+3. It waits in a queue that all client addresses share.
+
+A connection leaves the shared queue before its handshake starts. A stalled client therefore delays only the
+connections from its own address.
 """
 
 import asyncio
@@ -84,7 +89,11 @@ class Listener:
             await asyncio.sleep(0)
 
     async def _admit(self, sock: socket.socket, context: ssl.SSLContext | None, *, owner: str) -> None:
-        """Connect `sock` when its TLS handshake may start, or close it if that takes too long."""
+        """Wait until the limits on TLS handshakes allow another one, and then set up the connection.
+
+        The socket is closed if the wait takes too long. `owner` is the client address or network that the
+        handshake counts against. If `context` is None, the connection does not use TLS and does not wait.
+        """
         if context is None:
             await self._connect(sock, None)
             return

@@ -1,7 +1,7 @@
 """Writes response bodies and watch events to HTTP clients.
 
 A large body is compressed in a thread and written in pieces, so that it does not delay other requests.
-A watcher that does not read its events is disconnected, so that they cannot accumulate in memory.
+A watcher that does not read its events is disconnected, so that events cannot accumulate in memory.
 """
 
 import asyncio

@@ -86,7 +86,10 @@ def _timestamp(query: MultiMapping[str], name: str) -> str:
 
 
 def _container(pod: core_v1.Pod, name: str) -> str:
-    """Validate the container name. If it is empty, use the annotated default or the only container."""
+    """Return the name of the container that a request targets, after checking that it exists.
+
+    If `name` is empty, use the container in the pod's default-container annotation, or its only container.
+    """
     spec = pod.spec
     meta = pod.metadata
     all_names = [

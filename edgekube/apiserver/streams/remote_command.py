@@ -97,7 +97,9 @@ class RemoteCommand:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._opened.wait(), OPEN_TIMEOUT_SECONDS)
         if self._missing:
-            log.info("exec stream: the client did not open all of its streams in time")
+            log.info(
+                "closing an exec or attach request because the client did not open all SPDY streams in time"
+            )
             return
         await self._send_status(await self._copy_output())
         for stream_id in self._ids.values():

@@ -32,7 +32,8 @@ def connect(
 
     Args:
         link: The node's connection to the server.
-        kubelet: The kubelet, whose pods the node's local API shows.
+        kubelet: The kubelet. Its pods appear in the small Kubernetes API that the node serves locally, so
+            that kubectl works while the node is offline.
         autonomy: The component that keeps pods working while the node is offline.
         name: The name of the node.
         transport: The MQTT transport. An annotation on the Node switches it to metered mode.

@@ -1,7 +1,7 @@
 """Serve the kubelet's HTTPS API (`agent --kubelet-port`) for tools that scrape nodes.
 
-The API provides metrics, statistics, pods and logs. exec, attach and port-forward are available only through
-the API server. It runs as a separate process, so that clients on the LAN cannot slow down the agent.
+The kubelet API provides metrics, statistics, pods and logs. It runs as a separate process, so that clients on
+the LAN cannot slow down the agent. Exec, attach and port-forward are available only through the API server.
 
 Clients authenticate with a bearer token or a client certificate, and the API server authorizes them (see
 "Kubelet authentication/authorization" in the Kubernetes documentation). The serving certificate is

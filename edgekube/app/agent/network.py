@@ -224,7 +224,10 @@ class NodeNetwork:
         )
         network = LinuxPodNetwork(addressing, self._options.directory)
         await network.prepare()
-        log.info("pods get addresses from %s", ",".join(filter(None, (cidr, cidr6))))
+        log.info(
+            "pods on this node get their IP addresses from the pod CIDR %s",
+            ",".join(filter(None, (cidr, cidr6))),
+        )
         return network
 
     async def _pod_cidrs(self, *, other_than: tuple[str, str] = ("", "")) -> tuple[str, str]:

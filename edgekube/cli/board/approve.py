@@ -46,8 +46,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--replace",
         action="store_true",
         help=(
-            "take over the existing node with this name, including its labels and taints. The "
-            "previous board can no longer connect"
+            "if a node already has the name that this board requests or that --name specifies, let this "
+            "board take over that node, including its labels and taints. The node's previous board can no "
+            "longer connect"
         ),
     )
     parser.add_argument(
@@ -158,8 +159,8 @@ def _approval_annotations(
         return annotations
     if reason == "KnownKey":
         raise UsageError(
-            f"this board has already joined as the node {application.name}. To rename it, remove "
-            "it and let it join again"
+            f"cannot name this board {name}, because it has already joined as the node {application.name}. "
+            "To rename it, remove it and let it join again"
         )
     holder = _key_of_node(session, name)
     if holder and not options.replace:

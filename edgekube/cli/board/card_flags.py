@@ -66,7 +66,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=Path,
         metavar="FILE",
         help=(
-            "a file with the join token, as printed by `edgekube token create` or `edgekube token ca-hash`"
+            "a file with the join token that `edgekube token create` prints. To approve each board manually, "
+            "use the output of `edgekube token ca-hash` instead, which is a token without a secret"
         ),
     )
     group.add_argument(

@@ -79,7 +79,9 @@ def run(options: argparse.Namespace) -> int:
     if options.boot is None:
         _prepare_board(options)
     elif options.root or running_board.FIRMWARE in options.skip:
-        raise UsageError("--root and --skip firmware cannot be used with an SD card's boot partition")
+        raise UsageError(
+            "the options `--root` and `--skip firmware` cannot be used with an SD card's boot partition"
+        )
     elif options.undo:
         apply_plan(card.plan_card_undo(options.boot), options)
     else:

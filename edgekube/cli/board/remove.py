@@ -57,7 +57,10 @@ def _revoke_token(session: Session, name: str) -> None:
         session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{token}")
     print(f'join token "{token}" revoked')
     if others := [other for other, own in tokens.items() if own == token]:
-        print(f"These boards joined with the same token. Check that you recognize them: {', '.join(others)}")
+        print(
+            "These boards also joined with the revoked token and are still in the cluster. "
+            f"Remove any that you do not recognize: {', '.join(others)}"
+        )
 
 
 def _remove(session: Session, name: str) -> None:

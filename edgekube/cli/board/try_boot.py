@@ -163,8 +163,9 @@ def _plan_stage(options: argparse.Namespace, boot: Path) -> list[Step]:
         options.new_root and (options.new_root / "etc/systemd").is_dir()
     ):
         raise UsageError(
-            f"the trial boot's health check must be installed in root={new}. Mount that file "
-            "system and pass its mount point with --new-root"
+            f"the trial boot's health check must be installed in the new root file system (root={new}), but "
+            "--new-root is missing or contains no etc/systemd directory. Mount that file system and pass "
+            "its mount point with --new-root"
         )
     steps: list[Step] = []
     for root in filter(None, (options.root, options.new_root)):

@@ -64,7 +64,7 @@ def _print_link(session: Session) -> None:
     url = f"https://{f'[{host}]' if ':' in host else host}:{link['port']}/#code={link['code']}"
     if is_loopback(host):
         print(
-            "This link works only on this computer, because the server has no other address. If "
+            "This link works only on this computer, because the server has only a loopback address. If "
             "the cluster runs with --sandbox, restart it with `--publish-address ADDRESS`, "
             "where ADDRESS is this computer's LAN address.",
             file=sys.stderr,

@@ -32,7 +32,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=0,
         metavar="NUMBER",
-        help="wait until there are at least this many members and all are healthy voting members",
+        help="wait until etcd has at least this many members and all are healthy voting members",
     )
     parser.add_argument(
         "--timeout",

@@ -63,7 +63,10 @@ def run(options: argparse.Namespace) -> int:
         return 0
     new = kubeconfig.parse(text, source)
     if any(len(new.get(section) or ()) != 1 for section in ("clusters", "users")):
-        raise UsageError(f"{source}: expected one cluster and one user, as `edgekube kubeconfig` prints them")
+        raise UsageError(
+            f"{source}: the kubeconfig must contain exactly one cluster and one user. "
+            "Use the output of `edgekube kubeconfig` on a server"
+        )
     (cluster,) = new["clusters"]
     cluster["name"] = options.name or cluster["name"]
     cluster["cluster"]["server"] = options.server or cluster["cluster"]["server"]

@@ -201,7 +201,7 @@ def _delete(session: Session, target: Target, *, body: dict[str, Any]) -> str:
 
 
 def _wait_until_gone(session: Session, uids: dict[Target, str], *, seconds: float) -> None:
-    """Wait until each object is deleted. An object with the same name but a new UID is ignored."""
+    """Wait until each object is deleted. An object that was recreated with a new UID counts as deleted."""
     deadline = deadline_after(seconds)
     for target, uid in uids.items():
         while _exists(session, target, uid=uid):

@@ -30,7 +30,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--token-file",
         type=Path,
         help=(
-            "a file with the join token, as printed by `edgekube token create` or `edgekube token ca-hash`"
+            "a file with the join token that `edgekube token create` prints. The output of `edgekube token "
+            "ca-hash` also works, but an administrator must then approve the node"
         ),
     )
     parser.add_argument(

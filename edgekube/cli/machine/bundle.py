@@ -54,8 +54,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=Path,
         metavar="FILE",
         help=(
-            "the public key that must have signed each package's release. With --verify, the "
-            "key that must have signed the bundle"
+            "a file with trusted GnuPG public keys. One of them must have signed the checksum file next to "
+            "each package or, with --verify, the bundle's checksum file"
         ),
     )
 

@@ -65,6 +65,9 @@ def run(options: argparse.Namespace) -> int:
 def check_machine(*, remember: bool = True) -> Sequence[PreflightFailure]:
     """Run every preflight check on this machine and return the failed checks.
 
+    Args:
+        remember: Whether to record on disk that a check has recommended a reboot.
+
     Raises:
         UsageError: The process does not run as root.
     """

@@ -151,9 +151,11 @@ def _take_token(new_settings: Settings) -> tuple[Settings, JoinToken | None]:
 def _check_token_usage(
     new_settings: Settings, token: JoinToken | None, *, is_new: bool, options: argparse.Namespace
 ) -> None:
-    """Check the join token and the related options of `edgekube install`.
+    """Check that the options of `edgekube install` for joining a cluster are consistent.
 
-    Raise UsageError if a required join token is missing, or if such an option would have no effect.
+    Raises:
+        UsageError: A required join token is missing, a server gets a new token without `--server`, or a
+            stored token makes `--insecure-join` ineffective.
     """
     is_member = installed_trust.is_member(new_settings, options.root or installation.ROOT)
     if new_settings.role == AGENT:

@@ -45,7 +45,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help=(
             "with --masters: divide the nodes among the servers, so that each server handles only "
-            "its own nodes"
+            "the nodes that connect to its own MQTT broker"
         ),
     )
     up.add_argument(

@@ -151,8 +151,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=default.external_ip_cidr,
         metavar="CIDR[,CIDR]",
         help=(
-            "the CIDRs in which Services may have externalIPs (default: none, because an external "
-            "IP redirects connections on all nodes)"
+            "the CIDRs in which Services may have externalIPs (default: none, because a Service "
+            "with an external IP intercepts the connections to that address on every node)"
         ),
     )
     parser.add_argument(

@@ -42,8 +42,8 @@ def run(options: argparse.Namespace) -> int:
     flags = service_flags.flag_table()
     if options.name not in current.services:
         raise UsageError(
-            f"the role in {settings.CONFIG_FILE} does not include the service {options.name}. "
-            "Run: sudo edgekube install"
+            f"cannot start the {options.name} service, because the role in {settings.CONFIG_FILE} does not "
+            "include it. To update the systemd services to match the role, run: sudo edgekube install"
         )
     try:
         settings.check_keys(current, flags)

@@ -153,7 +153,10 @@ def _restore(options: argparse.Namespace) -> int:
         admitted = restore.admitted_by(snapshot)
         is_new = restore.is_new_machine(paths, snapshot)
         if unknown := set(options.remove_board).difference(admitted.boards):
-            raise UsageError(f"--remove-board: {options.file} has no board {', '.join(sorted(unknown))}")
+            raise UsageError(
+                f"--remove-board: these boards are not in the snapshot {options.file}: "
+                f"{', '.join(sorted(unknown))}"
+            )
         if paths.store.exists():
             print(
                 f"replacing the state of the cluster in {paths.root} ({replaced}) with {options.file}",
@@ -235,7 +238,7 @@ def server_directory(data_dir: Path | None, explicit: str) -> Path:
 
 
 def _other_clusters() -> list[str]:
-    """Return the names of the other clusters on this machine.
+    """Return the names of this machine's clusters, except the one in the default data directory.
 
     The result includes every test cluster that `edgekube lab` created. It also includes every running cluster
     that does not use the default data directory.

@@ -140,8 +140,8 @@ def connect_kubectl(data_dir: Path, *, automatically: bool) -> bool:
         print(f"To switch back, run: kubectl config use-context {shlex.quote(context.previous_context)}")
     if context.uid is not None and "KUBECONFIG" not in os.environ:
         print(
-            "If you have set KUBECONFIG, sudo removed it. In that case, run this command again "
-            "with `sudo --preserve-env=KUBECONFIG`."
+            "sudo did not pass a KUBECONFIG variable to this command. If you use that variable, run this "
+            "command again with `sudo --preserve-env=KUBECONFIG`."
         )
     return True
 

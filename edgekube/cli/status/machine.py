@@ -122,7 +122,7 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
     written = settings.load().values
     if edited := [key for key in fixed_settings.KEYS if written.get(key) != installed.values.get(key)]:
         problem = (
-            f"these settings were changed in {settings.CONFIG_FILE}, but not in effect yet: "
+            f"these settings were changed in {settings.CONFIG_FILE}, but are not in effect yet: "
             f"{', '.join(edited)}"
         )
         report.fail("SettingsPending", problem, fix=INSTALL_COMMAND, fatal=False)
@@ -130,7 +130,7 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
         if observed.states[name].active == "active":
             report.fail(
                 "RestartPending",
-                f"{name} is still running with older settings or another version",
+                f"{name} must be restarted to use the current settings and the installed version",
                 fix=INSTALL_COMMAND,
                 fatal=False,
             )

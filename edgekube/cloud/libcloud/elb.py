@@ -44,7 +44,7 @@ def plan(balancer: LoadBalancer, instances: list[Instance]) -> DesiredElb:
             "spec.loadBalancerIP is not supported: an ELB has a DNS name instead of a fixed address"
         )
     if any(port[0] != "TCP" or not balancer.node_ports.get(port) for port in balancer.ports):
-        raise AddressUnavailable("spec.ports: an ELB forwards TCP only, and needs node ports")
+        raise AddressUnavailable("spec.ports: an ELB requires every port to use TCP and to have a node port")
     ranges = [each for each in balancer.source_ranges or ("0.0.0.0/0",) if ":" not in each]
     return DesiredElb(
         service=balancer.name,

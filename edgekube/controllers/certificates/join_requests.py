@@ -169,8 +169,8 @@ class BoardRequestReconciler:
     def _approved_decision(self, request: Request, info: RequestInfo) -> JoinDecision:
         """Return the node name for which a request to join the cluster was approved.
 
-        The result also shows whether the joining machine replaces an existing node. It does so only if the
-        request's annotations stated the replacement at the time of approval.
+        The result also shows whether the joining machine replaces an existing node. A node is replaced only
+        if the request's annotations already described that replacement when the request was approved.
         """
         decision = decide(info, self.nodes)
         if decision.reason == KNOWN_KEY:

@@ -150,7 +150,8 @@ class CloudProvisioner:
                 )
             problem = f"{selected} is not a" if selected else "there is no"
             raise CloudError(
-                f"{problem} node in the cloud; list the cloud's zones in the StorageClass's allowedTopologies"
+                f"{problem} node in the cloud whose zone the StorageClass allows. List the cloud's zones in "
+                "the StorageClass's allowedTopologies"
             )
         request = volume_request(claim, storage_class, zone=min(zones))
         if VOLUME_FINALIZER not in claim.metadata.finalizers:

@@ -73,9 +73,9 @@ class CronJobReconciler:
         return None if planned.requeue_after is None else min(planned.requeue_after, MAX_WAIT_SECONDS)
 
     def _unready_pinned_node(self, owner: batch_v1.CronJob) -> str:
-        """Return the name of the node that a CronJob is pinned to, if that node is not ready.
+        """Return the name of the only node that can run a CronJob's pods, if that node is not ready.
 
-        Return "" otherwise.
+        Return "" if the node is ready or does not exist, or if the pods are not restricted to one node.
         """
         job = owner.spec.job_template.spec
         node = self.nodes.get(Key("", pinned_node(job.template.spec))) if job else None

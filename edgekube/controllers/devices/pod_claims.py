@@ -45,7 +45,8 @@ def claim_statuses(
 
     Args:
         pod: The pod.
-        claims: The key of each ResourceClaim, by its entry name in the pod.
+        claims: The key of each ResourceClaim, by the name of its entry in `spec.resourceClaims`. The claim
+            for extended resources is listed under `EXTENDED`.
         classes: The DeviceClass name for each of the pod's extended resources.
     """
     status: dict[str, Any] = {

@@ -1,8 +1,8 @@
 """Assigns endpoints to zones in proportion to each zone's CPU, for topology-aware routing (KEP-2433).
 
 An endpoint serves its own zone where possible. A zone with too few endpoints borrows some from zones that
-have more than their share. No endpoint gets a hint if the load on one would exceed `OVERLOAD_THRESHOLD`, or
-if a node has no zone or no allocatable CPU.
+have more than their share. No hints are set if any endpoint would receive more than `OVERLOAD_THRESHOLD`
+times an even share of the traffic, or if a node has no zone or no allocatable CPU.
 """
 
 import math

@@ -98,7 +98,10 @@ def decide_deletion(item: ObjectNode, owners: Mapping[str, OwnerState], *, has_d
 
 
 class OwnershipGraph:
-    """An index of all objects and their dependents by UID. It includes dependents of unknown owners."""
+    """An index of all objects and their dependents by UID.
+
+    The dependents of an owner can be looked up even if the owner itself is not in the graph.
+    """
 
     def __init__(self) -> None:
         self._items: dict[str, ObjectNode] = {}

@@ -1,8 +1,8 @@
 """Computes edgekube's CutOff condition, which marks pods that remain on an offline node.
 
 When the node reconnects, the condition's reason becomes `RETURNING`, and then `RETURNED` once the pod is
-ready. The condition is removed a while later, or if the pod does not become ready in time. The functions in
-this module do no I/O.
+ready. The condition is removed `PREFERRED_SECONDS` after that. It is also removed if the pod does not become
+ready within `READY_TIMEOUT_SECONDS`. The functions in this module do no I/O.
 """
 
 from typing import NamedTuple

@@ -217,8 +217,12 @@ class TaintEvictionReconciler:
     async def _evict_fenced(self, pod: core_v1.Pod) -> float | None:
         """Delete a pod on an offline node once the node is certain to have stopped the pod.
 
-        The node stops such a pod when the server has not renewed the pod's lease in time. The pod is first
-        deleted gracefully, so that the server does not renew the lease again. It is then force-deleted.
+        This applies to pods that are annotated to stop when their node is offline. Such a pod runs under a
+        lease, which is a time-limited permission that the server keeps renewing. The node stops the pod when
+        the lease expires.
+
+        The pod is first deleted gracefully, so that the server does not renew the lease again. It is then
+        force-deleted.
         """
         remaining = lease_seconds(pod) - self._options.pod_lease_age(pod.spec.node_name)
         if remaining > 0:
@@ -278,7 +282,7 @@ class TaintEvictionReconciler:
 
 
 def _is_fenced(pod: core_v1.Pod, node: core_v1.Node) -> bool:
-    """Return whether the node is guaranteed to stop this pod if it loses contact with the server."""
+    """Return whether the node is guaranteed to stop this pod when the node cannot reach the server."""
     return stops_when_offline(pod) and FENCING_LABEL in node.metadata.labels and not is_mirror_pod(pod)
 
 

@@ -161,8 +161,8 @@ class HorizontalPodAutoscalerReconciler:
     def _selected_pods(self, namespace: str, selector: str) -> Iterable[core_v1.Pod]:
         """Return the pods that an autoscaler's label selector matches.
 
-        Mirror pods are left out, and so are pods on offline nodes that their controller is allowed to
-        replace.
+        Mirror pods are left out. A pod on an offline node is also left out if its workload is allowed to
+        create a replacement for it.
         """
         if not selector:
             return []

@@ -229,8 +229,8 @@ def _describe_metric(metric: v2.MetricSpec) -> str:
 def _require_source(source: Any) -> Any:
     if source is None:
         raise MetricUnavailable(
-            "invalid metric source: the field of its type is not set (for example, type Resource "
-            "requires the field resource)"
+            "invalid metric source: the field that the metric's type requires is not set (for example, "
+            "`type: Resource` requires the field `resource`)"
         )
     return source
 

@@ -88,8 +88,8 @@ def plan(
 def _without_needed_copies(ranked: Sequence[core_v1.Pod], surplus: int) -> tuple[core_v1.Pod, ...]:
     """Choose the pods to delete from the first `surplus` pods in `ranked`.
 
-    A pod whose node has just reconnected may not be ready yet. For each such pod, one ready pod is kept
-    instead of being deleted.
+    The pods that stay may include pods that are not ready yet because their node has just reconnected. For
+    each of them, one ready surplus pod is also kept, so that the ReplicaSet does not lose ready pods.
     """
     returning = sum(cut_off_reason(pod) == RETURNING for pod in ranked[surplus:])
     return tuple(
@@ -172,7 +172,7 @@ def _status(
 
 
 def _rank(pod: core_v1.Pod, pods_on_node: int) -> tuple[float, ...]:
-    """Return a sort key that puts the pods to delete first (ActivePodsWithRanks in Kubernetes)."""
+    """Return a sort key by which the best pod to delete comes first (ActivePodsWithRanks in Kubernetes)."""
     since = ready_since(pod)
     try:
         cost = int(pod.metadata.annotations.get(POD_DELETION_COST, "0"))

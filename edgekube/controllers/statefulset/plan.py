@@ -120,9 +120,10 @@ def is_healthy(observed: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
 def _create_next(
     observed: ObservedStatefulSet, planned: Plan, replicas: range, by_ordinal: Mapping[int, core_v1.Pod]
 ) -> bool:
-    """Add the action for the first unhealthy ordinal of a StatefulSet to `planned`.
+    """Plan the next step for a StatefulSet's first missing or unhealthy pod, in order of ordinals.
 
-    A missing pod is to be created. A terminated pod is to be deleted, so that it can be recreated.
+    A missing pod is added to `planned` for creation. A terminated pod is added for deletion, so that it can
+    be recreated. For any other unhealthy pod, nothing is added and the StatefulSet waits.
 
     Returns:
         True if all pods are healthy.

@@ -77,8 +77,8 @@ def unsupported_reason(claim: Claim) -> str:
 def _class_refusal(storage_class: storage_v1.StorageClass, node: core_v1.Node) -> str:
     """Return why a StorageClass does not allow a local-path volume on a node, or "" if it does.
 
-    The claim's provisioner and selected-node annotations cannot be trusted for this, because users can set
-    them.
+    This check is needed because users can set a claim's provisioner and selected-node annotations. Without
+    it, they could bypass the StorageClass's provisioner and `allowedTopologies`.
     """
     if storage_class.provisioner == NAME and rules.can_provision(storage_class, node.metadata.labels):
         return ""
@@ -101,7 +101,7 @@ class LocalPathProvisioner:
         self._events = context.events.recorder(NAME)
 
     async def reconcile(self, key: Key) -> float | None:
-        """Provision a PersistentVolumeClaim, or check whether a PersistentVolume can be released.
+        """Provision a PersistentVolumeClaim, or finalize a deleted PersistentVolume whose node is gone.
 
         A key with a namespace identifies a claim. A key without a namespace identifies a volume.
         """

@@ -1,6 +1,6 @@
 """Store the sign-in links and sessions of the web page as Secrets in kube-system.
 
-Sessions survive a server restart, and deleting a Secret revokes its session. The browser proves its session
+Sessions survive a server restart, and deleting a Secret revokes its session. The browser authenticates
 with a random value, and the Secret holds only a hash of that value. Each Secret is signed, so a user who can
 write Secrets cannot forge a session for another user.
 """

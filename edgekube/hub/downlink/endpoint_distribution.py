@@ -53,10 +53,14 @@ class _ServiceState:
 class EndpointDistribution:
     """Turns EndpointSlices into the endpoint objects that are sent to nodes.
 
-    `update` fills four caches. All nodes receive `shared` (complete EndpointSlices) and `samples` (a few
-    endpoints of each large or often changing Service). `parts` splits the EndpointSlices of such a Service by
-    node. Each node receives the parts with its own endpoints. A node that uses the Service also receives all
-    other parts and the Service's entry in `subscriptions`.
+    `update` fills four caches:
+
+    - `shared` holds the complete EndpointSlices of small Services that rarely change. All nodes receive them.
+    - `samples` holds a few endpoints of each large or often changing Service. All nodes receive them.
+    - `parts` holds the EndpointSlices of each sampled Service, split by node. A node receives the parts with
+      its own endpoints. If the node uses the Service, it receives all parts.
+    - `subscriptions` holds one object for each sampled Service. It confirms to a node that uses the Service
+      that all parts were sent.
 
     Args:
         slices: The cache of all EndpointSlices.
@@ -85,7 +89,7 @@ class EndpointDistribution:
             del self._used[node]
 
     def node_objects(self, node: str) -> dict[ObjectRef, str]:
-        """Return the versions of the partial EndpointSlices and subscriptions that this node must receive."""
+        """Return the version of each object in `parts` and `subscriptions` that this node must receive."""
         desired = dict(self._hosted.get(node, ()))
         used = self._used.get(node, ())
         for key in map(key_of, self.subscriptions) if used is None else used:

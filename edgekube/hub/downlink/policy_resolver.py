@@ -212,7 +212,9 @@ class NetworkPolicyResolver:
                 self._count_selected(pod, count)
 
     def _count_selected(self, pod: core_v1.Pod, count: int) -> None:
-        """Adjust by `count` how many pods on this pod's node each matching NetworkPolicy selects.
+        """Update the pod counter of each NetworkPolicy that selects this pod.
+
+        A policy has one counter per node, and `count` is added to the counter of the pod's node.
 
         The node needs no notification here, because the change of the pod itself already triggers a
         notification.

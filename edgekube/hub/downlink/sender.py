@@ -200,8 +200,9 @@ class Downlink:
     def _encode_snapshot(self, session: NodeSession, request: Resync) -> list[bytes]:
         """Return the messages that bring a node's API objects up to date after its resync request.
 
-        The last message lists the hash buckets of broadcast objects that already match, and the remaining
-        objects that the node should have. The node deletes every object that neither list covers.
+        The objects that are broadcast to all nodes are grouped into hash buckets. The last message has two
+        lists: the buckets that are already up to date on the node, and all other objects that the node should
+        have. The node deletes every object that neither list covers.
         """
         sender = session.sender
         desired = session.known_versions
@@ -252,8 +253,8 @@ class Downlink:
     async def _publish(self, topic: str, payloads: Sequence[bytes]) -> None:
         """Publish MQTT messages on a topic.
 
-        All of them are started at once, so that a later broadcast cannot overtake a node's snapshot of
-        objects.
+        The messages are published concurrently instead of one after another. A later broadcast therefore
+        cannot overtake the messages that carry a node's snapshot of API objects.
         """
         sending = (self._transport.publish(Message(topic, payload)) for payload in payloads)
         for error in await asyncio.gather(*sending, return_exceptions=True):

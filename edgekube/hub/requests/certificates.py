@@ -43,7 +43,7 @@ class CertificateHandler:
         """
         node_object = self._nodes.get(Key("", node))
         if node_object is None:
-            raise Forbidden(f"cannot renew the node's certificate: there is no node {node}")
+            raise Forbidden(f"cannot renew the certificate of node {node}: its Node object does not exist")
         certificate = self._sign(node_object, request)
         log.info("issued a new certificate to node %s", node)
         return certificate

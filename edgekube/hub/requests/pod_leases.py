@@ -16,10 +16,10 @@ from edgekube.control.informer import Informers
 
 
 class PodLeases:
-    """Renews the lease that lets a node run pods that must stop when the node is offline.
+    """Renews each node's lease for the pods that must stop when the node is offline.
 
-    The node starts its timer before it sends the renewal request. The lease therefore never expires later on
-    the node than on the server.
+    The node runs these pods only while its lease is valid. The node counts the lease's duration from before
+    it sends the renewal request, so the lease never expires later on the node than on the server.
     """
 
     def __init__(self, informers: Informers) -> None:

@@ -22,7 +22,7 @@ REPORT_TIMEOUT_SECONDS = 10.0
 
 
 class CellReport(msgspec.Struct, frozen=True):
-    """The periodic report that a cell (one MQTT broker and its nodes) sends to the lead server.
+    """The periodic report that a cell (one MQTT broker and its nodes) sends to the elected leader.
 
     It lists the cell's connected and disconnected nodes, and the nodes' metrics summaries that arrived since
     the last report.
@@ -35,7 +35,7 @@ class CellReport(msgspec.Struct, frozen=True):
 
 
 class CellAnswer(msgspec.Struct, frozen=True):
-    """The lead server's answer when another server reports which nodes are connected to it.
+    """The elected leader's answer to a cell's report of its connected and disconnected nodes.
 
     In a large cluster, the nodes are divided into cells. A cell is one MQTT broker and its nodes.
     """

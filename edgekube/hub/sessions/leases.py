@@ -48,8 +48,8 @@ class NodeLeases:
     async def renew_on_arrival(self, name: str) -> None:
         """Renew the Lease of a node that has just connected.
 
-        If many Ready nodes connect at once, most of their Leases are not renewed until the next periodic
-        renewal.
+        For Ready nodes, these renewals are rate limited. A Lease that exceeds the limit is left to the
+        next periodic renewal.
         """
         await self._nodes.synced.wait()
         node = self._nodes.get(Key("", name))

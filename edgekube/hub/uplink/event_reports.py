@@ -52,8 +52,8 @@ class _PendingReport:
 class RoutineEventLimit:
     """Limits the rate at which routine pod events, such as Pulled and Started, are written.
 
-    Events from nodes that send unusually many count against a separate limit. A few busy nodes therefore
-    cannot use up the limit that the other nodes share.
+    If a node sends unusually many events, a separate limit applies to its excess events. A few busy nodes
+    therefore cannot use up the limit that the other nodes share.
     """
 
     def __init__(self) -> None:
@@ -71,7 +71,7 @@ class RoutineEventLimit:
 
 
 class EventReportWriter:
-    """Writes the newest version of each event that a node has reported to the API.
+    """Writes reported events to the API. If a node reports an event repeatedly, the newest report wins.
 
     Each key in the work queue is the namespace and name of an Event.
     """

@@ -325,8 +325,9 @@ def _with_transition_time(
 ) -> dict[str, Any]:
     """Return a Node condition that the agent reported, with a correct `lastTransitionTime`.
 
-    The status may differ from the stored status without the agent having seen a change. For example, the
-    server sets it to Unknown during an outage. The transition time is then `now`.
+    During an outage, the server sets the stored condition to Unknown, but the agent records no transition.
+    If the reported status differs from the stored status and its transition time is not newer, the
+    transition time is therefore set to `now`.
     """
     if known is None or known.get("status") == report["status"]:
         return dict(report)

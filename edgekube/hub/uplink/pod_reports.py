@@ -53,7 +53,7 @@ class _PendingReport:
 
 
 class PodReportWriter:
-    """Writes the newest status that a node has reported for each pod to the API.
+    """Updates the status of each pod in the API from the newest report of the pod's node.
 
     It then calls `mark_written`, which confirms the write to the node.
     """

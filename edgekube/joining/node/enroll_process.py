@@ -88,7 +88,8 @@ async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> 
     paths = AgentPaths(options.data_dir)
     if options.node_name != member.node_name:
         log.warning(
-            "this node keeps the name %s, with which it joined, and ignores the host name or --node-name %s",
+            "this node joined as %s and cannot be renamed. Ignoring the name %s, which comes from "
+            "--node-name or the host name",
             member.node_name,
             options.node_name,
         )

@@ -3,7 +3,8 @@
 A node that knows a CA hash, from its token or from an earlier join, trusts no other CA.
 
 A node without a CA hash can join only with `--insecure-join`. If it has seen only one cluster, it trusts that
-cluster. If it has seen several, it trusts the one whose administrator entered the node's PIN.
+cluster. If it has seen several, it trusts the cluster whose administrator entered the PIN that the node shows
+while it joins.
 """
 
 import contextlib

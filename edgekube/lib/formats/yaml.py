@@ -183,7 +183,7 @@ def _expanded_size(node: Any, sizes: dict[int, int], limit: int) -> int:
     """
     size = sizes.get(id(node))
     if size == 0:
-        raise YamlError("an alias refers to a value that it is part of")
+        raise YamlError("a YAML alias is recursive: it refers to a value that contains the alias itself")
     if size is None:
         sizes[id(node)] = 0
         size = NODE_BYTES

@@ -9,10 +9,10 @@ PREFERRED_CONNECTIONS = 8
 
 
 class FairConnectionLimit:
-    """Keeps the total number of open connections of all owners at or below `limit`.
+    """Keeps the total number of open connections of all clients at or below `limit`.
 
-    When the limit is reached, a new connection closes the oldest connection of the owner that has the most. A
-    client that leaves many connections open therefore displaces only its own.
+    When a new connection would exceed the limit, the client with the most connections loses its oldest
+    connection. A client that leaves many connections open therefore displaces only its own.
     """
 
     def __init__(self, limit: int, *, preferred: Container[str] = ()) -> None:
@@ -26,7 +26,7 @@ class FairConnectionLimit:
 
         Args:
             owner: Identifies the client that the connection counts against.
-            key: Identifies the connection among those of its owner.
+            key: Identifies the connection among those of the same client.
         """
         if self._size >= self._limit:
             self._forget_closed()

@@ -213,7 +213,9 @@ def renew_allowance(request: web.BaseRequest, allowance: float | None = None) ->
 
 
 def end_backpressure(request: web.BaseRequest, *, discard: bool = False) -> bool:
-    """Close the connection of a request when it exceeds its allowance, instead of pausing it.
+    """From now on, close a request's connection instead of pausing it if the client sends too much.
+
+    The limit is the connection's allowance, which is the number of bytes that the client may still send.
 
     Args:
         request: A request of a `MeteredServer`.

@@ -97,7 +97,9 @@ def review_in_child(pid: int, port: int, *, silence_seconds: int, quiet_seconds:
 def parse_tcp_info(data: bytes) -> tuple[int, ...]:
     """Unpack the fields of TCP_INFO. Raise OSError if it is truncated, as it is under qemu-user."""
     if len(data) < TCP_INFO.size:
-        raise OSError(errno.ENOPROTOOPT, f"TCP_INFO has only {len(data)} bytes")
+        raise OSError(
+            errno.ENOPROTOOPT, f"TCP_INFO is truncated: expected {TCP_INFO.size} bytes, got {len(data)}"
+        )
     return TCP_INFO.unpack(data)
 
 

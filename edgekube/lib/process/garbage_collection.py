@@ -41,9 +41,10 @@ def configure() -> "FullCollections":
 class FullCollections:
     """Allows a full garbage collection only after the heap has grown, preferably when idle.
 
-    A full collection cannot be done incrementally. Python schedules it by the number of objects that reached
-    the oldest generation, even if they have all been freed since, like the items of a large list response.
-    The heap also grows most when the server is busiest, and those objects are not garbage.
+    A full collection pauses the server until it is complete. By default, Python starts one when enough
+    objects have reached the oldest generation, even if they have all been freed since, like the items of a
+    large list response. This class checks the actual size of the heap instead. It waits for an idle moment,
+    because the heap grows most when the server is busiest, and the new objects are then still in use.
     """
 
     def __init__(self) -> None:

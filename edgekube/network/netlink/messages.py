@@ -1,8 +1,8 @@
 """Packs and sends large numbers of netlink messages (netlink(7)).
 
 Attributes are packed with `struct` and sent through pyroute2's socket. pyroute2's message classes take 1 ms
-per rule, which is too slow for thousands of Services. This module packs a full batch of 1,000 in 20 ms
-instead of 1.4 s, and rules can be counted without decoding them.
+per rule, which is too slow for thousands of Services. This module packs a batch of 1,000 in 20 ms, where
+pyroute2 needs 1.4 s. It also lets callers count rules without decoding them.
 """
 
 import errno

@@ -236,6 +236,7 @@ class Rtnetlink:
     async def addresses(self, *families: int) -> list[Address]:
         """Return the stable IP addresses of global scope in the given address families.
 
+        Temporary, duplicate, deprecated and tentative IPv6 addresses are not stable and are left out.
         By default, return the IPv4 addresses followed by the IPv6 addresses.
         """
         found = []

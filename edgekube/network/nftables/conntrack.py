@@ -1,8 +1,8 @@
 """Deletes stale conntrack entries through ctnetlink.
 
-A UDP entry outlives the backend that it was translated to. A TCP client notices the failure and reconnects. A
-UDP client keeps using its socket, and the kernel keeps the entry until the flow has been idle for two
-minutes.
+A conntrack entry keeps directing a flow to a Service backend even after that backend is removed. A TCP client
+detects the failure and reconnects. A UDP client keeps using its socket, and the kernel keeps the entry until
+the flow has been idle for two minutes.
 """
 
 import errno
@@ -59,12 +59,14 @@ def conntrack_usage(settings: Path = SYSCTLS) -> ConntrackUsage:
 
 
 def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
-    """Delete the conntrack flows from each Service address in `allowed` to backends not listed for it.
+    """Delete the conntrack flows that lead to backends that a Service no longer has.
 
-    For a few IPv4 Service addresses, the kernel filters the flows of each address. For more addresses, all
-    flows are listed once and compared as raw bytes, because pyroute2 takes 0.2 ms to decode a flow. IPv6
-    flows are always listed in full, because the kernel's filter compares IPv6 addresses incorrectly (even in
-    Linux 6.18).
+    `allowed` maps each Service address that must be checked to its current backends.
+
+    If it has only a few IPv4 addresses, the kernel filters the flows of each address. Otherwise, all flows
+    are listed once and compared as raw bytes, because pyroute2 takes 0.2 ms to decode a flow. IPv6 flows are
+    always listed in full, because the kernel's filter compares IPv6 addresses incorrectly (even in Linux
+    6.18).
 
     Returns:
         The number of deleted flows.

@@ -90,7 +90,7 @@ def chain_of(policy: Policy) -> str:
 
 
 def pods_chain_of(direction: Direction, policies: tuple[Policy, ...]) -> str:
-    """Return the name of the nftables chain for pods that exactly these NetworkPolicies select."""
+    """Return the name of the nftables chain for pods selected by these NetworkPolicies and no others."""
     return f"pods-{direction.value}-{_digest(' '.join(map(str, policies)))}"
 
 

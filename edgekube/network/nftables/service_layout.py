@@ -1,7 +1,7 @@
 """Defines the base chains, maps and sets of the nftables table for Services.
 
-Each IP family has one table, in which maps lead from a frontend to its chain. `nft list table ip edgekube`
-shows:
+Each IP family has one table. Its maps select the chain for each frontend, which is an IP address, protocol
+and port at which clients connect to a Service. `nft list table ip edgekube` shows:
 
 - `services` maps an address, protocol and port to a chain.
 - `own-addresses` does the same for addresses that apply only while this node has them.

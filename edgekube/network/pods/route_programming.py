@@ -79,8 +79,9 @@ async def _ensure_device(
         except NetlinkError as error:
             if error.number == errno.EOPNOTSUPP:
                 raise NetworkError(
-                    "nodes on other LANs need VXLAN, which this kernel lacks: modprobe vxlan "
-                    "(Ubuntu on a Raspberry Pi: apt install linux-modules-extra-raspi)"
+                    "cannot reach pods on other LANs, because this kernel has no VXLAN support. Run "
+                    "'modprobe vxlan'. With Ubuntu on a Raspberry Pi, first run "
+                    "'apt install linux-modules-extra-raspi'"
                 ) from error
             raise
         current = await vxlan.find_device(kernel)

@@ -15,7 +15,10 @@ SocketAddress = tuple[str, int]
 
 
 class TunnelPeer(NamedTuple):
-    """Another node's public key and its pod CIDRs, which are its only allowed source addresses."""
+    """Another node's WireGuard public key and its pod CIDRs.
+
+    The tunnel accepts a packet from that node only if the packet's source address is in these CIDRs.
+    """
 
     key: bytes
     cidrs: tuple[str, ...]

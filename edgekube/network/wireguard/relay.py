@@ -51,8 +51,8 @@ def _forward(udp: socket.socket, table: RelayTable) -> None:
 def serve(udp: socket.socket, commands: int) -> None:
     """Forward WireGuard datagrams between nodes on the socket `udp`.
 
-    The file descriptor `commands` delivers lines that add or remove nodes. The function returns at its end of
-    file.
+    The file descriptor `commands` delivers lines that add or remove nodes. The function returns when the
+    writer closes it.
     """
     table = RelayTable()
     rest = b""

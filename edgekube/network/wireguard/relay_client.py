@@ -34,8 +34,8 @@ async def find_relay(hosts: Iterable[str], port: int, *, secret: bytes) -> Socke
             return await race(*(_ping((host, port), family, secret) for host in hosts for family in families))
     except TimeoutError as error:
         raise NetworkError(
-            f"the server's relay does not respond on UDP port {port} of {', '.join(hosts)}: open "
-            "or forward that port"
+            f"the server's WireGuard relay does not respond on UDP port {port} of {', '.join(hosts)}. "
+            "Open that port in the server's firewall, or forward it on the server's router"
         ) from error
 
 

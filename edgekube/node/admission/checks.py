@@ -112,8 +112,9 @@ def shortages(pod: core_v1.Pod, node: NodeSnapshot) -> dict[str, tuple[int, int,
 
 
 def unit_of(resource: str) -> int:
-    """Return the size of the kubelet's unit for a resource, in thousandths.
+    """Return the divisor that converts an amount of a resource to the unit that the kubelet uses.
 
+    This module stores all amounts in thousandths of a unit, such as a core or a byte.
     The result is 1 for CPU, which the kubelet counts in millicores, and 1000 for all other resources.
     """
     return 1 if resource == "cpu" else 1000

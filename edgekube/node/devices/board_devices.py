@@ -48,7 +48,8 @@ class BoardDevices:
         """Return the device files, mounts and groups that a container needs to use some peripherals.
 
         Args:
-            names: Maps each stable name in the container to the name of a peripheral.
+            names: Maps each file name to create under /dev/edgekube in the container to the name of a
+                peripheral.
 
         Raises:
             DeviceError: A peripheral is not connected.

@@ -131,7 +131,7 @@ class DeviceManager:
         return self._count(lambda offer: len(offer.healthy))
 
     def health_of(self, ids: set[str], resources: Iterable[str]) -> str:
-        """Return the health of the devices `ids` among the given extended resources.
+        """Return the combined health of the devices in `ids`, as the given extended resources report it.
 
         The result is "Healthy" if any of the resources lists one of the devices as healthy. It is "Unknown"
         if none of the resources is advertised yet, and "Unhealthy" otherwise.

@@ -205,7 +205,7 @@ class EvictionManager:
         return True
 
     def _may_free(self, threshold: Threshold) -> bool:
-        """Return whether removing images and dead containers frees the disk that `threshold` monitors."""
+        """Return whether image and container cleanup frees space on the disk that `threshold` monitors."""
         has_image_disk = self._board.stats(sensors=False).image_disk_capacity > 0
         return threshold.condition == DISK and (not has_image_disk or threshold.signal.startswith("imagefs."))
 

@@ -55,7 +55,7 @@ def list_images(
     Args:
         images: The runtime's images.
         imported: The IDs of the imported images by name. They take precedence over the runtime's tags.
-        uses: All references of the node's pods and containers.
+        uses: The images that the node's pod specs name, and those that its containers were created from.
     """
     listed = []
     for image in images:

@@ -240,7 +240,9 @@ class ImportedImages:
         return {name: (await self._runtime.inspect(name)).id for name in names}
 
     async def _keep_only(self, loaded: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
-        """Untag the previously removed image names that reappeared when their archive was loaded again.
+        """Remove the image names that a reloaded archive has restored, but that are no longer imported.
+
+        Loading an archive tags all of its images, including those that `edgekube image rm` had removed.
 
         Returns:
             The IDs of the loaded images whose names are in `names`, by name.

@@ -42,7 +42,7 @@ class PullLogin:
 
 
 class RepositoryAccess(msgspec.Struct, frozen=True):
-    """Records which credentials may use a pulled image under one repository name."""
+    """The credentials that allow a pod to use a pulled image under one repository name."""
 
     anyone: bool = False
     """Whether the image was pulled without pod credentials, so that every pod may use it."""
@@ -195,8 +195,8 @@ class PulledImages:
     def _is_preloaded(self, image: ImageInfo, name: str) -> bool:
         """Return whether a local image was added to the node by other means than a pull by the agent.
 
-        A missing pull record does not prove that. The agent may have pulled an image with the same digest
-        under another name without recording the result.
+        An image without a pull record may still have been pulled by the agent. The agent may have pulled an
+        image with the same digest under another name without recording the result.
         """
         tags, digests = (
             {parse_reference(reference).exact for reference in references}

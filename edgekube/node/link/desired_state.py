@@ -84,7 +84,7 @@ class DesiredState:
         return tuple(changes)
 
     def missing(self, digest: dict[str, str]) -> bool:
-        """Return True if the node lacks an object that the server lists, or has another version.
+        """Return True if an object in `digest` is missing on the node or has a different version there.
 
         `digest` is the server's list of the objects that this node should have, with their versions.
         """

@@ -158,7 +158,11 @@ class DesiredStateFile:
     def _salvage(self, stored: StoredState) -> StoredState:
         damaged_path = self._path.with_suffix(".damaged")
         self._path.replace(damaged_path)
-        log.error("%s is damaged; moved to %s, requesting a resync", self._path, damaged_path)
+        log.error(
+            "%s is damaged and was moved to %s. The agent requests the missing objects from the server",
+            self._path,
+            damaged_path,
+        )
         self._complete = False
         recovered = StoredState(stored.deltas, complete=False)
         try:

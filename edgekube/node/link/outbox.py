@@ -97,7 +97,7 @@ class Outbox:
             self._items.popitem(last=False)
 
     def drop(self, slots: Iterable[Hashable]) -> None:
-        """Remove messages from the queue for the server, given their queue keys.
+        """Remove the messages with the keys in `slots` from the queue of messages for the server.
 
         Unknown keys are ignored.
         """

@@ -92,7 +92,7 @@ class ReportSender:
     def confirm(self, written: Written) -> None:
         """Stop resending the status reports that the server confirms it has stored.
 
-        Confirmations for an agent process other than the current one are ignored.
+        A confirmation that is addressed to a different agent process, such as an earlier one, is ignored.
         """
         if written.epoch == self._connection.sequence.epoch:
             self._outbox.confirm(written.seqs)

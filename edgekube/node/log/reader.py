@@ -87,11 +87,14 @@ class LogReader:
 
     @property
     def full(self) -> bool:
-        """Whether the reader has returned the `limit_bytes` that the log request allows."""
+        """Whether the reader has already returned as many bytes as the option `limit_bytes` allows."""
         return self._remaining_bytes == 0
 
     def seek(self) -> Iterator[int]:
-        """Move to the first log record to return. Yield the offset of each block that was searched."""
+        """Move to the position in the log that the options `tail_lines` and `since` select.
+
+        The log is searched backward in blocks. The offset of each searched block is yielded.
+        """
         files = _open_all(self._path)
         try:
             if not files:
@@ -211,7 +214,7 @@ class LogReader:
 
 
 class _Search:
-    """Searches a container log backward, block by block, for the first line to return."""
+    """Searches a container log backward for the start position that `tail_lines` and `since` select."""
 
     def __init__(self, options: LogOptions, reach: int) -> None:
         self._since = options.since

@@ -7,5 +7,5 @@ following features. Read `autonomy` first, which composes the first two.
 - `cron_jobs` and `cron_plan` run the CronJobs that are pinned to the node.
 - `fencing`, `fence_guard` and `guard_process` stop the pods that must not run on an offline node.
 - `boot_order` starts pods in order of priority after a reboot.
-- `local_streams` serves the node's local API.
+- `local_streams` supports the local API, through which root can manage the node's pods without a server.
 """

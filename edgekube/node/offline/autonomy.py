@@ -43,8 +43,9 @@ class Autonomy:
         self._runs = self._load_runs() if self._runs_file.exists() else None
 
     def offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Return the local pod that started this Job pod's work while the node was offline.
+        """Return the pod that this node created offline for the same CronJob run as `pod`.
 
+        `pod` is a pod from the server. If it matches such a run, it does not run the Job a second time.
         Return None if there is no such pod.
         """
         return None if self._runs is None else self._runs.run_shown_by(pod)

@@ -103,7 +103,7 @@ class OfflineRuns:
                 self._pods.set(pod)
 
     def run_shown_by(self, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Return the pod with which this node started a CronJob's Job offline, or None.
+        """Return the pod that this node created offline for the same CronJob run as `pod`, or None.
 
         `pod` is the pod that the server later created for that Job. Only the Job's first pod matches the
         offline run. Any later pod is a retry.

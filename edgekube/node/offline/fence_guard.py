@@ -29,8 +29,8 @@ The runtime may have been starting a container.
 def read_deadlines(folder: Path) -> dict[str, float]:
     """Return the time at which each pod must be killed, by pod UID.
 
-    Only the deadlines that must still be enforced are included. A deadline is shortly before the end of the
-    server's permission for the pod to run, which leaves time for a watchdog reboot.
+    A deadline is shortly before the end of the server's permission for the pod to run, which leaves time for
+    a watchdog reboot. Deadlines that passed more than `LINGER_SECONDS` ago are omitted.
     """
     deadlines = {}
     with suppress(OSError):

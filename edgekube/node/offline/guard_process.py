@@ -56,14 +56,18 @@ async def start_guard(folder: Path) -> None:
     program = (sys.executable, "-IS", Path(__file__).with_name("fence_guard.py"))
     # Test the program first. As a service, a damaged guard would reboot the board after every boot.
     if code := await _run(*program, folder / "nothing-to-guard"):
-        raise OSError(f"the fencing guard exited with code {code}; reinstall edgekube")
+        raise OSError(
+            f"the fencing guard exited with code {code} in a test run. This process stops the pods that "
+            "must not run on an offline node. Reinstall edgekube to repair it"
+        )
     code = await _run(*starter, *program, folder)
     for _ in range(0 if code else START_POLLS):
         if _is_guarded(folder):
             return
         await asyncio.sleep(POLL_SECONDS)
     raise OSError(
-        f"{starter[0]} exited with code {code} and the fencing guard is not running; see the agent's log"
+        "cannot start the fencing guard, which stops the pods that must not run on an offline node: "
+        f"{starter[0]} exited with code {code}. See the agent's log"
     )
 
 

@@ -1,4 +1,6 @@
-"""Implements the agent's side of the node-local API, which works without a server.
+"""Implements the agent's side of the local API, which works without a server.
+
+The local API is a small Kubernetes API on a loopback port, through which root can manage this node's pods.
 
 The module streams the node's current objects and restarts pods. It passes other stream requests, such as logs
 and exec, to the kubelet.
@@ -32,7 +34,10 @@ HOLDER = "restart"
 
 
 class LocalStreams:
-    """Serves streams from the agent to the process that provides the node's local API."""
+    """Handles the stream requests that the agent receives from the local API process.
+
+    That process serves a small Kubernetes API on a loopback port, which works without a server.
+    """
 
     def __init__(
         self,
@@ -49,7 +54,7 @@ class LocalStreams:
         self._cache = link.cache
 
     async def serve(self, request: StreamRequest, stream: Stream) -> None:
-        """Serve one stream request from the node-local API, such as a pod restart or a log request.
+        """Serve one stream request from the local API process, such as a pod restart or a log request.
 
         Raises:
             StreamClosed: The request was rejected. The error contains the reason.

@@ -32,7 +32,7 @@ def check_registration(resource: str, versions: Sequence[str]) -> None:
     """Raise DeviceError if a plugin's API version is unsupported or its resource name is invalid."""
     if VERSION not in versions:
         raise DeviceError(
-            f"requested API version {', '.join(versions)} is not supported; supported is {VERSION}"
+            f"requested API version {', '.join(versions)} is not supported. The plugin must use {VERSION}"
         )
     if not _RESOURCE.fullmatch(resource) or "kubernetes.io/" in resource:
         raise DeviceError(f'the ResourceName "{resource}" is invalid')
@@ -115,7 +115,7 @@ async def _allocate(socket: Path, ids: Sequence[str]) -> DeviceAllocation:
     except grpc.RpcError as error:
         raise DeviceError(f"Allocate failed due to {error}") from error
     if not reply.container_responses:
-        raise DeviceError("the device plugin's Allocate response contains no container")
+        raise DeviceError("the device plugin's Allocate response has no entry for the container")
     response = reply.container_responses[0]
     # Prefer device files to CDI names, because files also work if Podman is too old for the plugin's CDI
     # version.

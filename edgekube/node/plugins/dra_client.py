@@ -101,4 +101,4 @@ class DraClient(NamedTuple):
                 raise DeviceError(f"{failed}: {entry.result.error[:1000]}")
             if entry.uid == claim.uid:
                 return entry.result
-        raise DeviceError(f"{failed}: driver {self.driver} skipped it")
+        raise DeviceError(f"{failed}: the response of driver {self.driver} has no result for this claim")

@@ -234,4 +234,4 @@ class DraManager:
                     write_changed, self._file, msgspec.json.encode(self._claims, order="sorted")
                 )
         except OSError as error:
-            raise DeviceError(f"cannot record prepared claims (ResourceClaims) on disk: {error}") from error
+            raise DeviceError(f"cannot save the list of prepared ResourceClaims to disk: {error}") from error

@@ -145,7 +145,7 @@ class PluginManager:
         try:
             write_changed(self._file, msgspec.json.encode(self.drivers, order="sorted"))
         except OSError as error:
-            log.warning("cannot record CSI driver %s: %s", name, error)
+            log.warning("cannot save the registration of CSI driver %s to disk: %s", name, error)
         self._changed()
 
 

@@ -148,8 +148,8 @@ class Allocations:
     ) -> FreeResources:
         """Return the resources that are available for resizing a pod.
 
-        The resources of other pods count as used. So do the pending resizes that have precedence and fit on
-        the node.
+        The resources of other pods count as used. The pending resizes of other pods also count as used if
+        they fit on the node and have precedence over this pod's resize.
 
         Args:
             uid: The UID of the pod to resize.

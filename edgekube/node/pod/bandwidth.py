@@ -36,6 +36,6 @@ def _rate(pod: core_v1.Pod, name: str) -> int:
         ) from error
     if not MIN_BITS_PER_SECOND <= rate <= MAX_BITS_PER_SECOND:
         raise NetworkError(
-            f"annotation {name}: {text} is unreasonable. Use a value from 1k to 1P bits per second"
+            f"annotation {name}: {text} is out of range. Use a value from 1k to 1P bits per second"
         )
     return rate

@@ -95,7 +95,7 @@ class ContainerSpecBuilder:
         if image.label_bytes > MAX_IMAGE_LABEL_BYTES:
             raise ConfigError(
                 f'image "{container.image}" has {image.label_bytes >> 10} KiB of labels, '
-                f"more than {MAX_IMAGE_LABEL_BYTES >> 10} KiB"
+                f"which exceeds the limit of {MAX_IMAGE_LABEL_BYTES >> 10} KiB"
             )
         if image.unsafe:
             raise ConfigError(

@@ -118,6 +118,6 @@ class ContainerStopper:
             self._events.pod_event(pod, "FailedPreStopHook", text, warning=True, container=container.name)
 
     def target(self, container: core_v1.Container, container_id: str) -> ProbeTarget:
-        """Return the object against which a container's probes and lifecycle hooks run."""
+        """Return the container's spec, ID and pod IP address, which its probes and hooks need."""
         address = self._network.pod_address(self._worker_state.attachment)
         return ProbeTarget(container=container, id=container_id, address=address)

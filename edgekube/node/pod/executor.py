@@ -184,8 +184,8 @@ class PodImages:
     async def take(self, container: core_v1.Container) -> ImageInfo:
         """Return information about a container's image.
 
-        The result of the preceding image check or pull is used once. Without one, the container runtime is
-        queried.
+        The first call after `ensure` returns the information that `ensure` stored. Any other call queries
+        the container runtime.
 
         Raises:
             ContainerRuntimeError: The query failed.

@@ -42,7 +42,7 @@ class PendingResize:
 
 
 def is_resize_requested(snapshot: PodSnapshot) -> bool:
-    """Return whether a pod's spec requests other resources than the node has allocated to it."""
+    """Return whether the resources in a pod's spec differ from those that the node has allocated to it."""
     return (
         snapshot.observed.free_resources is not None
         and requested_resources(snapshot.pod) != snapshot.worker_state.granted

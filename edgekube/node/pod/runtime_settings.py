@@ -64,7 +64,10 @@ def _oom_score(pod: core_v1.Pod, container: core_v1.Container, node_memory: int)
 
 
 def _spare_memory(pod: core_v1.Pod) -> int:
-    """Return each container's share of the pod-level memory that no container requests (KEP-2837)."""
+    """Return the pod's spare memory request in bytes, divided by the number of its containers.
+
+    The spare part is the pod-level request (KEP-2837) minus the requests of the containers.
+    """
     if pod.spec.resources is None:
         return 0
     plain = replace(pod, spec=replace(pod.spec, resources=None))
@@ -159,7 +162,10 @@ def _apparmor(profile: core_v1.AppArmorProfile | None) -> str:
         return ""
     if profile.type == "Localhost" and profile.localhost_profile.strip() == "unconfined":
         # The runtime treats this name as "no profile", but Pod Security would accept it as a real profile.
-        raise ConfigError('"unconfined" is not an AppArmor profile: use the type Unconfined')
+        raise ConfigError(
+            'appArmorProfile.localhostProfile must not be "unconfined". '
+            "To run without a profile, set appArmorProfile.type to Unconfined"
+        )
     return profile.localhost_profile if profile.type == "Localhost" else "unconfined"
 
 

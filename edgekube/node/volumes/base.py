@@ -85,7 +85,8 @@ class FileBudget:
     def spend(self, files: Files) -> Files:
         """Subtract the size of `files` from the bytes that the pod's volumes may still use.
 
-        Each path component counts as one extra memory page. The files are returned unchanged.
+        Each file, and each directory in its path, adds the size of one memory page as overhead.
+        The files are returned unchanged.
 
         Raises:
             VolumeError: The files exceed the remaining bytes.
@@ -95,8 +96,8 @@ class FileBudget:
         )
         if self.remaining_bytes < 0:
             raise VolumeError(
-                "the Secrets, ConfigMaps and fields in a pod's volumes "
-                f"may take at most {MAX_PROJECTED_BYTES >> 20} MiB"
+                "the Secrets, ConfigMaps and downward API fields in the pod's volumes "
+                f"exceed the limit of {MAX_PROJECTED_BYTES >> 20} MiB"
             )
         return files
 

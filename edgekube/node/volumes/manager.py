@@ -223,7 +223,7 @@ class VolumeManager:
                 raise ConfigError(f'missing value for "{unknown}"')
             sub_path = expand(mount.sub_path_expr, env)
             if len(sub_path) > PATH_MAX:
-                raise ConfigError(f'volume mount "{mount.name}": subPathExpr expands to too long a path')
+                raise ConfigError(f'volume mount "{mount.name}": the expanded subPathExpr is too long')
         if volume.image is not None:
             return Mount(
                 source=volume.image.reference,
@@ -391,7 +391,7 @@ def _read_env_file(folder: Path, path: str) -> Mapping[str, str] | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     if len(data) > MAX_ENV_FILE_BYTES:
-        raise OSError(errno.EFBIG, f"it has more than {MAX_ENV_FILE_BYTES >> 10} KiB")
+        raise OSError(errno.EFBIG, f"the file exceeds the limit of {MAX_ENV_FILE_BYTES >> 10} KiB")
     return parse(data.decode())
 
 

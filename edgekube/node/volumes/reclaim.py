@@ -65,7 +65,7 @@ class VolumeReclaimer:
             log.warning("volume %s: cannot remove %s: %s", volume.metadata.name, path, error)
             asyncio.get_running_loop().call_later(RETRY_SECONDS, self._wake.set)
             return
-        log.info("volume %s: data removed", volume.metadata.name)
+        log.info("removed the data of the released PersistentVolume %s", volume.metadata.name)
         self._reporter.volume_gone(volume.metadata.name, volume.metadata.uid)
 
 

@@ -38,7 +38,8 @@ class SubPathMounts:
     def replace(self, pod_uid: str, container: str, sub_paths: dict[str, SubPath]) -> dict[str, Path]:
         """Replace a container's subPath mounts with those for its next start. This call blocks.
 
-        Removing the previous mounts is safe, because a running container has its own copies.
+        Removing the previous mounts is safe, because a running container has copies of them in its own
+        mount namespace.
 
         Args:
             container: The name of the container.

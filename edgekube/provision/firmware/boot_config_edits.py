@@ -55,7 +55,9 @@ def with_words(cmdline: str, required: Sequence[str]) -> str:
 
 
 def block_of(config: str, owner: str) -> list[str]:
-    """Return the lines of the block in config.txt that `owner` marked, or [] if there is none.
+    """Return the lines of config.txt between the comments "# BEGIN <owner>" and "# END <owner>".
+
+    Return [] if config.txt has no such block.
 
     Raises:
         ProvisionError: The BEGIN and END markers do not match.

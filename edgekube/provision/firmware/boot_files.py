@@ -70,7 +70,8 @@ def checked_cmdline_files(boot: Path) -> tuple[Path, ...]:
         words = words_of(text_of(file))
         if not words or "\0" in words[0] or words[-1].count('"') % 2:
             raise ProvisionError(
-                f"{file}: its first line must be the whole kernel command line, as plain text"
+                f"{file} is malformed. Its first line must contain the whole kernel command line, "
+                "as plain text and without an unclosed quote"
             )
     return files
 

@@ -65,7 +65,7 @@ def plan_card(boot: Path, settings: CardSettings, *, now: int) -> Preparation:
     """
     layout = catalog.layout_of(boot)
     if layout.refusal:
-        raise ProvisionError(f"{boot} is {layout.name}: {layout.refusal}")
+        raise ProvisionError(f"cannot prepare {boot}, which is {layout.name}: {layout.refusal}")
     edgekube_dir = _own_folder(boot)
     if lost := _flags_left_out(edgekube_dir, settings):
         raise ProvisionError(

@@ -40,7 +40,10 @@ def plan_user_data(boot: Path, name: str) -> list[Step]:
     before = content_of(path)
     current = _tree(path, before or b"")
     if before and not before.lstrip().startswith(HEADER.encode()) and (current or re.match(rb"#\S", before)):
-        raise ProvisionError(f"{path} does not begin with {HEADER}, so it cannot be extended; move it away")
+        raise ProvisionError(
+            f"{path} does not begin with {HEADER}, so it cannot be extended with edgekube's settings. "
+            "Rename or delete the file"
+        )
     desired = copy.deepcopy(current) | ({"hostname": name} if name else {})
     # Use both keys. runcmd is not repeated after a power cut, and bootcmd may run before the partition is
     # mounted.
@@ -67,7 +70,8 @@ def plan_network_config(boot: Path, wifi: Wifi) -> list[Step]:
     network = desired.get("network", desired)
     if not isinstance(network, dict) or network.get("version") != 2:
         raise ProvisionError(
-            f"{path}: --wifi requires version 2 of the network configuration format; move the file away"
+            f"{path}: --wifi requires version 2 of the network configuration format. "
+            "Convert the file to version 2, or delete it"
         )
     radios = _part(path, network, key="wifis", default={})
     radio = _part(path, radios, key="wlan0", default={"dhcp4": True, "optional": True})
@@ -82,7 +86,10 @@ def _tree(path: Path, content: bytes) -> dict[str, Any]:
     except yaml.YamlError as error:
         raise ProvisionError(f"{path}: {error}") from error
     if not isinstance(tree, dict):
-        raise ProvisionError(f"{path} is not a YAML mapping, so it cannot be extended; move it away")
+        raise ProvisionError(
+            f"{path} is not a YAML mapping, so it cannot be extended with edgekube's settings. "
+            "Rename or delete the file"
+        )
     return tree
 
 

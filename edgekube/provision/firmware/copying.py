@@ -39,7 +39,8 @@ def plan_folder(folder: Path, files: Mapping[str, Path | bytes]) -> list[Step]:
     free += sum(each.stat().st_size for each in present.values())
     if needed > free:
         raise ProvisionError(
-            f"{folder} needs {needed // MIB + 1} MiB, and the partition has {free // MIB} MiB free"
+            f"not enough space for {folder}: it needs {needed // MIB + 1} MiB, "
+            f"but the partition has {free // MIB} MiB free"
         )
     return [
         Action(f"copy {len(files)} files ({size / MIB:.0f} MiB) to {folder}", lambda: _copy(folder, files))

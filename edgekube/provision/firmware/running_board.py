@@ -76,8 +76,8 @@ def plan_board(
     release = files.fields("/etc/os-release", "=")
     if release.get("VERSION_CODENAME") in TOO_OLD:
         raise ProvisionError(
-            f"the podman of {release.get('PRETTY_NAME')} is too old; "
-            "flash Raspberry Pi OS 12, Ubuntu 24.04 or later"
+            f"the Podman version in {release.get('PRETTY_NAME')} is too old. "
+            "Flash Raspberry Pi OS 12, Ubuntu 24.04 or later"
         )
     firmware = Preparation([]) if FIRMWARE in skip else _plan_firmware(files, features)
     seconds = watchdog_seconds(files)
@@ -145,8 +145,8 @@ def _plan_firmware(files: SystemFiles, features: Collection[str] | None) -> Prep
 def _activations(files: SystemFiles, steps: Sequence[Step]) -> list[tuple[str, ...]]:
     """Return the systemctl calls that make the file changes in `steps` take effect.
 
-    The list is empty inside a container, on a machine without systemd, and when `files` belongs to another
-    machine.
+    The list is empty inside a container, on a machine without systemd, and when the root of `files` is
+    not "/".
     """
     if (
         files.root != Path("/")

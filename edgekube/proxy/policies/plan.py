@@ -188,8 +188,8 @@ def _ingress_rules(
 def _egress_rules(draft: _Draft, rule: PolicyRule) -> Iterator[AllowRule]:
     """Yield the packet filter's allow rules for a NetworkPolicy egress rule.
 
-    A named port is resolved on the destination pods, which yields a set of addresses and ports. That set
-    already restricts the destinations, so its rule needs no separate list of peer pods.
+    A named port is looked up in each destination pod, which gives a set of (address, port) pairs. The pairs
+    already identify the destination pods, so an allow rule that uses them does not list those pods again.
     """
     if rule.numbered_ports or not rule.named_ports:
         peers, cidrs = _peers(draft, rule)

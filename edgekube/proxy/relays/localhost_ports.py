@@ -80,7 +80,7 @@ class LocalhostNodePorts:
 
     async def _connect(self, port: int) -> socket.socket:
         if not self._targets[port]:
-            raise ConnectionError(f"node port {port} has no Service")
+            raise ConnectionError(f"cannot relay the connection, because no Service uses node port {port}")
         *_, target = self._targets[port].values()
         upstream = socket.socket(socket_family(target[0]))
         return await connect_socket(upstream, target, timeout_seconds=CONNECT_SECONDS)

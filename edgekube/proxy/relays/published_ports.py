@@ -56,8 +56,8 @@ def plan_published_ports(
 ) -> dict[HostPort, PortTarget]:
     """Return the ports to open on the host.
 
-    Load balancers and Ingresses are published once they have an address in their status. If both
-    need the same port, the load balancer gets it, as it does on a node.
+    Load balancers and Ingresses are published once they have an address in their status. If a load balancer
+    and an Ingress need the same port, the load balancer gets it. Nodes apply the same precedence.
 
     Args:
         nodes: The nodes whose internal IP addresses can receive the relayed connections. Ready nodes are

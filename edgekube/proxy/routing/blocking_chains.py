@@ -20,7 +20,7 @@ _MAX_JUMP_DEPTH = 16
 
 @dataclass(frozen=True, slots=True)
 class SamplePacket:
-    """A packet that no firewall should drop, with its description, hook and header fields."""
+    """A packet that no firewall should drop, with its description, netfilter hook and header fields."""
 
     description: str
     hook: Hook

@@ -70,7 +70,7 @@ class NodeRoutes:
                 group.create_task(self._watch_addresses(self._host), name="host-addresses")
 
     def rules_changed(self) -> None:
-        """Schedule the repair of missing routing-related nftables rules, after nftables has changed."""
+        """Schedule the repair of the nftables rules for pod routing. Call this when nftables changes."""
         self._controller.queue.add_after(_KEY, _DEBOUNCE_SECONDS)
 
     def resync(self) -> None:

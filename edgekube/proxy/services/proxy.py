@@ -133,8 +133,8 @@ class ServiceProxy:
             await self._rules.watch(connecting)
         except NetworkError as error:
             log.warning(
-                "the kernel cannot log packets, so this node receives the endpoints of all "
-                "Services, including unused ones (%s)",
+                "cannot detect which Services this node uses, because the kernel cannot log packets. "
+                "The node therefore receives the endpoints of all Services (%s)",
                 error,
             )
             usage.use_all()

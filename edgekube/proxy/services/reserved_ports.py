@@ -1,7 +1,8 @@
 """Prevent Services and hostPorts from taking over ports that the cluster's machines need.
 
-A node never applies forwarding rules to the address of a server on another machine. Such a connection reaches
-that server, whose own rules decide whether to forward it.
+A Service can use the IP address of a control plane server, for example as an external IP. Other nodes do not
+apply the Service's forwarding rules to that address. They send the connection to the server unchanged, and
+the server's own rules decide whether to forward it.
 
 On a node's own addresses, every port can be forwarded except those in `ReservedPorts`. Connections from
 outside are also not forwarded while a local program listens on the port. This protects sshd on any port (see
@@ -30,7 +31,7 @@ _ADDRESS_TYPES = {"InternalIP", "ExternalIP"}
 
 @dataclass(frozen=True, slots=True)
 class ReservedPorts:
-    """The ports that Services must not take over on this node, and the related addresses.
+    """The ports that Services must not take over on this node, and the node and server IP addresses.
 
     `own` holds this node's addresses. `servers` holds those of the API servers and MQTT brokers.
     """

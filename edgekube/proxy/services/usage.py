@@ -66,9 +66,9 @@ def needs_other_nodes(service: core_v1.Service) -> bool:
 class ServiceUsage:
     """Tracks which Services this node uses, and saves their names in `file`.
 
-    For some Services, the server sends only a subset of the endpoints until the node uses the Service. While
-    the node has only that subset, this class adds the subset to the EndpointSlices in the node's copy of the
-    cluster state.
+    For some Services, the server sends only a sample of the endpoints until the node uses the Service. This
+    class stores the sample as EndpointSlices in the node's copy of the cluster state, and removes it when the
+    node receives all of the Service's endpoints.
     """
 
     def __init__(self, cache: ClusterCache, reporter: UsageReporter, *, node_name: str, file: Path) -> None:
@@ -144,8 +144,9 @@ class ServiceUsage:
     def adjust(self, key: Key, rules: Rules) -> Rules:
         """Return a Service's forwarding rules, adapted if the server sends its endpoints on demand.
 
-        While the node waits for the Service's endpoints, the rules drop packets. While the node checks
-        whether the Service is in use, the rules report connections to it.
+        While the node waits for the Service's endpoints, the rules drop packets, so that clients retransmit
+        them. While the node checks whether the Service is in use, the rules also make the kernel report new
+        connections to the agent.
         """
         if self._is_held(key):
             rules = {

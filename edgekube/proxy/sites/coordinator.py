@@ -34,7 +34,7 @@ _MAX_LISTED_NAMES = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SiteEffects:
-    """The callbacks through which the tracker of node reachability (`Sites`) affects the agent."""
+    """The callbacks with which `Sites` updates routes, reports warnings and frees stuck connections."""
 
     resync_routes: Callable[[], None]
     """Reprograms the routes after the set of neighbors has changed."""
@@ -168,8 +168,8 @@ class Sites:
     async def _report_unreachable(self) -> None:
         """Record a warning event for Service endpoints that stay unreachable.
 
-        Pending connections to such an endpoint are detached from it, so that the client's next SYN goes to
-        another endpoint.
+        Connection attempts that such an endpoint has not answered are no longer tied to that endpoint. When
+        the client retransmits its SYN, the packet therefore goes to another endpoint.
         """
         loop = asyncio.get_running_loop()
         seen: set[tuple[str, Key, str]] = set()

@@ -67,8 +67,8 @@ class TunnelAccess:
 class TunnelLoop:
     """The control loop that keeps the WireGuard peers of the tunnel up to date.
 
-    It follows `state`, which records the nodes that need the tunnel, and the server's replies to its tunnel
-    requests.
+    The loop has two inputs. `state` records the nodes that need the tunnel, and the server provides the
+    WireGuard keys of those nodes on request.
     """
 
     def __init__(self, sites: SiteView, access: TunnelAccess) -> None:

@@ -29,7 +29,7 @@ _HELD_NODES = 64
 
 
 class TunnelState:
-    """Tracks which remote nodes need the WireGuard tunnel, and to which of them it has failed.
+    """Tracks which remote nodes need the WireGuard tunnel, and which cannot be reached through it.
 
     A failed node stays in the `problems` attribute, even during retries, until it responds or no Service
     needs its endpoints.

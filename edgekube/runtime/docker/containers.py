@@ -96,7 +96,7 @@ class DockerContainers:
         )
 
     async def remove(self, container: str) -> None:
-        """Remove a container, and any helper container that an interrupted start left behind."""
+        """Remove a container, and its network namespace helper container if a failed start left one."""
         with suppress(ContainerNotFound):
             item = await self._docker.inspect(container)
             await self._docker.remove(helper_name(item["Name"]))

@@ -107,7 +107,7 @@ def _read_last_timestamp(path: Path) -> bytes:
 
 
 async def _write_batches(chunks: AsyncIterator[bytes], file: LogFile) -> None:
-    """Write Docker's log stream to the log file in batches, because each line arrives separately."""
+    """Write Docker's log stream to the log file in batches, to avoid one write for each line."""
     queue: asyncio.Queue[bytes] = asyncio.Queue(MAX_BATCH_CHUNKS)
 
     async def read() -> None:

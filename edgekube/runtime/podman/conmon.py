@@ -4,11 +4,11 @@ The script works around three limitations:
 
 - conmon closes a container's stdin as soon as any attached client disconnects. The `--leave-stdin-open` flag
   prevents this, but podman cannot pass it. A container with `stdinOnce: false` therefore has an annotation in
-  its bundle, and the script adds the flag.
+  its OCI config.json. The script adds the flag if it finds that annotation.
 - Podman loses a container's exit code if it has not recorded the container's start. The script makes conmon
   save the exit code next to its pidfile.
 - Podman discards the exit code of an exec after a few seconds. The script makes conmon save it in a directory
-  that the session has created.
+  that the agent creates for the exec session.
 """
 
 import shlex

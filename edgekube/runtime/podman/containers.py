@@ -289,7 +289,7 @@ class PodmanContainers:
             raise RuntimeHandlerNotFound(handler)
 
     async def _resolve_namespaces(self, spec: ContainerSpec) -> ContainerSpec:
-        """Replace the IDs of containers that share a namespace with `spec` by the namespace paths.
+        """Return `spec` with the container IDs in `pid_of` and `ipc_of` replaced by namespace paths.
 
         Raises:
             InvalidContainerSpec: The container that owns a shared namespace is not running.

@@ -62,8 +62,8 @@ class OomEventfd:
     def killed(self) -> bool:
         """Whether the kernel has reported an out-of-memory event for the container's cgroup.
 
-        The kernel also notifies the eventfd when the cgroup is removed. A notification that could have that
-        cause does not count.
+        The kernel also notifies the eventfd once when the cgroup is removed. A notification is therefore
+        ignored if the removal could have caused it.
         """
         return self.seen or self.signals >= 2
 

@@ -181,8 +181,8 @@ def image(item: JsonObject) -> ImageInfo:
 def _unsafe_settings(item: JsonObject) -> Iterator[str]:
     """Yield a description of each unsafe setting in an image's configuration.
 
-    Podman would apply these settings as if the node's administrator had set them. For example, it copies an
-    environment variable that has no value from the node.
+    Podman would apply these settings as if the node's administrator had set them. For example, if the image
+    declares an environment variable without a value, podman copies the value from the node's environment.
     """
     for entry in (item.get("Config") or {}).get("Env") or ():
         # Podman treats these like `--env NAME` and `--env 'PREFIX*'`, which copy variables from the host.

@@ -1,8 +1,8 @@
 """Measures how much a container has written outside its pod's volumes.
 
 Podman's own measurement is not used. It is 0 for a directory tree that is deeper than the maximum path
-length, and it omits volumes that the image declares. A pod could exploit this to fill the disk and have all
-other pods evicted first.
+length, and it omits volumes that the image declares. A pod could exploit this to fill the disk while
+appearing to use no space, so that the kubelet would evict all other pods first.
 """
 
 from pathlib import Path

@@ -174,7 +174,8 @@ class BlobCache:
             file.delete()
             # Do not raise RegistryRefusal, because podman would then try the pull directly.
             raise RegistryConnectionError(
-                f"{digest}: the registry sends more than the manifest's {ticket.size} bytes"
+                f"cannot download image blob {digest}: the registry sent more than the manifest declares "
+                f"({ticket.size} bytes)"
             )
 
     def _record_progress(self) -> None:

@@ -162,8 +162,9 @@ class RegistryClient:
             # Do not raise RegistryRefusal, because podman would then try directly and follow the insecure
             # URL.
             raise RegistryConnectionError(
-                f"{self._endpoint.host} refers to {urlsplit(url).netloc[:80]!r} without TLS: "
-                "correct the registry's external URL, or configure the registry as insecure"
+                f"the registry {self._endpoint.host} returned a URL on {urlsplit(url).netloc[:80]!r} without "
+                "TLS, which is not allowed. Set the registry's external URL to an https:// URL, or "
+                "configure the registry as insecure"
             )
 
     def _is_same_origin(self, url: str, first: str) -> bool:

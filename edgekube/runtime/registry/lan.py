@@ -11,7 +11,8 @@ class Lan(NamedTuple):
     """The settings for sharing image layers on a LAN.
 
     `address` returns this node's current IP address, and `neighbors` returns those of the other nodes.
-    `certificate` and `key` can be any TLS certificate and its private key.
+    `certificate` and `key` are used for TLS. Any certificate works, because the nodes authenticate each other
+    with a secret that they derive from the image's manifest.
     """
 
     address: Callable[[], str]

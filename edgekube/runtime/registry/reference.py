@@ -12,7 +12,7 @@ DOCKER_HUB = "docker.io"
 
 @dataclass(frozen=True, slots=True)
 class ImageReference:
-    """A parsed image reference. At least one of `tag` and `digest` is set, and the digest wins."""
+    """A parsed image reference with a tag, a digest or both. The digest takes precedence over the tag."""
 
     host: str
     path: str

@@ -86,7 +86,9 @@ class Allocator:
         self.selectors = DeviceSelectors()
         self._steps = 0
         if len(self._requests) > MAX_POD_RESULTS:
-            raise AllocationError(f"the claims have more than {MAX_POD_RESULTS} requests")
+            raise AllocationError(
+                f"the pod's ResourceClaims exceed the limit of {MAX_POD_RESULTS} device requests"
+            )
         for _, request in self._requests:
             for name, alternative in _alternatives(request):
                 if alternative.device_class_name not in classes:
@@ -131,7 +133,7 @@ class Allocator:
     def _options(
         self, number: int, devices: Sequence[PoolDevice]
     ) -> Iterator[tuple[list[DeviceChoice], int]]:
-        """Yield the matching devices and the number needed for each way to satisfy a request.
+        """Yield (matching devices, number of devices needed) for each alternative of a device request.
 
         `number` is the index of the device request among all requests in the pod's ResourceClaims. A request
         with `firstAvailable` yields one pair per alternative.
@@ -175,7 +177,10 @@ class Allocator:
     def _spend(self, steps: int) -> None:
         self._steps += steps
         if self._steps > MAX_STEPS:
-            raise AllocationError("the claims have too many combinations of devices to try")
+            raise AllocationError(
+                "the search for devices was stopped, because the pod's ResourceClaims allow too many "
+                "combinations of devices"
+            )
 
 
 def _alternatives(request: resource_v1.DeviceRequest) -> list[tuple[str, Alternative]]:

@@ -143,8 +143,8 @@ class ClaimBinder:
     async def release(self, pod: PodInfo) -> None:
         """Remove an unschedulable pod's reservations from its ResourceClaims.
 
-        Otherwise, the reservations left by a failed binding would tie the pod to the node that was chosen
-        then.
+        A failed attempt to bind the pod can leave reservations behind. They would restrict the pod to the
+        node that was selected in that attempt.
         """
         for key in pod_resource_claims(pod.pod).values():
             claim = self._state.claims.get(key)

@@ -1,8 +1,8 @@
 """Tracks which servers exist and which are alive, and elects one of them as the leader.
 
-Each server holds an etcd lease. Its key under ALIVE_PREFIX is attached to that lease, and so is LEADER_KEY if
-the server created that key first. Both keys are deleted when the lease expires. Lease renewals are never
-written to disk.
+Each server holds an etcd lease. The server's key under ALIVE_PREFIX is attached to that lease. The first
+server to create LEADER_KEY becomes the leader, and attaches that key to its lease too. Both keys are deleted
+when the lease expires. Lease renewals are never written to disk.
 
 Two rules prevent two servers from leading at once. A server treats its lease as expired before etcd does, and
 each write of a leader is conditional on LEADER_KEY (fencing).
@@ -126,7 +126,10 @@ class Election:
             try:
                 await self._hold_lease(lead)
             except* StoreError as errors:
-                log.warning("this server has no lease in etcd: %s", errors.exceptions[0])
+                log.warning(
+                    "this server has no lease in etcd and cannot be the leader, retrying: %s",
+                    errors.exceptions[0],
+                )
             await asyncio.sleep(max(0, retry_at - time.monotonic()))
 
     async def remember(self, server: ServerIdentity) -> None:

@@ -1,8 +1,9 @@
 """Implements the store interface on etcd.
 
-Each write is a transaction, and a single etcd watch over all keys feeds every watcher. That watch sees every
-revision, so it is up to date once it reaches the revision that a linearizable read returned. This avoids
-etcd's progress notifications, which version 3.4 sends too early.
+Each write is a transaction, and a single etcd watch over all keys feeds every watcher. That watch receives an
+event for every revision. To ensure that watchers are up to date, the store therefore reads etcd's current
+revision and waits until the watch has reached it. The store does not use etcd's progress notifications for
+this, because version 3.4 sends them too early.
 
 A store revision is the etcd revision plus an offset that is stored in etcd. The offset keeps revisions from
 going backward when the state is moved to a new etcd cluster.
@@ -285,7 +286,9 @@ class EtcdStore:
                 await self._advanced.until(lambda: self._history.revision >= revision)
         except TimeoutError as error:
             self.client.close()
-            raise StoreUnavailable("the etcd watch is lagging behind") from error
+            raise StoreUnavailable(
+                "timed out waiting for the etcd watch to deliver the latest changes"
+            ) from error
 
     async def _keep_watching(self) -> None:
         while True:

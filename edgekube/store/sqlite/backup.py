@@ -65,7 +65,9 @@ def restore(url: str, path: Path, *, keep: Path | None = None) -> None:
     new = target.with_name(target.name + ".restoring")
     try:
         if target.exists() and keep is None:
-            raise StoreError(f"{target} exists; move it away first")
+            raise StoreError(
+                f"cannot restore the backup, because {target} already exists. Move or rename that file first"
+            )
         with closing(_open_verified(path)) as source:
             floor = _checkpoint(target) if target.exists() else 0
             _create_atomically(new, lambda connection: _copy_and_bump(source, connection, floor))

@@ -105,7 +105,7 @@ def create(connection: sqlite3.Connection) -> None:
 def check_layout(connection: sqlite3.Connection, path: Path) -> None:
     """Raise StoreUnavailable unless the file is an edgekube store with a supported schema version."""
     if pragma(connection, "application_id") != APPLICATION_ID:
-        raise StoreUnavailable(f"{path} is not a store of edgekube")
+        raise StoreUnavailable(f"{path} is a SQLite database, but not a store that edgekube created")
     if pragma(connection, "user_version") != VERSION:
         raise StoreUnavailable(f"{path} was written by another version of edgekube")
 

@@ -180,7 +180,7 @@ class SqliteStore:
         self._call_on_loop(self._deliver, batch)
 
     def _deliver(self, batch: WriteBatch) -> None:
-        """Publish the events of committed writes to the watchers, and then wake up the writers' callers."""
+        """Publish the events of committed writes, and then wake up the tasks that wait for those writes."""
         self._waiting -= len(batch.outcomes)
         changes = batch.changes()
         if changes:

@@ -287,8 +287,8 @@ class WriterThread(threading.Thread):
     def _flush(self) -> None:
         """Sync SQLite's write-ahead log file to disk.
 
-        Closing a file releases the process's POSIX locks on it. That is safe here, because SQLite holds its
-        locks on other files.
+        This method opens and closes the log file, and closing a file releases the process's POSIX locks on
+        it. That is safe here, because SQLite does not lock the log file.
         """
         try:
             handle = os.open(self._wal, os.O_RDONLY | os.O_CLOEXEC)

@@ -90,8 +90,8 @@ def decode_message(datagram: bytes) -> aiocoap.Message | None:
 def _has_common_options(datagram: bytes) -> bool:
     """Return True if all CoAP option numbers and content format numbers in a datagram are small.
 
-    aiocoap permanently caches every such number that it decodes, so arbitrary numbers could exhaust the
-    memory.
+    The limits are MAX_OPTION_NUMBER and one byte, respectively. aiocoap permanently caches every such number
+    that it decodes, so arbitrary numbers could exhaust the memory.
 
     Raises:
         IndexError: The datagram is empty.

@@ -100,7 +100,9 @@ async def test_python_client_can_create_replace_list_and_delete_config_maps(api,
     await in_thread(scenario)
 
 
-async def test_python_client_can_use_json_merge_strategic_and_apply_patches(api, in_thread):
+async def test_python_client_can_use_json_patch_and_merge_patch_and_strategic_merge_and_server_side_apply(
+    api, in_thread
+):
     def scenario():
         apps = k8s.AppsV1Api(api)
         apps.create_namespaced_deployment("default", next(yaml.safe_load_all(APP)))

@@ -230,7 +230,7 @@ async def test_strict_validation_reports_unknown_and_duplicate_custom_resource_f
     assert 'duplicate field "spec.cronSpec"' in status["message"]
 
 
-async def test_strict_validation_rejects_duplicates_and_unknown_metadata_if_crd_keeps_unknown_fields(
+async def test_crd_that_preserves_unknown_fields_still_strictly_validates_metadata_and_duplicate_fields(
     api, custom
 ):
     noxu = await custom()

@@ -354,7 +354,7 @@ async def scoped_quota(api, name, hard, **scope):
     return uses
 
 
-async def test_setting_active_deadline_counts_pod_against_quota_with_terminating_scope(api, pod):
+async def test_pod_counts_against_a_quota_with_terminating_scope_once_it_gets_an_active_deadline(api, pod):
     wait_not_terminating, wait_terminating = [
         await scoped_quota(api, name.lower(), "pods", scopeName=name, operator="Exists")
         for name in ("NotTerminating", "Terminating")
@@ -366,7 +366,7 @@ async def test_setting_active_deadline_counts_pod_against_quota_with_terminating
         await wait_terminating(1)
 
 
-async def test_used_volume_attributes_class_counts_toward_scoped_quota_and_is_protected_from_deletion(
+async def test_volume_attributes_class_in_use_counts_toward_scoped_quota_and_is_protected_from_deletion(
     api, unique
 ):
     gold = f"{unique}-gold"

@@ -8,7 +8,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
-def test_cronjob_starts_one_missed_run_and_its_jobs_are_deleted_with_it(k):
+def test_cronjob_starts_only_one_of_many_missed_runs_and_deleting_it_deletes_its_jobs(k):
     k("create", "cronjob", "tick", f"--image={IMAGE}", "--schedule=* * * * *", "--", "true")
     # Simulate a long power outage. Only one of the missed runs must start.
     k(

@@ -84,7 +84,7 @@ def test_upgrade_to_broken_version_stops_after_first_server(laptop, tmp_path):
     laptop.kubectl(f"--server=https://{SECOND.address}:6443", "create", "configmap", "meanwhile")
 
 
-def test_ansible_rejoins_first_server_to_existing_cluster_after_its_os_is_reinstalled(laptop):
+def test_ansible_adds_the_first_server_back_to_the_cluster_after_its_os_is_reinstalled(laptop):
     FIRST.destroy()
     flash(FIRST)
     assert laptop.play("site", edgekube_replace=True).changed.keys() == {FIRST.address}

@@ -45,7 +45,7 @@ def slots(emulator, first):
     return [each.kernel.parent.name for each in emulator.boots[first:]]
 
 
-def test_good_boot_file_update_survives_power_cut_while_server_is_down_and_clock_is_wrong(
+def test_boot_file_update_succeeds_despite_a_power_cut_a_stopped_server_and_a_wrong_clock(
     board, emulator, laptop
 ):
     laptop.kubectl("run", "sleeper", f"--image={demo.IMAGE}", "--", "sleep", "86399")

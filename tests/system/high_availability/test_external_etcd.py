@@ -80,7 +80,7 @@ def test_two_servers_share_external_etcd_and_fail_over(lab, tmp_path):
     )
     start_server(lab, "master2", store)
     eventually(
-        lambda: "has a cluster already" in control_plane.log("master2"),
+        lambda: "already holds the data of a cluster" in control_plane.log("master2"),
         "a second server cannot initialize the same etcd",
     )
     lab.power("master2", "off")

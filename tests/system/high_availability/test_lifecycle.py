@@ -223,7 +223,7 @@ def test_replacing_a_server_at_a_new_address_causes_no_failed_writes_and_updates
     checked_stdout(lab.run("node1", ["nft", "delete table ip fault"]))
 
 
-def test_cluster_reset_flag_recovers_from_losing_two_of_three_servers_which_then_rejoin(control_plane):
+def test_cluster_reset_flag_recovers_from_losing_two_of_three_servers_and_both_can_rejoin(control_plane):
     before = create(control_plane, "master3", "before-reset")
     for name in ("master", "master2"):
         control_plane.lab.power(name, "off")

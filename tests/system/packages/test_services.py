@@ -390,7 +390,7 @@ class TestForeignServer:
         assert bystander.attempt(self.EDGEKUBE_ACTIVITY).stdout == ""
         assert not bystander.path("/var/lib/edgekube/agent/membership.json").exists()
 
-    def test_joined_node_rejects_join_token_of_another_cluster_until_it_is_uninstalled(self, machines):
+    def test_node_rejects_a_join_token_of_another_cluster_until_edgekube_is_uninstalled(self, machines):
         _, owner, node = machines
         owner.run("edgekube install server --wait 120s")
         node.path("/root/token").write_text(owner.run("edgekube token create"))

@@ -183,7 +183,7 @@ def test_readme_quick_start_works_and_uninstall_restores_machine(lan, suite, rea
 
 
 @pytest.mark.parametrize("flags", ["--sandbox", "--no-sandbox"], ids=["laptop", "board"])
-def test_cluster_from_make_up_survives_reboots_and_keeps_existing_host_configuration(lan, flags):
+def test_cluster_started_by_the_make_up_command_survives_reboots_and_keeps_the_host_configuration(lan, flags):
     own_kubeconfig = (
         "{current-context: work, contexts: [{name: work, context: {cluster: work}}], clusters: [{name: "
         "work, cluster: {server: 'https://work.example.com'}}]}"

@@ -166,7 +166,7 @@ HOSTILE_IMAGES = {
 
 @pytest.mark.attack("pod", "changes container runtime settings through its image")
 @pytest.mark.parametrize("name", HOSTILE_IMAGES)
-def test_hostile_image_cannot_get_root_read_host_environment_or_set_runtime_annotations(
+def test_hostile_image_cannot_run_as_root_or_read_the_host_environment_or_set_runtime_annotations(
     cluster, mallory, name
 ):
     image = f"localhost/greedy:{list(HOSTILE_IMAGES).index(name)}"

@@ -139,7 +139,7 @@ def test_join_token_is_rejected_when_expired_exhausted_or_deleted(site, record_p
     assert "thief" not in site.kubectl("get", "nodes")
 
 
-def test_node_that_joins_with_the_name_of_an_existing_node_is_renamed_and_leaves_it_running(
+def test_joining_node_with_a_duplicate_name_is_renamed_and_the_existing_node_keeps_running(
     site, record_property
 ):
     run_pod(site, "default", "db-0", "node1")

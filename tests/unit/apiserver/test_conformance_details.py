@@ -118,7 +118,9 @@ async def test_suspended_job_accepts_resource_changes_only_without_active_pods(a
         await api.patch(f"{JOBS}/j", larger, code)
 
 
-async def test_pod_topology_labels_and_resize_limits_come_from_the_assigned_node(api, account, pod):
+async def test_pod_inherits_topology_labels_from_its_node_and_can_be_resized_only_as_the_node_allows(
+    api, account, pod
+):
     zone = {"topology.kubernetes.io/zone": "barn"}
     await api.post(
         "/api/v1/nodes", {"metadata": {"name": "n", "labels": zone}, "status": {"capacity": {"cpu": "2"}}}

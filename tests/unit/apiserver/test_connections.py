@@ -339,7 +339,7 @@ async def test_large_trailers_from_unauthenticated_client_are_rejected(connect):
         assert (await client.reader.read())[:12] in {b"", b"HTTP/1.1 413"}
 
 
-async def test_slow_upload_survives_while_unauthenticated_clients_with_large_headers_are_disconnected(
+async def test_disconnecting_unauthenticated_clients_with_large_headers_does_not_interrupt_a_slow_upload(
     api, connect
 ):
     unauthenticated = [await connect() for _ in range(BULKY_CONNECTIONS + 1)]

@@ -300,7 +300,7 @@ async def test_pod_status_update_cannot_change_qos_class_or_exceed_the_finalizer
     await api.patch(f"{PODS}/a/status", {"metadata": {"finalizers": [f"a.io/{n}" for n in range(257)]}}, 422)
 
 
-async def test_pvc_update_may_lower_an_unfulfilled_size_request_or_set_a_missing_storage_class(api):
+async def test_pvc_update_may_cancel_part_of_a_pending_expansion_or_set_a_missing_storage_class(api):
     await api.post(CLAIMS, named({"spec": CLAIM}))
     old = await api.patch(
         f"{CLAIMS}/a/status", {"status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}}

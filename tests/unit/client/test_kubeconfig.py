@@ -76,7 +76,7 @@ def test_kubeconfig_variable_is_split_at_semicolons_on_windows(tmp_path):
     assert kubeconfig.files("", env, tmp_path, separator=";") == (Path(r"C:\Users\ann\a"), Path(r"D:\b"))
 
 
-def test_windows_home_directory_prefers_the_one_that_contains_a_kubeconfig(tmp_path):
+def test_home_directory_lookup_on_windows_prefers_a_directory_that_contains_a_kubeconfig(tmp_path):
     home, drive, profile = (tmp_path / name for name in ("home", "drive", "profile"))
     env = {"HOME": str(home), "HOMEPATH": str(drive), "USERPROFILE": str(profile)}
 

@@ -72,7 +72,7 @@ def test_up_command_rejects_changes_to_options_fixed_at_cluster_creation(tmp_pat
     cluster_name.claim_name("x", ServerPaths(tmp_path / "server"))
     saved_options.save_options(UpOptions(data_dir=tmp_path, run_dir=tmp_path))
     desired = up_options(options("up", "--data-dir", tmp_path, *args))
-    with pytest.raises(EdgekubeError, match=f"^{' '.join(args)}: this option was fixed at"):
+    with pytest.raises(EdgekubeError, match=f"^{' '.join(args)}: the cluster was created with the value"):
         up(desired, print)
 
 

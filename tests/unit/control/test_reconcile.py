@@ -112,7 +112,7 @@ async def test_controller_never_reconciles_one_key_concurrently():
     task.cancel()
 
 
-async def test_controller_stops_even_if_cancellation_surfaces_as_a_different_exception():
+async def test_controller_stops_even_if_its_reconciler_turns_the_cancellation_into_another_exception():
     class Interrupted(ScriptedReconciler):
         async def reconcile(self, key):
             await super().reconcile(key)

@@ -396,7 +396,7 @@ async def test_rolling_update_respects_max_surge_and_max_unavailable(control_pla
     assert (max_pods, min_ready) == (7, 6)
 
 
-async def test_deployment_created_right_after_its_namespace_becomes_available(control_plane):
+async def test_deployment_becomes_available_even_if_it_is_created_right_after_its_namespace(control_plane):
     await control_plane.node("n1")
     await control_plane.client.create(
         core.NAMESPACES, core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="fresh"))

@@ -96,7 +96,7 @@ def test_job_success_policy_matches_a_huge_index_range_without_expanding_it(make
     assert policy.match_success_policy(owner, {1, 4, 5, 9})
 
 
-def test_each_unscheduled_pod_reduces_how_many_more_pods_its_workload_controller_may_create(make):
+def test_unscheduled_pods_count_against_the_number_of_pods_that_a_controller_may_create_at_once(make):
     waiting = [make.pod(str(n)) for n in range(BURST - 1)]
     running = [make.pod("a", node="n1")] * 1000
     assert creatable_pod_count(MAX_INT32, [*waiting, *running]) == 1

@@ -64,7 +64,7 @@ async def running_peer(options, generation):
     ("generation", "expected"),
     [(GENERATION, (Phase.FOUNDING, ())), (GENERATION + 1, (Phase.MEMBER, (ADDRESS,)))],
 )
-async def test_server_restored_from_a_snapshot_joins_another_server_only_if_both_were_restored(
+async def test_server_restored_from_a_snapshot_joins_only_a_server_that_was_also_restored(
     options, member, generation, expected
 ):
     with migration.restoring(member):

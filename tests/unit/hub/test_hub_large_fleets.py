@@ -32,7 +32,7 @@ async def test_pod_status_and_event_that_a_node_reports_together_are_sent_in_one
         assert len((await cluster.client.list(core.EVENTS)).items) == 1
 
 
-async def test_server_renews_node_leases_in_batches_and_extends_their_duration_accordingly(
+async def test_server_renews_node_leases_in_batches_and_makes_each_lease_outlast_the_longer_interval(
     cluster, monkeypatch
 ):
     monkeypatch.setattr("edgekube.hub.sessions.leases.RENEWED_PER_ROUND", 2)

@@ -122,7 +122,7 @@ async def test_rejected_ingress_and_encrypted_tls_key_do_not_affect_other_ingres
     await until(lambda: _is(proxy.hosts, {f"{name}.example.com" for name in "abcd"}))
 
 
-async def test_ingress_that_haproxy_rejected_before_is_found_again_with_few_configuration_checks():
+async def test_ingress_that_haproxy_rejects_repeatedly_is_identified_with_fewer_checks_after_the_first_time():
     proxy = RejectingProxy()
     names = [f"i{number}" for number in range(64)]
     refusals = RefusedIngresses(proxy.check)

@@ -205,7 +205,7 @@ async def test_removing_a_node_does_not_approve_a_pending_join_request_with_the_
     token = await fleet.token()
     stolen, spare, twin = (fleet.board(*each) for each in (("pi", "aa"), ("spare", "bb"), ("pi", "cc")))
     assert [bool(await board.try_join(token)) for board in (stolen, spare, twin)] == [False, False, True]
-    assert "you recognize them: spare" in await fleet.run_cli("board remove pi --revoke-token")
+    assert "do not recognize: spare" in await fleet.run_cli("board remove pi --revoke-token")
     assert await twin.try_join(token)
     assert (await fleet.keys()).keys() == {"spare"}
 

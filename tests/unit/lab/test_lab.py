@@ -173,7 +173,7 @@ def test_removing_a_simulated_cluster_cleans_up_even_if_its_state_file_is_missin
     assert not lab.options.directory.exists() or not any(lab.options.directory.iterdir())
 
 
-def test_killing_a_simulated_machine_through_a_stale_handle_does_not_affect_running_machines(lab):
+def test_killing_a_machine_through_an_outdated_process_reference_does_not_affect_running_machines(lab):
     handle = sandbox.MachineRef(1, 1, 1, isolated=True)
     sandbox.kill(handle)
     assert lab.running("client1")

@@ -53,7 +53,7 @@ def test_routing_mode_setting_can_force_or_forbid_vxlan_tunnels_between_nodes():
     assert routed.unreachable == {"far": "the nodes share no LAN"}
 
 
-def test_vxlan_device_is_created_when_no_tunnel_is_needed_only_if_the_routing_mode_is_vxlan():
+def test_unneeded_vxlan_device_is_created_in_vxlan_routing_mode_but_not_in_auto_mode():
     assert not plan_routes({"near": LAN_PEER}, [LAN], mode=RoutingMode.AUTO).device
     assert plan_routes({}, [LAN], mode=RoutingMode.VXLAN).device
 

@@ -686,7 +686,7 @@ async def test_service_account_token_is_rotated_at_80_percent_of_lifetime(harnes
     assert path.read_text() == "token-2"
 
 
-async def test_offline_node_restarts_a_pod_with_its_saved_service_account_token_but_new_pods_wait(
+async def test_offline_node_restarts_pods_with_saved_service_account_tokens_and_keeps_new_pods_pending(
     harness, pod_factory
 ):
     source = {"serviceAccountToken": {"path": "token"}}

@@ -66,7 +66,9 @@ async def recorded_start(harness, pod, *, late=0.0):
     return calls
 
 
-async def test_pod_starts_with_exactly_one_create_network_attach_start_and_inspect_call(harness, pod_factory):
+async def test_starting_a_pod_calls_create_and_network_attach_and_start_and_inspect_once_each(
+    harness, pod_factory
+):
     assert await recorded_start(harness, pod_factory()) == ["create", "attach", "start", "inspect"]
 
 

@@ -143,7 +143,7 @@ async def test_static_pods_restart_after_shutdown_and_reboot(harness):
 
 
 @pytest.mark.looptime
-async def test_pods_stopped_for_a_node_reboot_stop_in_priority_order_and_restart_afterward(harness):
+async def test_node_reboot_stops_pods_in_priority_order_and_restarts_them_afterward(harness):
     harness.start()
     await running(harness, make_pod({"containers": [{"name": "main", "image": "fake/stubborn"}]}))
     await running(harness, make_pod(SYSTEM, name="system", uid="uid-system"))

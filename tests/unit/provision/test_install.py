@@ -163,7 +163,7 @@ def test_manual_edits_of_immutable_cluster_settings_never_take_effect(root, key,
         installation.check_change(settings.in_effect(root), edited)
 
 
-def test_server_commands_find_data_on_another_disk_and_refuse_to_run_on_an_agent_only_node(
+def test_admin_commands_fail_on_an_agent_only_node_and_use_the_custom_data_directory_on_a_server(
     server_data, root, monkeypatch, capsys
 ):
     monkeypatch.setenv("HOME", str(root))

@@ -8,7 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from edgekube.provision.service_notify import ServiceNotifier
 
 
-async def test_systemd_gets_ready_after_startup_and_watchdog_pings_only_while_threads_respond(tmp_path):
+async def test_service_notifies_systemd_after_startup_and_pings_the_watchdog_only_while_threads_respond(
+    tmp_path,
+):
     loop = asyncio.get_running_loop()
     freed = threading.Event()
     started = threading.Event()

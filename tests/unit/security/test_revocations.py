@@ -18,7 +18,7 @@ from edgekube.store.sqlite import SqliteStore
 pytestmark = pytest.mark.attack("stolen board", "regains access after its node is removed")
 
 
-async def test_snapshot_restore_deletes_restored_nodes_only_if_they_were_removed_and_did_not_rejoin(
+async def test_nodes_removed_after_a_snapshot_are_deleted_again_after_the_restore_unless_they_rejoined(
     api_client, tmp_path
 ):
     for name in ("kept", "rejoined", "stolen"):

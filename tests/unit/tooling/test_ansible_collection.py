@@ -59,7 +59,7 @@ def test_every_setting_converted_from_k3s_flags_exists_in_edgekube():
     assert names.difference(*service_flags.flag_table().values()) == {"role"}
 
 
-def test_ansible_sends_a_host_the_requested_version_and_only_missing_packages(tmp_path):
+def test_ansible_copies_only_the_requested_edgekube_version_and_missing_or_outdated_packages(tmp_path):
     bundle = load("plugin_utils/bundle")
     repository = "debs/trixie-arm64"
     (tmp_path / repository).mkdir(parents=True)

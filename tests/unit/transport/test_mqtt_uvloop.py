@@ -42,7 +42,7 @@ def test_mqtt_transport_on_uvloop_delivers_in_order_and_survives_broker_restart(
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_mqtt_transport_detects_connection_reset_behind_unread_messages():
+def test_mqtt_transport_detects_a_connection_reset_even_while_received_messages_are_unread():
     async def broker(reader, writer):
         await reader.read(1000)
         writer.write(b"\x20\x03\0\0\0")

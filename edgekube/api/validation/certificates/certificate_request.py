@@ -152,9 +152,9 @@ def pkcs10(request: str) -> str:
 
 
 def _is_request(der: bytes) -> bool:
-    """Return whether DER data is a sequence of request info, algorithm and signature.
+    """Return whether DER data has the outer structure of a PKCS#10 certificate request.
 
-    RFC 2986 §4.2 defines this structure.
+    That structure is a sequence of the request information, the algorithm and the signature (RFC 2986 §4.2).
     """
     whole = _element(der, 0)
     if whole is None or whole[0] != 0x30 or whole[2] != len(der):

@@ -84,7 +84,9 @@ def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
         )
     elif conditions[0][0] != "Issued":
         if new_status.keys() != {"conditions"}:
-            errors.forbidden("status", "may only contain conditions if the request is denied or failed")
+            errors.forbidden(
+                "status", "must not have any field other than conditions when the request is denied or failed"
+            )
     elif len(new_status.get("certificateChain", "")) > CHAIN_BYTES:
         errors.too_long("status.certificateChain", CHAIN_BYTES)
     else:

@@ -34,7 +34,7 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def _overhead(overhead: JsonObject, errors: FieldErrors) -> None:
-    """Validate the pod overhead with the rules for resource limits, and adjust the field paths."""
+    """Validate the `overhead.podFixed` of a RuntimeClass with the same rules as resource limits."""
     found = FieldErrors()
     requirements({"limits": overhead.get("podFixed", {})}, "overhead", found)
     for cause in found.causes:

@@ -33,10 +33,13 @@ def offline_policy_update(tree: JsonObject, old: JsonObject, errors: FieldErrors
     stops, stopped_before = (_annotations(each).get(WHEN_CUT_OFF) == STOP for each in (tree, old))
     if stops != stopped_before:
         errors.forbidden(
-            f"metadata.annotations[{WHEN_CUT_OFF}]", "may not change; set it in the pod's template"
+            f"metadata.annotations[{WHEN_CUT_OFF}]",
+            "may not change on an existing pod. Set it in the workload's pod template, or recreate the pod",
         )
     elif stops and tree.get("spec", {}).get("tolerations") != old.get("spec", {}).get("tolerations"):
-        errors.forbidden("spec.tolerations", f"may not change in a pod with {WHEN_CUT_OFF}: {STOP}")
+        errors.forbidden(
+            "spec.tolerations", f"may not change on a pod that has the annotation {WHEN_CUT_OFF}={STOP}"
+        )
 
 
 def budgets(tree: JsonObject, errors: FieldErrors) -> None:

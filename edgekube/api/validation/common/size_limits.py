@@ -1,4 +1,4 @@
-"""Limits the size of fields that are expensive to process in namespaced objects.
+"""Limits the size of certain fields in namespaced objects, because they are expensive to process.
 
 The cost of processing such a field grows with the number of pods, the number of nodes, or the size of another
 field. Kubernetes has no such limits. edgekube needs them because one thread serves all namespaces, so one
@@ -42,9 +42,10 @@ def _objects(field: Any) -> list[JsonObject]:
 
 
 def _peer_queries(spec: JsonObject) -> int:
-    """Return the worst-case number of pod list scans needed to resolve a NetworkPolicy.
+    """Return how many times, at most, the list of pods is searched to resolve a NetworkPolicy.
 
-    The number grows with the peers and the named ports of each rule.
+    A rule needs one search for each peer that is not an `ipBlock`, and at least one. These searches are
+    repeated for each named port of the rule.
     """
     return sum(
         max(sum("ipBlock" not in peer for peer in rule.get(peers, ())), 1)
@@ -57,8 +58,8 @@ def _peer_queries(spec: JsonObject) -> int:
 def _length_of(name: str) -> Callable[[Any], int]:
     """Return a function that measures the total length of the values stored under the key `name`.
 
-    The function searches a field at every depth, and adds up the lengths of the strings and lists with that
-    key.
+    The returned function takes a JSON value and finds the key in all objects nested in that value. Only
+    strings and lists are counted.
     """
     return lambda field: sum(
         len(each[name]) for each in _objects(field) if isinstance(each.get(name), (str, list))

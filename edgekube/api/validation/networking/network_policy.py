@@ -32,7 +32,7 @@ def network_policy(tree: JsonObject, errors: FieldErrors) -> None:
                 f"spec.{field}",
                 (
                     f"may not have more than {MAX_COMBINATIONS} combinations of peer and port. "
-                    "Use endPort for port ranges, or use fewer peers that each match more"
+                    "Use endPort for port ranges, or combine peers by using broader selectors or larger CIDRs"
                 ),
             )
     types = spec.get("policyTypes", ())

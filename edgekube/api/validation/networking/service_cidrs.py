@@ -27,7 +27,7 @@ def service_cidr(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def service_cidr_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Validate an update of a ServiceCIDR, which may only add a CIDR of the other IP family.
+    """Check that an update of a ServiceCIDR keeps the existing CIDRs and at most adds a second one.
 
     Args:
         tree: The updated ServiceCIDR.

@@ -54,7 +54,8 @@ def iscsi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
 def csi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Validate a CSI volume source.
 
-    Only the source of a PersistentVolume has a volume handle and can reference Secrets in other namespaces.
+    A source that has a `volumeHandle` belongs to a PersistentVolume, so its Secret references must include a
+    namespace. In a pod's inline volume, a Secret reference needs only a name.
 
     Args:
         tree: The value of the `csi` field of a volume.

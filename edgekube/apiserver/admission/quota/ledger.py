@@ -108,7 +108,10 @@ class QuotaLedger:
         return request.refusal
 
     def refund(self, namespace: str, request: QuotaRequest) -> None:
-        """Schedule the return of the quota that was charged for a write that was never stored."""
+        """Queue a refund of the quota usage that was charged for an object that was not stored.
+
+        The usage is subtracted together with the next charge in the namespace.
+        """
         account = self._accounts.get(namespace)
         if account is None:
             return

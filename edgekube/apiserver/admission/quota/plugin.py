@@ -50,8 +50,8 @@ class ResourceQuota:
 def _is_free_update(attributes: Attributes) -> bool:
     """Return whether a pod update cannot affect any quota.
 
-    A pod's usage changes only through a resize. Its scope changes only when activeDeadlineSeconds is first
-    set.
+    An update changes a pod's quota usage only if it resizes the pod. It changes which quota scopes match the
+    pod only if it sets activeDeadlineSeconds for the first time.
     """
     if attributes.old is None or attributes.subresource == RESIZE:
         return False

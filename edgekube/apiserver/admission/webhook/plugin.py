@@ -439,7 +439,9 @@ def _patch_of(response: JsonObject) -> object:
     if not isinstance(encoded, str):
         raise WebhookError("the patch in the webhook's response must be a base64-encoded string")
     if response.get("patchType") != "JSONPatch":
-        raise WebhookError(f"unexpected patch type {response.get('patchType')!r}")
+        raise WebhookError(
+            f"the patchType in the webhook's response must be JSONPatch, got {response.get('patchType')!r}"
+        )
     try:
         return decode_json(base64.b64decode(encoded))
     except (binascii.Error, ValueError) as error:

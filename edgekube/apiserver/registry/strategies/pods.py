@@ -44,7 +44,7 @@ def _terms(spec: JsonObject) -> Iterator[JsonObject]:
 
 
 def prepare_resize(_resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Restrict a write to a pod's `/resize` to resources and resize policies (KEP-1287).
+    """Let a write to a pod's `resize` subresource change only resources and resize policies (KEP-1287).
 
     If the update changes the list of containers, the changed list is kept so that validation can reject it.
 
@@ -68,7 +68,7 @@ def prepare_resize(_resource: AnyResource, new: JsonObject, old: JsonObject) -> 
 
 
 def prepare_ephemeral(_resource: AnyResource, new: JsonObject, old: JsonObject) -> None:
-    """Restrict a write to `/ephemeralcontainers` to the ephemeral containers.
+    """Let a write to a pod's `ephemeralcontainers` subresource change only the ephemeral containers.
 
     Args:
         new: The pod from the request. It is overwritten with the pod to store.

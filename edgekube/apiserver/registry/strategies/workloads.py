@@ -11,8 +11,9 @@ NAME = "job-name"
 def generate_selector(job: JsonObject) -> None:
     """Give a new Job a selector that matches only its own pods, and label its pod template.
 
-    The labels without a prefix predate Kubernetes 1.27, and clients still select by them. Existing labels of
-    the template are kept, and validation rejects wrong values.
+    The Job's UID and name are each added as two labels, with and without the prefix `batch.kubernetes.io/`.
+    The labels without the prefix predate Kubernetes 1.27, and clients still select by them. If the template
+    already has one of these labels, its value is kept, and validation rejects a wrong value.
     """
     job["status"] = {}
     spec = job["spec"]

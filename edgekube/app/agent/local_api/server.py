@@ -44,10 +44,11 @@ IDLE_SECONDS = 120
 
 
 class ReadMostlyAuthorizer:
-    """Authorizes requests to a node's local API.
+    """Authorizes requests to the Kubernetes API that a node serves locally for offline use of kubectl.
 
-    It allows reading the resource types that the node receives, and opening streams such as logs and exec to
-    the node's pods. Other resource types are forbidden, because an empty list would be misleading.
+    It allows reading the resource types that the agent provides, and opening streams such as logs and exec to
+    the node's pods. Other resource types are forbidden, because an empty list would wrongly suggest that the
+    cluster has no such objects.
     """
 
     def __init__(self) -> None:
@@ -171,7 +172,7 @@ class LocalApi:
     async def _restart(
         self, key: Key, body: bytes, headers: Mapping[str, str], _user: User | None
     ) -> tuple[int, str, bytes]:
-        """Restart a pod in response to a DELETE request on the node's local API.
+        """Restart a pod in response to a DELETE request to the node's local Kubernetes API.
 
         No authorization is needed, because only root has a client certificate for this API.
         """
@@ -196,7 +197,9 @@ class LocalApi:
 
 
 async def serve(node: str, credentials: str, *, listener: int, agent: int) -> None:
-    """Serve the local API on sockets that were inherited from the agent.
+    """Serve the Kubernetes API that lets root use kubectl on an offline node.
+
+    The sockets are inherited from the agent, which starts this process.
 
     Args:
         node: The name of the node.

@@ -2,6 +2,6 @@
 
 Read the modules `startup` and `replica` first. `startup` creates or joins the etcd cluster. `replica` then
 serves the API and takes part in leader election. `leadership` runs while this server is the elected leader.
-On the other servers, `cell` can optionally communicate with some of the agents in place of the leader.
+The optional `cell` module lets a server that is not the leader communicate with some of the agents.
 `brokers` connects to the MQTT brokers of all servers.
 """

@@ -45,7 +45,7 @@ class MountRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class MountResult:
-    """The result of mounting a network volume: whether to apply fsGroup, and whether to mount again."""
+    """The work that the caller must still do after a plugin has mounted a network volume."""
 
     needs_fs_group: bool = False
     """Whether to apply the pod's fsGroup to the volume's files."""

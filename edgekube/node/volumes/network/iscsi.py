@@ -42,7 +42,9 @@ class IscsiPlugin:
         if not volume.inline and (disk := attachable(volume.spec)):
             name = attachment_name(disk, context.pod.spec.node_name)
             if context.cache.attachments.get(Key("", name)) is None:
-                raise VolumeError(f"waiting until no other node has the disk (VolumeAttachment {name})")
+                raise VolumeError(
+                    f"waiting until no other node uses the iSCSI disk (VolumeAttachment {name})"
+                )
         source = volume.spec.iscsi
         assert source is not None
         if shutil.which("iscsiadm") is None:
@@ -107,7 +109,8 @@ async def _log_in(
         password = (session / "password").read_text().rstrip("\n")
         if password not in {"", "(null)", secret.get("node.session.auth.password")}:
             raise VolumeError(
-                f"iSCSI target {record.handle} is in use on this node with another CHAP password"
+                f"this node is already logged in to iSCSI target {record.handle} with a CHAP password "
+                "that this volume's Secret does not match"
             )
         await run(*node, "--rescan")
         return
@@ -116,7 +119,7 @@ async def _log_in(
     settings = {"node.startup": "manual", "node.session.auth.authmethod": "CHAP" if secret else "None"}
     for name, value in (settings | {key: secret[key] for key in CHAP_KEYS if key in secret}).items():
         if not value.isprintable():
-            raise VolumeError(f"{name} has a line break or another control character")
+            raise VolumeError(f"{name} in the volume's CHAP Secret must not contain control characters")
         await run(*node, "--op", "update", "--name", name, "--value", value)
     await run(*node, "--login", accept=(0, SESSION_EXISTS))
 

@@ -48,8 +48,8 @@ class PullOptions:
 class PodmanImages:
     """Pulls, lists and removes podman's images.
 
-    `storage` is podman's storage directory. Changes of the image index file in that directory show when an
-    image must be inspected again.
+    `storage` is podman's storage directory. The results of `inspect` are cached until podman's image index
+    file in that directory changes.
     """
 
     def __init__(

@@ -120,8 +120,9 @@ class ImagePuller:
             )
         for endpoint in endpoints[:-1] if relay is None else ():
             log.warning(
-                "registry mirror %s is not used. If an HTTP proxy or a signature policy is "
-                "configured, add the mirror to registries.conf",
+                "registry mirror %s from registries.yaml is ignored, because podman downloads the image "
+                "itself. This happens if an HTTP proxy or a signature policy is configured. To use the "
+                "mirror, add it to podman's registries.conf",
                 endpoint.host,
             )
         configured_credentials = next(

@@ -1,11 +1,11 @@
 """Reads and validates an image's /etc/passwd and /etc/group before podman reads them.
 
-Podman reads these files as root while it holds the container's lock. A named pipe would block all of its list
-calls, and a huge file would fill the node's memory.
+Podman reads these files as root while it holds the container's lock. If one of them were a named pipe, all
+requests to list containers would block. A huge file would fill the node's memory.
 
-Only the image's own files, which cannot change, are ever read. Podman does not read them from volumes (see
-translate.py) and does not run execs (see oci_session.py). HOME is set in advance, so the OCI runtime does not
-need to look it up.
+Validating the image is enough, because its files cannot change and no other copies are read. Podman does not
+read these files from volumes (see translate.py), and exec bypasses podman (see oci_session.py). HOME is set
+in advance, so the OCI runtime does not look it up in /etc/passwd.
 """
 
 import errno

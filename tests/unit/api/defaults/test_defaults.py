@@ -140,7 +140,7 @@ def test_deployment_with_recreate_strategy_gets_no_rolling_update_defaults():
     assert spec["template"]["spec"]["serviceAccount"] == "robot"
 
 
-def test_pod_gets_defaults_for_enable_service_links_and_resource_requests_and_host_ports():
+def test_pod_defaulting_sets_enable_service_links_and_resource_requests_and_host_ports():
     spec = manifest("Pod", "bare")["spec"]
     assert spec["enableServiceLinks"] is True
     assert spec["terminationGracePeriodSeconds"] == 0

@@ -53,7 +53,7 @@ def test_secret_and_config_map_env_references_are_found_in_every_type_of_contain
     assert pod_config_map_names(pod) == {"all-config", "one-config"}
 
 
-def test_secret_and_config_map_names_of_a_pod_come_from_volumes_and_non_empty_pull_secrets():
+def test_pod_references_to_secrets_and_config_maps_are_found_in_volumes_and_image_pull_secrets():
     sources = [{"secret": {"name": "projected-secret"}}, {"configMap": {"name": "projected-config"}}]
     pod = pod_with(
         imagePullSecrets=[{"name": "pull"}, {"name": ""}],

@@ -422,7 +422,7 @@ def structs(schemas, name, depth):
 
 
 @pytest.mark.parametrize("resource", RESOURCES, ids=lambda resource: resource.kind)
-def test_object_that_conforms_to_its_schema_can_be_normalized_repeatedly_and_decoded(
+def test_normalizing_an_object_that_matches_its_schema_is_idempotent_and_gives_a_decodable_result(
     schemas, resource: Resource
 ):
     name = schemas.definition_of(resource.api_version, resource.kind)

@@ -55,7 +55,7 @@ async def test_admission_rejects_objects_with_oversized_lists_such_as_affinity_t
         assert [cause["reason"] for cause in response["details"]["causes"]] == ["FieldValueTooMany"], plural
 
 
-def test_pod_size_limits_allow_an_unchanged_oversized_field_or_an_affinity_with_2000_values():
+def test_pod_size_limits_allow_2000_affinity_values_and_ignore_oversized_fields_that_did_not_change():
     assert oversized("Pod", {"spec": LARGE_ANTI_AFFINITY}, old={"spec": LARGE_ANTI_AFFINITY}) is None
     term = {"matchExpressions": [{"key": "a", "operator": "In", "values": ["pi"] * 2000}]}
     spec = {"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [term]}}}}
@@ -86,7 +86,7 @@ async def count_joe_rules(api, namespace="default"):
     return len(response["status"]["resourceRules"])
 
 
-async def test_rbac_rules_of_a_user_are_bounded_by_ignoring_repeated_bindings_and_rejecting_huge_roles(api):
+async def test_repeated_role_bindings_add_no_rbac_rules_for_a_user_and_huge_roles_are_rejected(api):
     await bind(api, "ClusterRole", "admin")
     before = await count_joe_rules(api)
     elsewhere = await count_joe_rules(api, "other")

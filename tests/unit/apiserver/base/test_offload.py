@@ -131,7 +131,7 @@ async def test_requests_from_one_namespace_use_at_most_one_worker_thread_even_af
     assert sys.getswitchinterval() == pytest.approx(workers.DEFAULT_SWITCH_SECONDS, 0.1)
 
 
-async def test_two_busy_namespaces_cannot_starve_a_third_namespace_of_api_server_worker_threads():
+async def test_two_busy_namespaces_cannot_keep_a_third_namespace_from_getting_an_api_server_worker_thread():
     threads = workers.WorkerThreads()
     release = threading.Event()
     order = []

@@ -277,7 +277,9 @@ async def test_watch_event_is_encoded_as_json_once_for_all_watchers(harness):
     }
 
 
-async def test_watch_cache_delivers_events_by_callback_only_to_a_watcher_that_waits_with_empty_queue(harness):
+async def test_watch_cache_calls_the_callback_of_a_watcher_only_while_the_watcher_is_waiting_for_events(
+    harness,
+):
     received = []
     with harness.cache.watch(harness.cache.revision) as watcher:
         watcher.deliver_to(lambda events: received.extend(event.entry.name for event in events))
@@ -311,7 +313,7 @@ async def test_store_write_returns_before_the_watch_cache_has_notified_all_watch
                 await asyncio.sleep(0.001)
 
 
-async def test_watch_cache_pauses_twice_as_long_as_its_last_delivery_took_and_batches_new_events():
+async def test_watch_cache_pauses_after_a_delivery_for_twice_its_duration_and_batches_new_events():
     now = [0.0]
     received = []
 

@@ -100,7 +100,7 @@ def deployment(**spec):
     }
 
 
-async def test_server_side_apply_conflicts_with_replicas_set_through_the_scale_subresource(api):
+async def test_server_side_apply_conflicts_with_a_replica_count_written_through_the_scale_subresource(api):
     await apply(api, DEPLOYMENTS, deployment(replicas=1), code=201)
     await api.patch(f"{DEPLOYMENTS}/web/scale?fieldManager=hpa", {"spec": {"replicas": 5}})
     status = await apply(api, DEPLOYMENTS, deployment(replicas=1), code=409)
@@ -160,7 +160,7 @@ async def test_status_fields_are_owned_through_the_status_subresource(api):
     assert owners(applied)["other", "Apply", "status"] == {"f:status": {"f:readyReplicas": {}}}
 
 
-async def test_update_ignores_invalid_managed_fields_and_a_single_empty_entry_resets_managed_fields(api):
+async def test_invalid_managed_fields_in_an_update_are_ignored_but_a_single_empty_entry_clears_them(api):
     created = await apply(api, MAPS, config(a="1"), code=201)
     created["metadata"]["managedFields"] = [{"manager": "x", "operation": "Nonsense"}]
     updated = await api.put(f"{MAPS}/c", {**created, "data": {"a": "1", "b": "2"}})

@@ -147,7 +147,7 @@ async def test_ip_address_object_is_created_and_deleted_with_its_service(api):
     assert await owners(api) == {"10.43.0.1": "kubernetes"}
 
 
-async def test_rejected_dry_run_headless_and_external_name_services_get_no_ip_address(api):
+async def test_no_cluster_ip_is_allocated_for_a_rejected_or_dry_run_or_headless_or_external_name_service(api):
     await api.post(f"{SERVICES}?dryRun=All", service("a"))
     await api.post(SERVICES, service("a", ports=[{"port": 0}]), 422)
     await api.post(SERVICES, service("kubernetes"), 409)
@@ -396,7 +396,7 @@ def test_node_port_subrange_for_static_assignment_depends_on_the_range_size(size
 
 
 @given(st.integers(1, 80), st.data())
-def test_range_allocator_uses_low_numbers_reserved_for_static_assignment_last_and_never_repeats(size, data):
+def test_range_allocator_returns_each_number_once_and_uses_the_static_assignment_subrange_last(size, data):
     allocations = AllocationMap()
     reserved = data.draw(st.sets(st.integers(0, size - 1)))
     allocator = RangeAllocator(

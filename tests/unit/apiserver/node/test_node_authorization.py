@@ -494,7 +494,7 @@ async def test_deleted_node_cannot_recreate_its_node_object(api, web_pod):
 
 
 @pytest.mark.attack("stolen board", "creates objects with only update or patch permission")
-async def test_put_or_apply_cannot_create_an_object_with_only_update_and_patch_permissions(api):
+async def test_user_without_the_create_permission_cannot_create_an_object_with_put_or_apply(api):
     rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
     joe = User("joe")
     named = {"metadata": {"name": "r"}}

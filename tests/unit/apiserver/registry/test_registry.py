@@ -140,7 +140,9 @@ async def test_dry_run_create_patch_and_delete_write_nothing(api, config_map):
         ("json-patch+json", [{"op": "replace", "path": "/data/x", "value": "9"}], {"x": "9"}),
     ],
 )
-async def test_merge_strategic_and_json_patches_are_applied(api, config_map, kind, patch, expected):
+async def test_merge_patch_and_strategic_merge_patch_and_json_patch_are_applied(
+    api, config_map, kind, patch, expected
+):
     await api.post(MAPS, config_map("a", x="1"))
     assert (await api.patch(f"{MAPS}/a", patch, kind=kind))["data"] == expected
 

@@ -37,7 +37,7 @@ def fix(root, **inputs):
     fixes.undo_log(root).apply(fixes.plan_fixes(check(root, **inputs), root))
 
 
-def test_memory_cgroup_check_stops_suggesting_a_reboot_after_a_reboot_did_not_help(tmp_path):
+def test_memory_cgroup_check_stops_suggesting_a_reboot_if_the_previous_reboot_did_not_help(tmp_path):
     file_trees.write(
         file_trees.pi_without_memory(tmp_path), {"proc/cmdline": "cgroup_disable=memory rootwait"}
     )

@@ -36,7 +36,7 @@ def test_status_command_distinguishes_a_refused_connection_from_a_timeout(proble
     assert f"TCP port {port}" in problem["fix"]
 
 
-def test_status_command_reports_a_failed_dns_lookup_with_the_host_name_and_kubeconfig_flag(
+def test_status_command_names_the_host_whose_dns_lookup_failed_and_suggests_viewing_the_kubeconfig(
     problem_of, tmp_path, monkeypatch
 ):
     def fail(*_arguments):

@@ -57,7 +57,7 @@ def test_each_csr_signer_enforces_its_subject_and_usage_rules(signer_name, subje
     assert signers.SIGNER_RULES[signer_name](request_info, frozenset(usages)) == message
 
 
-def test_kubelet_client_csr_maps_to_the_permissions_that_allow_auto_approval():
+def test_permissions_for_auto_approving_a_kubelet_client_csr_depend_on_the_requesting_user():
     request_info = parse_request(pkcs10(NODE))
     own = request("a", NODE, signers.KUBELET_CLIENT, CLIENT, username=NODE.name)
     other = request("a", NODE, signers.KUBELET_CLIENT, CLIENT, username="system:bootstrap:x")

@@ -39,7 +39,7 @@ def devices_by_pod(control_plane):
     }
 
 
-async def test_device_requests_by_resource_limit_claim_or_claim_template_share_the_same_devices(
+async def test_resource_limits_and_claims_and_claim_templates_allocate_from_the_same_pool_of_devices(
     control_plane,
 ):
     client = control_plane.client

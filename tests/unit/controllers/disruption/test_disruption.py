@@ -55,7 +55,7 @@ def test_pdb_counts_an_evicted_pod_as_unhealthy_until_the_eviction_times_out(mak
     )
 
 
-def test_pdb_counts_a_same_named_replacement_of_an_evicted_pod_as_healthy(make):
+def test_pdb_counts_a_new_pod_as_healthy_even_if_it_has_the_name_of_an_evicted_pod(make):
     pods = [make.pod("db-0", ready=1.0, created=NOW - 5)]
     old = policy_v1.PodDisruptionBudgetStatus(disrupted_pods={"db-0": format_time(NOW - 10)})
     found = plan(budget(make, old, min_available=1), pods, DesiredHealthy(1, 1), now=NOW).status

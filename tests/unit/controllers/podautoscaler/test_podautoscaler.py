@@ -203,7 +203,7 @@ def test_hpa_derives_desired_replicas_and_conditions_from_metric_results(
     assert found.items() >= {"AbleToScale": "True", **conditions}.items()
 
 
-def test_hpa_scales_up_from_zero_replicas_only_if_the_hpa_did_the_scale_down_to_zero(make):
+def test_hpa_scales_up_from_zero_replicas_only_if_it_scaled_the_workload_to_zero_itself(make):
     def decide(owner, current, recommendation):
         history = ScalingHistory((ReplicaSample(NOW - 1, recommendation),))
         return plan(owner, current, [MetricResult(recommendation, METRIC_NAME, METRIC)], history, NOW)

@@ -13,7 +13,7 @@ def node_view(**changes):
     return msgspec.json.decode(object_delta(ref, "1", node).raw, type=core_v1.Node)
 
 
-def test_node_object_sent_to_agents_keeps_the_deletion_timestamp_and_only_the_autoscaler_taint():
+def test_node_object_sent_to_agents_keeps_its_deletion_timestamp_and_omits_non_autoscaler_taints():
     taints = tuple(
         core_v1.Taint(key=key, effect="NoSchedule")
         for key in ("node.kubernetes.io/not-ready", "ToBeDeletedByClusterAutoscaler")

@@ -278,7 +278,7 @@ async def test_every_node_receives_dns_config_map(cluster):
         await until(lambda: not any(link.cache.config_maps.get(key) for link in links))
 
 
-async def test_node_that_has_just_resynced_does_not_resync_again_when_the_server_announces_itself(
+async def test_hello_message_from_the_server_causes_no_second_resync_on_a_node_that_has_just_resynced(
     cluster, caplog
 ):
     caplog.set_level("INFO")
@@ -293,7 +293,7 @@ async def test_node_that_has_just_resynced_does_not_resync_again_when_the_server
     assert "requesting a resync" not in caplog.text
 
 
-async def test_node_resync_in_a_large_cluster_names_only_objects_that_differ_from_the_server(
+async def test_resync_messages_in_a_large_cluster_list_only_objects_that_differ_between_node_and_server(
     cluster, monkeypatch
 ):
     monkeypatch.setattr("edgekube.transport.digest.MAX_NAMED", 10)

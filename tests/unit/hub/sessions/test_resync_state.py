@@ -66,7 +66,7 @@ def test_server_resets_the_acknowledged_sequence_numbers_of_a_node_only_for_a_ne
         (RESYNC_DUE, SyncAction.SEND_SNAPSHOT, SyncAction.SEND_SNAPSHOT),
     ],
 )
-def test_server_sends_objects_to_a_node_only_if_it_exists_and_is_synced_or_requests_a_resync(
+def test_server_sends_objects_only_to_an_existing_node_that_is_synced_or_has_requested_a_resync(
     sync, without_changes, with_changes
 ):
     plan = resync_state.plan
@@ -83,7 +83,7 @@ def test_server_sends_objects_to_a_node_only_if_it_exists_and_is_synced_or_reque
         (SYNCED, SyncAction.SEND_CHANGES),
     ],
 )
-def test_server_delays_only_the_full_resync_of_a_node_until_its_node_object_is_broadcast(sync, action):
+def test_full_resync_of_a_node_waits_for_the_broadcast_of_its_node_object_but_updates_do_not(sync, action):
     assert resync_state.plan(sync, node_exists=True, node_is_pending=True, has_changes=True) is action
 
 

@@ -79,7 +79,7 @@ async def test_latest_pod_status_reported_while_offline_is_delivered_after_recon
         assert cluster.kinds(TOPICS.from_node("n1")).count(MessageKind.POD_STATUS) <= 3
 
 
-async def test_node_resends_pod_status_that_the_server_lost_in_an_unnoticed_restart(cluster):
+async def test_node_resends_its_pod_status_if_the_server_restarted_while_the_node_was_offline(cluster):
     pod = await cluster.pod("a")
     key = Key("default", "a")
 

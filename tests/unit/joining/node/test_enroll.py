@@ -133,7 +133,9 @@ def test_join_exits_with_an_error_if_the_token_file_is_unreadable(tmp_path, file
     assert (result.returncode, result.stderr) == (1, f"join: --token-file {tmp_path / file}: {message}\n")
 
 
-def test_join_without_a_token_requires_a_pinned_ca_if_the_server_ca_changes_before_approval(server, tmp_path):
+def test_tokenless_join_stops_and_suggests_the_pin_flag_if_the_server_ca_changes_before_approval(
+    server, tmp_path
+):
     applicant = Applicant.load(AgentPaths(tmp_path), "pi", files=SystemFiles(tmp_path))
     enrollment = Enrollment(applicant, [f"https://127.0.0.1:{server.server_port}"], searches=False)
     facts = dict.fromkeys(("cluster", "clusterDns", "clusterDomain", "clusterCidr", "serviceCidr"), "") | {

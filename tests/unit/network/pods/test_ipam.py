@@ -66,7 +66,7 @@ def test_pod_address_is_never_allocated_twice(folder, steps, written):
     assert allocated.items() <= store.all().items()
 
 
-def test_pod_ip_allocator_prefers_addresses_found_in_the_kernel_to_its_saved_state(tmp_path):
+def test_pod_ip_allocator_replaces_its_saved_state_with_the_addresses_found_in_the_kernel(tmp_path):
     store = open_allocator(tmp_path / "a.json")
     store.allocate("a")
     store.allocate("b")

@@ -305,7 +305,7 @@ async def test_running_pod_skips_node_admission_after_an_agent_restart(harness, 
     await wait_for_phase(harness, late, "Failed")
 
 
-async def test_node_admission_of_a_pod_waits_for_a_selected_node_label_that_arrives_late(
+async def test_node_admission_waits_for_a_late_node_label_that_the_node_selector_of_the_pod_requires(
     harness, pod_factory
 ):
     harness.start()

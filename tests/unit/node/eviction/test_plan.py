@@ -158,7 +158,7 @@ def names(usages):
     return [item.pod.metadata.name for item in usages]
 
 
-def test_memory_eviction_ranks_pods_by_request_then_priority_then_usage():
+def test_memory_eviction_ranks_pods_by_whether_they_exceed_requests_then_by_priority_then_by_usage():
     usages = [
         pod_usage(pod("within", requests={"memory": "200Mi"}), memory=150 * MI),
         pod_usage(pod("important", priority=1000), memory=900 * MI),

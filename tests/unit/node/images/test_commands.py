@@ -129,7 +129,7 @@ async def test_imported_docker_and_podman_archives_are_usable_by_short_name(
     assert await exit_code_of(node, "oci") == 22 + 21
 
 
-async def test_removed_image_name_is_not_restored_from_an_archive_that_also_holds_other_names(
+async def test_removed_image_name_stays_removed_when_its_archive_is_loaded_again_for_another_name(
     node, machine, image, tmp_path
 ):
     write_app(tmp_path / "one.tar", "localhost/app:1", 1)

@@ -91,7 +91,7 @@ async def test_offline_node_updates_service_endpoints_from_local_pod_readiness(c
     await until(lambda: readiness() == [True])
 
 
-async def test_reconnected_node_sends_its_buffered_events_and_metrics_and_reports_any_lost_in_a_power_cut(
+async def test_reconnected_node_sends_buffered_events_and_metrics_and_reports_records_lost_in_a_power_cut(
     cluster,
 ):
     barn = await cluster.add_board("barn")
@@ -127,7 +127,7 @@ async def test_node_over_its_daily_data_limit_still_reports_that_events_were_los
     assert [len(await cluster.events(reason)) for reason in ("Thaw", "RecordsLost")] == [0, 1]
 
 
-def test_read_only_api_on_a_node_refers_the_root_user_to_a_server_for_a_forbidden_request():
+def test_forbidden_request_to_the_api_on_a_node_gets_an_error_that_suggests_using_a_server():
     authorizer = AuthorizerChain([ReadMostlyAuthorizer()])
     root = User("root", ())
     authorizer.require(root, AccessRequest(verb="list", plural="pods"))

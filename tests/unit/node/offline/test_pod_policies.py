@@ -134,7 +134,7 @@ async def test_pods_start_in_priority_order_after_boot(cluster):
     ("operator", "terms", "pinned"),
     [("In", [["a"]], "a"), ("In", [["a", "b"]], ""), ("In", [["a"], ["b"]], ""), ("NotIn", [["a"]], "")],
 )
-async def test_pod_counts_as_pinned_only_if_its_required_node_affinity_names_exactly_one_node(
+async def test_pod_is_pinned_to_a_node_only_if_its_required_node_affinity_names_exactly_that_node(
     operator, terms, pinned
 ):
     terms = [

@@ -475,7 +475,7 @@ async def test_pull_backoff_and_success_record_kubelet_compatible_events(harness
 
 
 @pytest.mark.parametrize("unreachable", [True, False])
-async def test_running_pod_falls_back_to_its_cached_image_on_restart_only_if_the_registry_is_unreachable(
+async def test_container_restarts_from_its_cached_image_after_a_failed_pull_only_if_registry_is_unreachable(
     harness, pod_factory, unreachable
 ):
     main = {

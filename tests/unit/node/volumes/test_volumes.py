@@ -350,7 +350,7 @@ async def test_sub_path_mount_is_unaffected_by_later_symlink_swap(mounting, conf
     [
         ("pipe", "not a regular file"),
         ("out", "leads out of its folder"),
-        ("large", "more than 64 KiB"),
+        ("large", "exceeds the limit of 64 KiB"),
         ("binary", "decode"),
     ],
 )

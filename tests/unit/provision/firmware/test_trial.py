@@ -109,7 +109,9 @@ def test_board_falls_back_to_the_last_good_kernel_across_several_kernel_upgrades
 
 
 @pytest.mark.parametrize("end", ["cancelled", "damaged"])
-def test_canceled_or_damaged_trial_of_a_new_kernel_is_never_booted(tmp_path, end):
+def test_board_boots_the_old_kernel_if_the_trial_of_a_new_kernel_is_canceled_or_its_file_is_damaged(
+    tmp_path, end
+):
     board = Board(tmp_path)
     board.stage("good")
     if end == "cancelled":

@@ -77,7 +77,7 @@ def test_service_health_check_counts_endpoints_of_the_primary_ip_family():
 @pytest.mark.parametrize(
     "spec", [{"type": "NodePort"}, {"external_traffic_policy": "Cluster"}, {"health_check_node_port": 0}]
 )
-def test_service_health_check_requires_type_load_balancer_local_traffic_policy_and_a_port(spec):
+def test_service_health_check_exists_only_for_a_load_balancer_with_local_traffic_policy_and_a_port(spec):
     assert plan_health_check(service(**spec), (), "here") is None
 
 

@@ -74,7 +74,7 @@ def test_api_server_and_broker_ports_are_reserved_only_on_servers(guard):
     assert admitted(guard, *frontends) == {Frontend(ANY_IPV4, TCP, 6443)}
 
 
-def test_service_cannot_use_control_plane_ports_until_the_node_knows_its_own_ip_address(events):
+def test_control_plane_ports_are_reserved_while_the_node_does_not_know_its_own_ip_address(events):
     guard = PortGuard("edge1", servers=((SERVER_ADDRESS, 8883),), reporter=events)
     guard.update(None, [])
     assert not admitted(guard, Frontend(ANY_IPV4, TCP, 8883))

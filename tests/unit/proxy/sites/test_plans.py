@@ -37,7 +37,7 @@ def exchange(a, other, *, now=0.0, seen_as=ADDRESS_A):
     return answers
 
 
-def test_of_two_nodes_with_the_same_ip_only_the_node_that_replies_is_a_lan_neighbor():
+def test_only_the_node_that_replies_is_a_lan_neighbor_when_two_nodes_have_the_same_ip():
     a = table("a")
     exchange(a, table("b"))
     assert a.remote_nodes == {"far"}

@@ -171,7 +171,7 @@ async def test_security_context_sets_user_capabilities_and_seccomp(node):
     assert "Seccomp:\t0" in free
 
 
-async def test_privileged_container_has_no_seccomp_filter_and_devices_are_passed_through(node):
+async def test_privileged_container_has_no_seccomp_filter_and_a_container_can_use_a_host_device(node):
     _, log = await node.run_to_exit(
         "cat", "/proc/self/status", security=ContainerSecurityContext(privileged=True)
     )

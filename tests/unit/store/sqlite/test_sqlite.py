@@ -165,7 +165,9 @@ async def test_store_restart_keeps_persisted_keys_drops_memory_only_keys_and_inc
         await store.close()
 
 
-async def test_sqlite_store_keeps_a_revision_on_disk_that_is_at_least_the_current_revision(path, monkeypatch):
+async def test_revision_saved_in_the_sqlite_database_is_never_lower_than_the_current_store_revision(
+    path, monkeypatch
+):
     monkeypatch.setattr("edgekube.store.sqlite.writer.REVISION_BLOCK", 10)
     store = SqliteStore(path)
     revision = 0

@@ -56,7 +56,7 @@ async def test_cluster_trust_bundle_requires_ca_certificates_and_the_attest_perm
     assert len((await api.get(f"{BUNDLES}?fieldSelector=spec.signerName={SIGNER}"))["items"]) == 1
 
 
-async def test_pod_certificate_request_accepts_only_one_matching_certificate_and_only_from_its_signer(api):
+async def test_pod_certificate_request_can_be_issued_only_once_by_its_signer_with_a_matching_certificate(api):
     stub, another = (pod_pki.new_request(kind)[1] for kind in ("ECDSAP384", "ED25519"))
     spec = {f"{whose}{what}": "x" for whose in ("pod", "node", "serviceAccount") for what in ("Name", "UID")}
     for request, code in (("AAAA", 422), (stub, 201)):

@@ -26,7 +26,9 @@ UNKNOWN_USER = ContainerSecurityContext(user="1234", groups=(9,))
 
 @pytest.mark.parametrize("name", ["passwd", "group"])
 @pytest.mark.parametrize("target", ["/pipe", "../../../pipe", "missing/../../pipe", "mtab", "/huge", "/loop"])
-def test_passwd_or_group_symlink_to_fifo_huge_file_or_loop_is_rejected(tmp_path, name, target):
+def test_passwd_or_group_file_is_rejected_if_it_links_to_a_fifo_or_a_huge_file_or_a_symlink_loop(
+    tmp_path, name, target
+):
     (tmp_path / "etc").mkdir()
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "huge").write_bytes(bytes(MAX_BYTES + 1))
