@@ -23,6 +23,7 @@ from edgekube.machine import host_network, sandbox
 from edgekube.machine.up import Api, listen, wait_for
 
 PROGRAM = (sys.executable, "-m", "edgekube.cli.main")
+FIRST_SERVER_NAME = "server1"
 SERVER_TOKEN = "server-token"  # noqa: S105 - a file's name
 JOIN_TIMEOUT_SECONDS = 120.0
 IDLE = (("idle", ("sleep", "infinity")),)
@@ -31,7 +32,7 @@ IDLE = (("idle", ("sleep", "infinity")),)
 class Lab:
     """A simulated cluster of servers, nodes and client machines on one or more LANs.
 
-    The server machines are named `master`, `master2` and so on. `up` and `down` are idempotent and can be
+    The server machines are named `server1`, `server2` and so on. `up` and `down` are idempotent and can be
     called from any process.
     """
 
@@ -60,16 +61,16 @@ class Lab:
 
         The result is suitable only for calling `down`.
         """
-        nodes, lans, more, sites = (
+        nodes, lans, servers, sites = (
             len(list(directory.glob(f"{role}[0-9]*")))
-            for role in (Role.NODE, Role.CLIENT, Role.MASTER, Role.NAT)
+            for role in (Role.NODE, Role.CLIENT, Role.SERVER, Role.NAT)
         )
         return cls(
             LabOptions(
                 directory=directory,
                 name=name,
                 nodes=max(nodes, 1),
-                masters=1 + more,
+                servers=max(servers, 1),
                 lans=max(lans - sites, 1),
                 sites=sites,
             )
@@ -79,12 +80,12 @@ class Lab:
     def check_port(directory: Path, port: int) -> None:
         """Raise UpError if a program other than this simulated cluster uses the API server's port."""
         state = StateFile(directory).read()
-        masters = (
-            [each.handle for name, each in state.machines.items() if name.startswith(Role.MASTER)]
+        handles = (
+            [each.handle for name, each in state.machines.items() if name.startswith(Role.SERVER)]
             if state
             else []
         )
-        if not any(master and sandbox.alive(master) for master in masters):
+        if not any(handle and sandbox.alive(handle) for handle in handles):
             listen(port).close()
 
     @property
@@ -93,9 +94,9 @@ class Lab:
         return tuple(spec.name for spec in self.topology.values() if spec.role is Role.NODE)
 
     @property
-    def masters(self) -> tuple[str, ...]:
+    def servers(self) -> tuple[str, ...]:
         """The names of the simulated machines that run `edgekube server`."""
-        return tuple(spec.name for spec in self.topology.values() if spec.role is Role.MASTER)
+        return tuple(spec.name for spec in self.topology.values() if spec.role is Role.SERVER)
 
     @property
     def clients(self) -> tuple[str, ...]:
@@ -113,11 +114,11 @@ class Lab:
     @property
     def server_paths(self) -> ServerPaths:
         """The paths of the files of the first server in the simulated cluster."""
-        return self.paths_of("master")
+        return self.paths_of(FIRST_SERVER_NAME)
 
-    def paths_of(self, master: str) -> ServerPaths:
-        """Return the file paths of the simulated server machine named `master`."""
-        return ServerPaths(self._machines.folder(master) / "server")
+    def paths_of(self, name: str) -> ServerPaths:
+        """Return the file paths of the simulated server machine with this name."""
+        return ServerPaths(self._machines.folder(name) / "server")
 
     @property
     def state_path(self) -> Path:
@@ -131,7 +132,7 @@ class Lab:
     def up(self) -> None:
         """Start all simulated machines that are not running, and wait until all nodes are Ready."""
         self.check_port(self.options.directory, self.options.port)
-        joining = [name for name in self.masters[1:] if not self.paths_of(name).member.exists()]
+        joining = [name for name in self.servers[1:] if not self.paths_of(name).member.exists()]
         self.start([name for name in self.topology if name not in (SWITCH, *self.names, *joining)])
         # Start the nodes later, because their attempts to join would take CPU time from the starting server.
         wait_for(self.server_paths.kubeconfig.exists, "the server writes its kubeconfig")
@@ -157,10 +158,10 @@ class Lab:
         self._machines.kill_all()
         self._machines.delete_state(keep=keep)
 
-    def start_server(self, name: str = "master") -> None:
+    def start_server(self, name: str = FIRST_SERVER_NAME) -> None:
         """Start a server machine. Raise UpError if the API port is in use."""
-        master = self.topology[name].address
-        with listen(self.options.port, is_shared=self.options.masters > 1) as listener:
+        address = self.topology[name].address
+        with listen(self.options.port, is_shared=self.options.servers > 1) as listener:
             server: tuple[str, ...] = (
                 *self.programs.get(name, PROGRAM),
                 "server",
@@ -171,13 +172,13 @@ class Lab:
                 "--listen-fd",
                 str(listener.fileno()),
                 "--advertise",
-                master,
+                address,
                 "--external-port",
                 str(self.options.port),
                 "--bind",
                 "127.0.0.1",
                 "--bind",
-                master,
+                address,
                 "--network",
                 self.options.network,
                 *family_flags(self.options.families),
@@ -199,14 +200,14 @@ class Lab:
         # Only a new disk gets the images here, so that a removed image does not come back after a power cut.
         if not (folder / "agent" / "images").exists():
             self._copy_images(folder / "agent" / "images")
-        master = self.masters[self.names.index(node) % len(self.masters) if self.options.cells else 0]
+        server = self.servers[self.names.index(node) % len(self.servers) if self.options.cells else 0]
         agent: tuple[str, ...] = (
             *self.programs.get(node, PROGRAM),
             "agent",
             "--data-dir",
             str(folder / "agent"),
             "--server",
-            f"https://{url_host(self.topology[master].address)}:6443",
+            f"https://{url_host(self.topology[server].address)}:6443",
             "--await-token-file",
             "--token-file",
             str(self.server_paths.node_token),
@@ -227,7 +228,7 @@ class Lab:
                 *PROGRAM,
                 "ingress",
                 f"--kubeconfig={self.server_paths.kubeconfig}",
-                f"--server=https://{url_host(self.topology[master].address)}:6443",
+                f"--server=https://{url_host(self.topology[server].address)}:6443",
                 f"--address={self.options.publish_address}",
             )
             children.append(("ingress", ingress))
@@ -315,7 +316,7 @@ class Lab:
         if self.running(machine):
             return
         role = self._machines.spec(machine).role
-        if role is Role.MASTER:
+        if role is Role.SERVER:
             self.start_server(machine)
         elif role is Role.NODE:
             self.start_node(machine)
@@ -340,31 +341,31 @@ class Lab:
         """
         if machine != self.node_lan_client or not self.options.publish_address:
             return ()
-        server = virtual_ip(self.options) if self.options.masters > 1 else self.address("master")
+        server = virtual_ip(self.options) if self.options.servers > 1 else self.address(FIRST_SERVER_NAME)
         publisher = host_network.port_publisher(
             self.server_paths.kubeconfig, self.options.publish_address, server_address=server
         )
         return (publisher,)
 
-    def _member_flags(self, master: str) -> tuple[str, ...]:
+    def _member_flags(self, name: str) -> tuple[str, ...]:
         """Return the flags with which a server creates or joins a multi-server control plane."""
-        if self.options.masters == 1:
+        if self.options.servers == 1:
             return ()
         address = virtual_ip(self.options)
-        token = self._machines.folder("master") / SERVER_TOKEN
-        if master == "master" and (self.server_paths.member.exists() or not token.exists()):
+        token = self._machines.folder(FIRST_SERVER_NAME) / SERVER_TOKEN
+        if name == FIRST_SERVER_NAME and (self.server_paths.member.exists() or not token.exists()):
             return "--cluster-init", "--virtual-ip", address, *(("--cells",) if self.options.cells else ())
         return "--server", f"https://{url_host(address)}:6443", "--token-file", str(token)
 
-    def _join_servers(self, masters: Sequence[str]) -> None:
+    def _join_servers(self, servers: Sequence[str]) -> None:
         api = self.api()
         wait_for(api.ready, "the first server is ready")
         token = api.json(
             "POST", f"{SERVERS_PATH}/tokens", {"seconds": 0, "description": "created by the lab"}
         )
-        write_atomic(self._machines.folder("master") / SERVER_TOKEN, f"{token}\n".encode())
-        self.start(masters)
-        for name in masters:
+        write_atomic(self._machines.folder(FIRST_SERVER_NAME) / SERVER_TOKEN, f"{token}\n".encode())
+        self.start(servers)
+        for name in servers:
             wait_for(
                 (self.paths_of(name).broker / "mosquitto.conf").exists,
                 f"{name} has joined",

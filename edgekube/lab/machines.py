@@ -65,7 +65,7 @@ class Machines:
             run_dir=self.options.directory,
             log_dir=self.options.directory / name / "logs",
             children=children,
-            online=self.options.online and self.spec(name).role in {Role.MASTER, Role.NODE},
+            online=self.options.online and self.spec(name).role in {Role.SERVER, Role.NODE},
             host_children=host_children,
         )
         handle = sandbox.launch(machine, (descriptor,) if descriptor >= 0 else ())

@@ -40,7 +40,7 @@ class LabState(msgspec.Struct):
     families: str
     images: list[str]
     machines: dict[str, MachineState]
-    masters: int = 1
+    servers: int = 1
     cells: bool = False
     sites: int = 0
     server_flags: tuple[str, ...] = ()
@@ -54,7 +54,7 @@ class LabState(msgspec.Struct):
             directory=directory,
             name=self.name,
             nodes=self.nodes,
-            masters=self.masters,
+            servers=self.servers,
             cells=self.cells,
             lans=self.lans,
             port=self.port,
@@ -74,7 +74,7 @@ def initial_state(options: LabOptions, names: list[str]) -> LabState:
     return LabState(
         name=options.name,
         nodes=options.nodes,
-        masters=options.masters,
+        servers=options.servers,
         cells=options.cells,
         lans=options.lans,
         port=options.port,

@@ -38,7 +38,7 @@ class Role(StrEnum):
     ROUTER = "router"
     NAT = "nat"
     """The NAT router of a site. It allows connections out to the servers' LAN, but none in."""
-    MASTER = "master"
+    SERVER = "server"
     NODE = "node"
     CLIENT = "client"
     """A machine on the LAN that is not part of the cluster and has no routes to pods or Services."""
@@ -51,7 +51,7 @@ class LabOptions:
     directory: Path
     name: str = "lab"
     nodes: int = 3
-    masters: int = 1
+    servers: int = 1
     """The number of servers. Several servers share an etcd cluster, the virtual IP and `port`."""
     cells: bool = False
     lans: int = 1
@@ -159,9 +159,9 @@ def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
         raise LabError(f"a lab (simulated cluster) must have 1 to {MAX_NODES} nodes, got {options.nodes}")
     if not 1 <= options.lans <= len(NETWORKS):
         raise LabError(f"a lab (simulated cluster) must have 1 to {len(NETWORKS)} LANs, got {options.lans}")
-    if not 1 <= options.masters <= MAX_SERVERS:
+    if not 1 <= options.servers <= MAX_SERVERS:
         raise LabError(
-            f"a lab (simulated cluster) must have 1 to {MAX_SERVERS} servers, got {options.masters}"
+            f"a lab (simulated cluster) must have 1 to {MAX_SERVERS} servers, got {options.servers}"
         )
     if not 0 <= options.sites <= MAX_SITES:
         raise LabError(
@@ -173,8 +173,8 @@ def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
         ports = (_cable(f"eth{lan}", f"p-router{lan + 1}", lan, ROUTER_HOST, options) for lan in lans)
         machines.append(LabMachine("router", Role.ROUTER, tuple(ports)))
     machines.extend(
-        _host(f"master{number + 1}" if number else "master", Role.MASTER, 0, FIRST_SERVER + number, options)
-        for number in range(options.masters)
+        _host(f"server{number + 1}", Role.SERVER, 0, FIRST_SERVER + number, options)
+        for number in range(options.servers)
     )
     machines.extend(_nat(site, options) for site in range(options.sites))
     machines.extend(_node(number, options) for number in range(options.nodes))
@@ -187,7 +187,7 @@ def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
 
 def virtual_ip(options: LabOptions) -> str:
     """Return the virtual IP address that the servers of a simulated cluster share."""
-    return _host("", Role.MASTER, 0, VIRTUAL_HOST, options).address
+    return _host("", Role.SERVER, 0, VIRTUAL_HOST, options).address
 
 
 def _nat(site: int, options: LabOptions) -> LabMachine:

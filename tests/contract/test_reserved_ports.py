@@ -30,9 +30,9 @@ async def test_service_rule_for_a_node_ip_does_not_intercept_connections_to_anot
     rule = ForwardingRule("a/thief", each_node.backends(0)[:count], own_address=True)
     await each_node.rules.replace({Frontend(address, TCP, 8080): rule for address in (SERVER, NODE)})
     with each_node.outsider() as lan:
-        each_node.servers.start(lan, "master")
+        each_node.servers.start(lan, "server1")
         for where in ({}, {"pod": 1}):
-            assert names(each_node.ask(Frontend(SERVER, TCP, 8080), **where)) == {"master": 1}
+            assert names(each_node.ask(Frontend(SERVER, TCP, 8080), **where)) == {"server1": 1}
         if count:
             assert names(each_node.ask(Frontend(NODE, TCP, 8080), where=lan)) == {"pod-0": 1}
         else:

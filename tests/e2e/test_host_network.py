@@ -275,7 +275,7 @@ def test_simulated_cluster_with_online_flag_has_network_access_to_host_and_inter
     location_flags = (f"--directory={directory}", f"--name=ek-online-lab-{os.getpid()}")
     try:
         output = host.run(BIN / "edgekube", "lab", "up", "--nodes=1", "--online", "--demo", *location_flags)
-        host.use_cluster(directory / "master")
+        host.use_cluster(directory / "server1")
         assert "Hello from demo-" in host.page(output.split()[-1])
         assert fetch_from_pod(host, INTERNET_URL).stdout == "the Internet"
         host.kubectl("run", "pulled", "--image=localhost:5000/app:1", "--image-pull-policy=Always")

@@ -70,7 +70,7 @@ def test_pods_nodes_and_services_have_ipv6_as_primary_address(web_lab):
     assert all(families(web_lab.internal_ips(node)) == web_lab.order for node in web_lab.lab.names)
     assert families(web_lab.service["spec"]["clusterIPs"]) == [6]
     if web_lab.order == [6]:
-        for machine in ("master", *web_lab.lab.names):
+        for machine in ("server1", *web_lab.lab.names):
             assert not web_lab.lab.run(machine, ["ip", "-4", "address", "show", "dev", "eth0"]).stdout
 
 

@@ -415,13 +415,13 @@ def test_established_connections_survive_creation_and_deletion_of_other_services
 
 
 def test_services_and_dns_work_while_server_is_powered_off(web_lab):
-    web_lab.lab.power("master", "off")
+    web_lab.lab.power("server1", "off")
     try:
         for source in web_lab.inside:
             assert dns_answers(web_lab, source) == expected_dns_answers(web_lab)
             assert source.ask("spread", web_lab.url("web"), 9) == dict.fromkeys(web_lab.lab.names, 3)
     finally:
-        web_lab.lab.power("master", "on")
+        web_lab.lab.power("server1", "on")
     web_lab.lab.wait_ready(web_lab.lab.names)
 
 

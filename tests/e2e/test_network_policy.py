@@ -69,7 +69,7 @@ class Shop:
             self.targets[name] = (found["status"]["podIP"], 8080)
         service = self.api.json("GET", "/api/v1/namespaces/shop/services/web")["spec"]
         self.targets[SERVICE] = (service["clusterIP"], 80)
-        self.targets[OUTSIDE] = (self.lab.address("master"), 6443)
+        self.targets[OUTSIDE] = (self.lab.address("server1"), 6443)
         self.node_port = (self.lab.address("node1"), service["ports"][0]["nodePort"])
 
     def _has_account(self, namespace):
@@ -96,7 +96,7 @@ class Shop:
         The source OUTSIDE is a host on the LAN, which connects to the NodePort.
         """
         if source == OUTSIDE:
-            node = "master"
+            node = "server1"
             command = []
             targets = {SERVICE: self.node_port}
         else:

@@ -16,7 +16,7 @@ NAMESPACES = "/api/v1/namespaces"
 
 @pytest.fixture
 def servers(tmp_path):
-    with running_lab(tmp_path, name="three", masters=3, nodes=1) as cluster:
+    with running_lab(tmp_path, name="three", servers=3, nodes=1) as cluster:
         servers = ControlPlane(cluster)
         servers.wait_healthy()
         yield servers

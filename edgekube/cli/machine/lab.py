@@ -35,7 +35,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     up = _action(actions, "up", "start a test cluster and wait until its nodes are Ready")
     up.add_argument("--nodes", type=int, default=3, help="the number of nodes (default: %(default)s)")
     up.add_argument(
-        "--masters",
+        "--servers",
         type=int,
         default=1,
         help="the number of servers. With three, the cluster survives the loss of any one (requires etcd)",
@@ -44,7 +44,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--cells",
         action="store_true",
         help=(
-            "with --masters: divide the nodes among the servers, so that each server handles only "
+            "with --servers: divide the nodes among the servers, so that each server handles only "
             "the nodes that connect to its own MQTT broker"
         ),
     )
@@ -259,7 +259,7 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
     publish_address = options.publish_address or ("127.0.0.1" if options.online else "")
     host_network.check_host(online=options.online, publish_address=publish_address)
     check(print)
-    if options.masters > 1:
+    if options.servers > 1:
         from edgekube.ha.etcd_process import find_program  # noqa: PLC0415
 
         find_program()
@@ -270,7 +270,7 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
             directory=directory,
             name=options.name or NAME,
             nodes=options.nodes,
-            masters=options.masters,
+            servers=options.servers,
             cells=options.cells,
             lans=options.lan,
             sites=options.sites,

@@ -70,7 +70,7 @@ class ControlPlane:
     def __init__(self, tools):
         self.tools = tools
         self.lab = tools.lab
-        self.names = self.lab.masters
+        self.names = self.lab.servers
         self.virtual_ip = virtual_ip(self.lab.options)
         self._namespace = Path(f"/proc/{self.lab.machine('client1').handle.pid}/ns/net")
         self.read_kubeconfig()
@@ -208,5 +208,5 @@ class ControlPlane:
             ):
                 return response.read() == b"tick\n"
 
-        pairs = [(master, pod) for master in names or self.names for pod in self.lab.names]
+        pairs = [(name, pod) for name in names or self.names for pod in self.lab.names]
         eventually(lambda: all(answers(*pair) for pair in pairs), "every server returns pod logs", 120)

@@ -70,7 +70,7 @@ def lab_cluster(tmp_path):
         daemon = shlex.join(dockerd.command(Path(root), "/"))
         runtime = f"docker://{root}/docker.sock?data-root={root}"
         programs = {
-            "master": ("sh", "-c", f"exec \"$@\" --cloud '{cloud}'", "-", *PROGRAM),
+            "server1": ("sh", "-c", f"exec \"$@\" --cloud '{cloud}'", "-", *PROGRAM),
             "node1": (
                 "sh",
                 "-c",
@@ -92,7 +92,7 @@ def test_ec2_volume_and_load_balancer_are_created_and_deleted_with_a_docker_work
             deploy_and_check(lab_cluster, aws, machine, disk)
             delete_and_check(lab_cluster, aws, machine)
 
-    netns.run_inside(Path(f"/proc/{lab_cluster.lab.machine('master').handle.pid}/ns/net"), run_on_server)
+    netns.run_inside(Path(f"/proc/{lab_cluster.lab.machine('server1').handle.pid}/ns/net"), run_on_server)
 
 
 def kubectl(lab_cluster, *args, **options):

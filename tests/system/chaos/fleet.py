@@ -164,7 +164,7 @@ def running_fleet(folder, *, boards):
     )
     with ExitStack() as stack:
         machines = [
-            stack.enter_context(closing(Machine(lab, name, folder))) for name in ("master", *lab.names)
+            stack.enter_context(closing(Machine(lab, name, folder))) for name in ("server1", *lab.names)
         ]
         stack.callback(lab.down)
         lab.start(())

@@ -65,18 +65,18 @@ def messages_dropped_doubled_reordered(fleet, rng):
     lab = fleet.lab
     folders = (lab.server_paths.tls, board.disk / "agent/tls")
     command = lab.command(
-        "master", [sys.executable, unreliable_proxy.__file__, *map(str, folders), str(rng.random())]
+        "server1", [sys.executable, unreliable_proxy.__file__, *map(str, folders), str(rng.random())]
     )
     rule = (
         f"ip saddr {lab.address(board.name)} tcp dport 8883 dnat to "
-        f"{lab.address('master')}:{unreliable_proxy.PORT}"
+        f"{lab.address('server1')}:{unreliable_proxy.PORT}"
     )
     with (
         expect_no_restarts(fleet, fleet.boards) as count,
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as proxy,
     ):
         lab.run(
-            "master",
+            "server1",
             ["nft", f"table ip detour {{ chain c {{ type nat hook prerouting priority -100; {rule}; }}; }}"],
         ).check_returncode()
         kill(fleet.server.processes(BROKER))
@@ -84,7 +84,7 @@ def messages_dropped_doubled_reordered(fleet, rng):
             fleet.start_job(board)
             time.sleep(5)
         fleet.recover()
-        lab.run("master", ["nft", "delete table ip detour"])
+        lab.run("server1", ["nft", "delete table ip detour"])
         counts = proxy.communicate()[0].strip()
     if "dropped" not in counts:
         raise NoRecovery("the proxy dropped no messages, so the traffic probably bypassed it")
@@ -105,7 +105,7 @@ def fifty_power_cuts(fleet, rng):
                 time.sleep(rng.expovariate(1 / 5))
                 if (
                     machine is fleet.server
-                    and fleet.lab.run("master", ["ss", "-tlH", "sport", "8883"]).stdout
+                    and fleet.lab.run("server1", ["ss", "-tlH", "sport", "8883"]).stdout
                 ):
                     run_during_writes(fleet, rng, lambda: fleet.cut_power(fleet.server))
                 else:

@@ -183,7 +183,7 @@ def main() -> int:
     try:
         lab.up()
         _add_address_pool(lab, suite)
-        internal_url = f"https://{lab.address('master')}:6443"
+        internal_url = f"https://{lab.address('server1')}:6443"
         text = lab.server_paths.kubeconfig.read_text()
         (options.directory / "kubeconfig").write_text(
             text.replace(f"https://127.0.0.1:{options.port}", internal_url)
@@ -223,7 +223,7 @@ def _mirror(lab: Lab) -> Iterator[None]:
 
 def _add_address_pool(lab: Lab, suite: Suite) -> None:
     """Give each load balancer its own address, because many tests use port 80 at the same time."""
-    lan = lab.address("master").rpartition(".")[0]
+    lan = lab.address("server1").rpartition(".")[0]
     client = lab.clients[0]
     pool = ip_address(f"{lan}.220"), ip_address(f"{lan}.249")
     subprocess.run(

@@ -51,7 +51,7 @@ def start_pod(cluster, name, script):
 
 def retained(cluster, password, topic):
     """Return a topic's retained message, as a LAN client reads it from the dashboard broker."""
-    access = ("-h", cluster.lab.address("master"), "-p", "6883", "-u", "reader", "-P", password)
+    access = ("-h", cluster.lab.address("server1"), "-p", "6883", "-u", "reader", "-P", password)
     args = (
         "--cafile",
         str(cluster.paths.tls / "server-ca.crt"),
@@ -118,13 +118,13 @@ async def test_dashboard_marks_data_stale_during_server_outage_and_recovers_with
 ):
     async with visit(browser, dashboard_url(cluster), failing_requests=True) as page:
         await page.evaluate("window.same = true")
-        cluster.lab.link("master", "down")  # Otherwise the host's kernel closes the connections.
+        cluster.lab.link("server1", "down")  # Otherwise the host's kernel closes the connections.
         cut_at = time.monotonic()
         try:
             await expect(page.locator("main.old .asof")).to_have_text(re.compile(r"Last updated at \d+:\d\d"))
             print(f"\nserver gone: on the page after {time.monotonic() - cut_at:.1f} s")
-            cluster.lab.power("master", "off")
-            cluster.lab.power("master", "on")
+            cluster.lab.power("server1", "off")
+            cluster.lab.power("server1", "on")
             eventually(
                 lambda: (
                     "labeled"
@@ -133,7 +133,7 @@ async def test_dashboard_marks_data_stale_during_server_outage_and_recovers_with
                 "the API server responds",
             )
         finally:
-            cluster.lab.link("master", "up")
+            cluster.lab.link("server1", "up")
         await expect(page.locator("main:not(.old) .cards")).to_contain_text("Barn")
         assert await page.evaluate("window.same")
         mqtt("fleet/all/availability", "online")
@@ -234,7 +234,7 @@ async def test_only_authorized_user_can_approve_or_deny_joining_nodes_in_dashboa
             agent = (
                 str(BIN / "edgekube"),
                 "agent",
-                f"--server=https://{lab.address('master')}:6443",
+                f"--server=https://{lab.address('server1')}:6443",
                 f"--node-name={name}",
                 "--insecure-join",
                 f"--data-dir={tmp_path / name}",

@@ -30,7 +30,7 @@ def cpu(processes):
 def measure(control_plane, programs, clients, *request):
     def work(_number):
         latencies = []
-        with contextlib.closing(control_plane.connect("master")) as connection:
+        with contextlib.closing(control_plane.connect("server1")) as connection:
             for _ in range(REQUESTS // clients):
                 started_at = time.monotonic()
                 connection.call(*request)
@@ -76,7 +76,7 @@ def main(idle_seconds, server_counts):
     for server_count in server_counts:
         with (
             tempfile.TemporaryDirectory() as folder,
-            running_lab(Path(folder), name="bench", masters=server_count, nodes=1) as cluster,
+            running_lab(Path(folder), name="bench", servers=server_count, nodes=1) as cluster,
         ):
             control_plane = ControlPlane(cluster)
             pids = [control_plane.processes(name) for name in control_plane.names]

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 @pytest.fixture(scope="module")
 def control_plane(tmp_path_factory):
     with running_lab(
-        tmp_path_factory.mktemp("cells"), name="cells", masters=3, nodes=2, cells=True
+        tmp_path_factory.mktemp("cells"), name="cells", servers=3, nodes=2, cells=True
     ) as cluster:
         control_plane = ControlPlane(cluster)
         control_plane.wait_healthy()
@@ -36,7 +36,7 @@ def assert_runs_new_pod(control_plane, node, name):
 
 
 def test_pod_logs_and_services_and_metrics_work_when_nodes_connect_to_different_servers(control_plane):
-    assert [cells_of(control_plane, node) for node in control_plane.lab.names] == [["master"], ["master2"]]
+    assert [cells_of(control_plane, node) for node in control_plane.lab.names] == [["server1"], ["server2"]]
     control_plane.wait_logs()
     eventually(
         lambda: {control_plane.ask_service() for _ in range(4)} == {b"node1\n", b"node2\n"},
@@ -52,14 +52,14 @@ def test_pod_logs_and_services_and_metrics_work_when_nodes_connect_to_different_
 
 
 def test_node_connects_to_another_server_when_its_current_server_loses_power(control_plane):
-    control_plane.lab.cut_power("master2")
+    control_plane.lab.cut_power("server2")
     eventually(lambda: len(cells_of(control_plane, "node2")) > 1, "node2 is in another cell", 120)
     assert_runs_new_pod(control_plane, "node2", "moved")
     assert control_plane.containers() == control_plane.first_containers
 
 
 def test_nodes_connected_to_different_servers_run_new_pods_after_the_leader_server_fails(control_plane):
-    control_plane.lab.power("master2", "on")
+    control_plane.lab.power("server2", "on")
     control_plane.wait_healthy()
     control_plane.lab.cut_power(control_plane.leader())
     eventually(

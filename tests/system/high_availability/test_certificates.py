@@ -47,9 +47,9 @@ def control_plane(tmp_path_factory):
     folder = tmp_path_factory.mktemp("certificates")
     (folder / "program.py").write_text(PROGRAM)
     programs = dict.fromkeys(
-        ("master", "master2", "master3", "node1", "node2"), (sys.executable, str(folder / "program.py"))
+        ("server1", "server2", "server3", "node1", "node2"), (sys.executable, str(folder / "program.py"))
     )
-    with running_lab(folder, name="certificates", masters=3, nodes=2, programs=programs) as cluster:
+    with running_lab(folder, name="certificates", servers=3, nodes=2, programs=programs) as cluster:
         control_plane = RenewingControlPlane(cluster)
         control_plane.wait_healthy()
         control_plane.start_pods()
@@ -86,7 +86,7 @@ def test_node_with_expired_certificates_rejoins_with_same_key_after_approval(con
     assert has_expired(paths.broker_certificate.read_bytes())
     control_plane.lab.power("node2", "on")
     eventually(paths.join_status.exists, "the node requests to join", 180)
-    control_plane.edgekube("master3", "board", "approve", "node2").check_returncode()
+    control_plane.edgekube("server3", "board", "approve", "node2").check_returncode()
     control_plane.wait_logs()
     assert paths.key.read_bytes() == key
 

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 @pytest.fixture
 def lab(tmp_path):
-    lab = Lab(LabOptions(directory=tmp_path, name="external", masters=3, nodes=1))
+    lab = Lab(LabOptions(directory=tmp_path, name="external", servers=3, nodes=1))
     try:
         lab.start(["client1"])
         yield lab
@@ -52,7 +52,7 @@ def test_two_servers_share_external_etcd_and_fail_over(lab, tmp_path):
     tls = TlsFiles(
         authority=tmp_path / "ca.crt", certificate=tmp_path / "etcd.crt", key=tmp_path / "etcd.key"
     )
-    address = lab.address("master3")
+    address = lab.address("server3")
     now = datetime.now(UTC)
     authority = pki.new_authority("etcd-ca", now)
     tls.authority.write_bytes(authority.certificate)
@@ -61,47 +61,47 @@ def test_two_servers_share_external_etcd_and_fail_over(lab, tmp_path):
     )
     boot(
         lab,
-        "master3",
+        "server3",
         *command(EtcdOptions(name="etcd", address=address, port=2379, directory=tmp_path / "etcd", tls=tls)),
     )
     store = f"--store=etcd://{address}?cacert={tls.authority}&cert={tls.certificate}&key={tls.key}"
-    start_server(lab, "master")
+    start_server(lab, "server1")
     eventually(lab.server_paths.kubeconfig.exists, "the first server starts")
     control_plane = ControlPlane(LabCluster(lab))
     created = eventually(
-        lambda: control_plane.attempt("master", CONFIG_MAPS, "POST", {"metadata": {"name": "early"}}),
+        lambda: control_plane.attempt("server1", CONFIG_MAPS, "POST", {"metadata": {"name": "early"}}),
         "the first server responds",
     )
-    assert "--cluster-init" in control_plane.edgekube("master", "etcd", "member-list").stderr
-    lab.power("master", "off")
-    start_server(lab, "master", store)
+    assert "--cluster-init" in control_plane.edgekube("server1", "etcd", "member-list").stderr
+    lab.power("server1", "off")
+    start_server(lab, "server1", store)
     eventually(
-        lambda: control_plane.attempt("master", CONFIG_MAPS), "the first server responds with data from etcd"
+        lambda: control_plane.attempt("server1", CONFIG_MAPS), "the first server responds with data from etcd"
     )
-    start_server(lab, "master2", store)
+    start_server(lab, "server2", store)
     eventually(
-        lambda: "already holds the data of a cluster" in control_plane.log("master2"),
+        lambda: "already holds the data of a cluster" in control_plane.log("server2"),
         "a second server cannot initialize the same etcd",
     )
-    lab.power("master2", "off")
+    lab.power("server2", "off")
     (tmp_path / "token").write_text(
-        control_plane.edgekube("master", "token", "create", "--role=server").stdout
+        control_plane.edgekube("server1", "token", "create", "--role=server").stdout
     )
     start_server(
         lab,
-        "master2",
+        "server2",
         store,
-        f"--server=https://{lab.address('master')}:6443",
+        f"--server=https://{lab.address('server1')}:6443",
         f"--token-file={tmp_path / 'token'}",
     )
     found = eventually(
-        lambda: control_plane.attempt("master2", f"{CONFIG_MAPS}/early"), "the second server responds"
+        lambda: control_plane.attempt("server2", f"{CONFIG_MAPS}/early"), "the second server responds"
     )
     assert found["metadata"]["uid"] == created["metadata"]["uid"] and revision_of(found) > revision_of(
         created
     )
-    lab.power("master", "off")
+    lab.power("server1", "off")
     eventually(
-        lambda: "is now the leader" in control_plane.log("master2"), "the second server becomes the leader"
+        lambda: "is now the leader" in control_plane.log("server2"), "the second server becomes the leader"
     )
-    assert control_plane.edgekube("master2", "etcd", "leave", "master").returncode == 0
+    assert control_plane.edgekube("server2", "etcd", "leave", "server1").returncode == 0

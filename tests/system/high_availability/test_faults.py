@@ -30,10 +30,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(0)]
 @pytest.fixture
 def control_plane(tmp_path):
     with contextlib.ExitStack() as stack:
-        for name in ("master", "master2", "master3"):
+        for name in ("server1", "server2", "server3"):
             stack.enter_context(small_disk(tmp_path / name / "server"))
         control_plane = ControlPlane(
-            stack.enter_context(running_lab(tmp_path, name="faults", masters=3, nodes=2))
+            stack.enter_context(running_lab(tmp_path, name="faults", servers=3, nodes=2))
         )
         control_plane.wait_healthy()
         control_plane.start_pods()

@@ -28,7 +28,7 @@ PASSWORD = base64.b64encode(b"only for servers' eyes").decode()
 
 @pytest.fixture(scope="module")
 def control_plane(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("life"), name="life", masters=3, nodes=1) as cluster:
+    with running_lab(tmp_path_factory.mktemp("life"), name="life", servers=3, nodes=1) as cluster:
         control_plane = ControlPlane(cluster)
         control_plane.wait_healthy()
         control_plane.start_pods()
@@ -87,16 +87,16 @@ def test_services_created_concurrently_on_all_servers_get_unique_ips_and_node_po
         )
         list(
             pool.map(
-                lambda number: control_plane.call("master2", f"{CORE}/services/s{number}", "DELETE"),
+                lambda number: control_plane.call("server2", f"{CORE}/services/s{number}", "DELETE"),
                 range(500),
             )
         )
     control_plane.call(
-        "master3", f"{CORE}/services", "POST", {"metadata": {"name": "again"}, "spec": specs[0]}
+        "server3", f"{CORE}/services", "POST", {"metadata": {"name": "again"}, "spec": specs[0]}
     )
     with pytest.raises(Refused, match="already allocated"):
         control_plane.call(
-            "master2", f"{CORE}/services", "POST", {"metadata": {"name": "twice"}, "spec": specs[0]}
+            "server2", f"{CORE}/services", "POST", {"metadata": {"name": "twice"}, "spec": specs[0]}
         )
 
 
@@ -115,12 +115,12 @@ def test_crd_created_on_one_server_is_immediately_served_by_the_others(control_p
         "versions": [version],
     }
     for _ in range(5):
-        control_plane.call("master", path, "POST", {"metadata": {"name": "lamps.example.com"}, "spec": spec})
+        control_plane.call("server1", path, "POST", {"metadata": {"name": "lamps.example.com"}, "spec": spec})
         for name in reversed(control_plane.names):
             lamp = {"apiVersion": "example.com/v1", "kind": "Lamp", "metadata": {"name": name}}
             control_plane.call(name, "/apis/example.com/v1/lamps", "POST", lamp)
-        control_plane.call("master2", f"{path}/lamps.example.com", "DELETE")
-        eventually(lambda: not control_plane.call("master3", path)["items"], "the CRD is deleted")
+        control_plane.call("server2", f"{path}/lamps.example.com", "DELETE")
+        eventually(lambda: not control_plane.call("server3", path)["items"], "the CRD is deleted")
 
 
 def test_each_of_three_servers_serves_pod_exec_and_node_metrics_and_events(control_plane):
@@ -137,7 +137,7 @@ def test_each_of_three_servers_serves_pod_exec_and_node_metrics_and_events(contr
         assert control_plane.call(name, f"{CORE}/events")["items"]
     printed = checked_stdout(
         control_plane.tools.edgekube(
-            "kubeconfig", "--data-dir", str(control_plane.lab.paths_of("master3").root.parent)
+            "kubeconfig", "--data-dir", str(control_plane.lab.paths_of("server3").root.parent)
         )
     )
     assert f"https://{control_plane.virtual_ip}:6443" in printed
@@ -146,7 +146,7 @@ def test_each_of_three_servers_serves_pod_exec_and_node_metrics_and_events(contr
 def test_secrets_encryption_key_is_rotated_on_all_servers(control_plane):
     paths = [control_plane.lab.paths_of(name) for name in control_plane.names]
     before = paths[0].encryption_config.read_text()
-    checked_stdout(control_plane.edgekube("master3", "secrets-encrypt", "rotate-keys"))
+    checked_stdout(control_plane.edgekube("server3", "secrets-encrypt", "rotate-keys"))
     (after,) = {each.encryption_config.read_text() for each in paths}
     assert after != before and after.count("aesgcmkey") == 1
     disk = b"".join(file.read_bytes() for file in paths[1].etcd.rglob("*.wal"))
@@ -157,42 +157,42 @@ def test_secrets_encryption_key_is_rotated_on_all_servers(control_plane):
 def test_joining_server_is_refused_for_wrong_token_role_or_duplicate_name_or_different_settings(
     control_plane,
 ):
-    token = checked_stdout(control_plane.edgekube("master2", "token", "create", "--role", "server")).strip()
+    token = checked_stdout(control_plane.edgekube("server2", "token", "create", "--role", "server")).strip()
     request = {"name": "new", "address": "10.50.0.77", "settings": {}, "isExternal": False, "token": token}
     for change, expected_message in (
         ({"token": control_plane.tools.paths.node_token.read_text()}, "--role server"),
-        ({"name": "master3"}, "is running"),
+        ({"name": "server3"}, "is running"),
         ({"settings": {"service_cidr": "10.1.0.0/16"}}, "--service-cidr"),
     ):
         with pytest.raises(Refused, match=expected_message):
-            control_plane.call("master", f"{SERVERS_PATH}/join", "POST", request | change)
+            control_plane.call("server1", f"{SERVERS_PATH}/join", "POST", request | change)
     # A server that joins but never starts does not count toward the quorum.
-    control_plane.call("master", f"{SERVERS_PATH}/join", "POST", request)
-    create(control_plane, "master2", "beside-a-learner")
-    checked_stdout(control_plane.edgekube("master", "etcd", "leave", "new"))
+    control_plane.call("server1", f"{SERVERS_PATH}/join", "POST", request)
+    create(control_plane, "server2", "beside-a-learner")
+    checked_stdout(control_plane.edgekube("server1", "etcd", "leave", "new"))
     control_plane.wait_healthy()
 
 
 def test_server_whose_data_was_deleted_rejoins_the_cluster_with_unchanged_flags(control_plane):
     def endpoints():
-        found = control_plane.attempt("master3", f"{CORE}/endpoints/kubernetes")
+        found = control_plane.attempt("server3", f"{CORE}/endpoints/kubernetes")
         return found and [each["ip"] for each in found["subsets"][0]["addresses"]]
 
-    control_plane.lab.power("master2", "off")
+    control_plane.lab.power("server2", "off")
     eventually(
         lambda: endpoints() == ["10.50.0.2", "10.50.0.4"],
         "the kubernetes Service lists only the running servers",
     )
-    assert "server master2: its etcd" in control_plane.edgekube("master", "doctor", "--fleet").stdout
-    assert "Start master2" in control_plane.edgekube("master", "secrets-encrypt", "rotate-keys").stderr
-    assert "no majority" in control_plane.edgekube("master", "etcd", "leave", "master3").stderr
-    shutil.rmtree(control_plane.lab.paths_of("master2").root)
-    control_plane.lab.power("master2", "on")
+    assert "server server2: its etcd" in control_plane.edgekube("server1", "doctor", "--fleet").stdout
+    assert "Start server2" in control_plane.edgekube("server1", "secrets-encrypt", "rotate-keys").stderr
+    assert "no majority" in control_plane.edgekube("server1", "etcd", "leave", "server3").stderr
+    shutil.rmtree(control_plane.lab.paths_of("server2").root)
+    control_plane.lab.power("server2", "on")
     assert (
         len(
             json.loads(
                 checked_stdout(
-                    control_plane.edgekube("master2", "etcd", "member-list", "--wait", "3", "-o", "json")
+                    control_plane.edgekube("server2", "etcd", "member-list", "--wait", "3", "-o", "json")
                 )
             )["members"]
         )
@@ -203,12 +203,12 @@ def test_server_whose_data_was_deleted_rejoins_the_cluster_with_unchanged_flags(
 
 def test_replacing_a_server_at_a_new_address_causes_no_failed_writes_and_updates_nodes(control_plane):
     lab = control_plane.lab
-    lab.power("master3", "off")
+    lab.power("server3", "off")
     eventually(lambda: control_plane.attempt("", f"{CORE}/events?limit=1"), "the other servers respond")
-    shutil.rmtree(lab.paths_of("master3").root)
-    old = lab.topology["master3"]
-    lab.topology["master3"] = replace(old, cables=(replace(old.cables[0], host=78),))
-    lab.power("master3", "on")
+    shutil.rmtree(lab.paths_of("server3").root)
+    old = lab.topology["server3"]
+    lab.topology["server3"] = replace(old, cables=(replace(old.cables[0], host=78),))
+    lab.power("server3", "on")
     with ThreadPoolExecutor(1) as pool:
         joined = pool.submit(control_plane.wait_healthy)
         while not joined.done():
@@ -216,42 +216,42 @@ def test_replacing_a_server_at_a_new_address_causes_no_failed_writes_and_updates
             time.sleep(0.1)
         joined.result()
     assert_cluster_intact(control_plane)
-    rule = f"ip daddr != {lab.address('master3')} tcp dport 8883 reject with tcp reset"
+    rule = f"ip daddr != {lab.address('server3')} tcp dport 8883 reject with tcp reset"
     chain = f"chain cut {{ type filter hook output priority 0; {rule}; }}"
     checked_stdout(lab.run("node1", ["nft", f"table ip fault {{ {chain}; }}"]))
-    eventually(lambda: "master3" in control_plane.brokers_of("node1"), "the node uses the new broker")
+    eventually(lambda: "server3" in control_plane.brokers_of("node1"), "the node uses the new broker")
     checked_stdout(lab.run("node1", ["nft", "delete table ip fault"]))
 
 
 def test_cluster_reset_flag_recovers_from_losing_two_of_three_servers_and_both_can_rejoin(control_plane):
-    before = create(control_plane, "master3", "before-reset")
-    for name in ("master", "master2"):
+    before = create(control_plane, "server3", "before-reset")
+    for name in ("server1", "server2"):
         control_plane.lab.power(name, "off")
-    assert "--cluster-reset" in control_plane.edgekube("master3", "get", "nodes").stderr
+    assert "--cluster-reset" in control_plane.edgekube("server3", "get", "nodes").stderr
     with pytest.raises(Refused, match="503"):
-        create(control_plane, "master3", "refused")
-    assert control_plane.call("master3", f"{CORE}/pods?resourceVersion=0")["items"]
-    assert control_plane.edgekube("master3", "etcd", "member-list").stdout.count("does not answer") == 2
+        create(control_plane, "server3", "refused")
+    assert control_plane.call("server3", f"{CORE}/pods?resourceVersion=0")["items"]
+    assert control_plane.edgekube("server3", "etcd", "member-list").stdout.count("does not answer") == 2
     assert control_plane.ask_service()
-    control_plane.lab.power("master3", "off")
-    control_plane.offline("master3", "server", "--cluster-reset")
-    control_plane.lab.power("master3", "on")
-    control_plane.wait_healthy("master3")
-    after = create(control_plane, "master3", "after-reset")
+    control_plane.lab.power("server3", "off")
+    control_plane.offline("server3", "server", "--cluster-reset")
+    control_plane.lab.power("server3", "on")
+    control_plane.wait_healthy("server3")
+    after = create(control_plane, "server3", "after-reset")
     assert revision_of(after) > revision_of(before)
-    control_plane.lab.start(["master", "master2"])
+    control_plane.lab.start(["server1", "server2"])
     assert_cluster_intact(control_plane)
-    assert control_plane.call("master", f"{CONFIG_MAPS}/after-reset") == after
+    assert control_plane.call("server1", f"{CONFIG_MAPS}/after-reset") == after
     assert (
-        control_plane.call("master2", f"{CONFIG_MAPS}/before-reset")["metadata"]["uid"]
+        control_plane.call("server2", f"{CONFIG_MAPS}/before-reset")["metadata"]["uid"]
         == before["metadata"]["uid"]
     )
 
 
 def test_snapshot_restored_on_one_server_takes_effect_on_all_servers(control_plane):
     file = str(control_plane.lab.options.directory / "snapshot")
-    checked_stdout(control_plane.edgekube("master2", "snapshot", "save", file))
-    later = create(control_plane, "master2", "after-snapshot")
+    checked_stdout(control_plane.edgekube("server2", "snapshot", "save", file))
+    later = create(control_plane, "server2", "after-snapshot")
     spec = control_plane.call("", f"{CORE}/pods/node1")["spec"] | {"terminationGracePeriodSeconds": 1}
     spec["containers"][0]["command"] = command = ["sleep", str(10**6 + os.getpid())]
     control_plane.call("", f"{CORE}/pods", "POST", {"metadata": {"name": "after-snapshot"}, "spec": spec})
@@ -262,18 +262,18 @@ def test_snapshot_restored_on_one_server_takes_effect_on_all_servers(control_pla
     eventually(runs, "the pod created after the snapshot runs")
     watch = f"{CONFIG_MAPS}?watch=true&resourceVersion={revision_of(later)}"
     with (
-        contextlib.closing(control_plane.connect("master3")) as connection,
+        contextlib.closing(control_plane.connect("server3")) as connection,
         connection.stream(watch) as events,
     ):
-        control_plane.lab.power("master", "off")
-        control_plane.offline("master", "snapshot", "restore", file)
-        control_plane.lab.power("master", "on")
+        control_plane.lab.power("server1", "off")
+        control_plane.offline("server1", "snapshot", "restore", file)
+        control_plane.lab.power("server1", "on")
         assert_cluster_intact(control_plane)
         with contextlib.suppress(ConnectionError):
             assert not events.readline(), "the restore must end the open watch"
-    assert control_plane.call("master3", watch)["object"]["code"] == 410
+    assert control_plane.call("server3", watch)["object"]["code"] == 410
     eventually(lambda: not runs(), "the pod created after the snapshot has stopped")
-    assert revision_of(create(control_plane, "master3", "after-snapshot")) > revision_of(later)
+    assert revision_of(create(control_plane, "server3", "after-snapshot")) > revision_of(later)
 
 
 def test_servers_that_each_restore_same_snapshot_form_one_cluster(control_plane):
@@ -282,68 +282,68 @@ def test_servers_that_each_restore_same_snapshot_form_one_cluster(control_plane)
         control_plane.offline(
             name, "snapshot", "restore", str(control_plane.lab.options.directory / "snapshot")
         )
-    control_plane.lab.power("master2", "on")
-    control_plane.wait_healthy("master2")
-    control_plane.lab.start(["master", "master3"])
+    control_plane.lab.power("server2", "on")
+    control_plane.wait_healthy("server2")
+    control_plane.lab.start(["server1", "server3"])
     assert_cluster_intact(control_plane)
 
 
 def test_removed_servers_refuse_to_start_instead_of_creating_new_cluster(control_plane):
-    control_plane.lab.power("master3", "off")
+    control_plane.lab.power("server3", "off")
     eventually(
-        lambda: control_plane.edgekube("master2", "etcd", "leave", "master3").returncode == 0,
-        "master3 is removed from etcd",
+        lambda: control_plane.edgekube("server2", "etcd", "leave", "server3").returncode == 0,
+        "server3 is removed from etcd",
     )
-    control_plane.lab.power("master3", "on")
+    control_plane.lab.power("server3", "on")
     eventually(
-        lambda: control_plane.log("master3").count("was removed from its cluster") > 1,
+        lambda: control_plane.log("server3").count("was removed from its cluster") > 1,
         "the removed server refuses to start",
     )
-    control_plane.lab.power("master3", "off")
+    control_plane.lab.power("server3", "off")
     # The first server, which has --cluster-init in its command line, removes itself.
-    checked_stdout(control_plane.edgekube("master", "etcd", "leave", "master"))
+    checked_stdout(control_plane.edgekube("server1", "etcd", "leave", "server1"))
     eventually(
-        lambda: control_plane.log("master").count("was removed from its cluster") > 1,
+        lambda: control_plane.log("server1").count("was removed from its cluster") > 1,
         "the removed server refuses to start",
     )
-    control_plane.lab.power("master", "off")
-    assert_cluster_intact(control_plane, "master2")
-    assert "only server" in control_plane.edgekube("master2", "etcd", "leave", "master2").stderr
+    control_plane.lab.power("server1", "off")
+    assert_cluster_intact(control_plane, "server2")
+    assert "only server" in control_plane.edgekube("server2", "etcd", "leave", "server2").stderr
     assert [name for name in control_plane.names if "Traceback" in control_plane.log(name)] == []
 
 
 def test_migration_from_etcd_to_sqlite_and_back_keeps_data_and_containers(control_plane):
     lab = control_plane.lab
-    root = control_plane.lab.paths_of("master2").root
+    root = control_plane.lab.paths_of("server2").root
     revisions = [
-        revision_of(control_plane.call("master2", LEASES, "POST", {"metadata": {"name": "on-etcd"}}))
+        revision_of(control_plane.call("server2", LEASES, "POST", {"metadata": {"name": "on-etcd"}}))
     ]
-    lab.power("master2", "off")
-    flags = control_plane.offline("master2", "store", "migrate", "--to", "sqlite").rpartition(": ")[2].split()
+    lab.power("server2", "off")
+    flags = control_plane.offline("server2", "store", "migrate", "--to", "sqlite").rpartition(": ")[2].split()
     argv = (
         str(BIN / "edgekube"),
         "server",
         "--data-dir",
         str(root),
         "--advertise",
-        lab.address("master2"),
+        lab.address("server2"),
         *flags,
     )
     for store in ("sqlite", "etcd"):
-        lab._machines.start("master2", (("server", (*argv, "--snapshot-schedule-cron", "@every 5s")),))
-        lab.plug("master2")
-        control_plane.wait_logs("master2")
+        lab._machines.start("server2", (("server", (*argv, "--snapshot-schedule-cron", "@every 5s")),))
+        lab.plug("server2")
+        control_plane.wait_logs("server2")
         assert (root / "state.db").exists() == (store == "sqlite")
-        assert control_plane.containers("master2") == control_plane.first_containers
-        assert control_plane.call("master2", f"{CORE}/secrets/kept")["data"] == {"password": PASSWORD}
-        revisions.append(revision_of(create(control_plane, "master2", f"on-{store}")))
+        assert control_plane.containers("server2") == control_plane.first_containers
+        assert control_plane.call("server2", f"{CORE}/secrets/kept")["data"] == {"password": PASSWORD}
+        revisions.append(revision_of(create(control_plane, "server2", f"on-{store}")))
         eventually(
-            lambda: "snapshot-" in control_plane.edgekube("master2", "snapshot", "ls").stdout,
+            lambda: "snapshot-" in control_plane.edgekube("server2", "snapshot", "ls").stdout,
             "a snapshot is taken",
         )
         assert "deleted" in checked_stdout(
-            control_plane.edgekube("master2", "snapshot", "prune", "--snapshot-retention", "0")
+            control_plane.edgekube("server2", "snapshot", "prune", "--snapshot-retention", "0")
         )
-        lab.power("master2", "off")
-        control_plane.offline("master2", "store", "migrate", "--to", "etcd")
+        lab.power("server2", "off")
+        control_plane.offline("server2", "store", "migrate", "--to", "etcd")
     assert revisions == sorted(set(revisions))

@@ -25,7 +25,7 @@ from tests.system.high_availability.history import longest_gap, violations
 from tests.system.high_availability.workload import Workload
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
-MACHINES = ("master", "master2", "master3", "node1", "node2")
+MACHINES = ("server1", "server2", "server3", "node1", "node2")
 CURRENT = BIN / "edgekube"
 # Without the first separator, kubectl would parse the stream as JSON.
 MANIFESTS = """---
@@ -89,7 +89,7 @@ def control_plane(tmp_path, previous):
         for name in MACHINES[:3]:
             stack.enter_context(small_disk(tmp_path / name / "server"))
         control_plane = ControlPlane(
-            stack.enter_context(running_lab(tmp_path, name="versions", masters=3, nodes=2, programs=programs))
+            stack.enter_context(running_lab(tmp_path, name="versions", servers=3, nodes=2, programs=programs))
         )
         control_plane.wait_healthy()
         control_plane.start_pods()

@@ -201,7 +201,7 @@ def test_service_spanning_two_lans_recovers_after_router_or_node_power_cut(sites
 
 
 def test_service_uses_only_reachable_endpoints_on_its_own_lan_while_server_is_down(sites):
-    sites.lab.power("master", "off")
+    sites.lab.power("server1", "off")
     with timed("only local endpoints are used"):
         sites.wait_for("node1", "web", LOCAL_NODES)
     sites.lab.power("node3", "off")
@@ -210,7 +210,7 @@ def test_service_uses_only_reachable_endpoints_on_its_own_lan_while_server_is_do
     sites.lab.power("node3", "on")
     with timed("the local node is used again after it boots"):
         sites.wait_for("node1", "web", LOCAL_NODES)
-    sites.lab.power("master", "on")
+    sites.lab.power("server1", "on")
     with timed("recovery after the server returns"):
         sites.wait_for("node1", "web", ALL, 180)
 

@@ -72,7 +72,7 @@ def test_outage_of_node_on_metered_network_is_detected_within_two_minutes_withou
 
     def has_no_keepalive(node):
         time.sleep(2)
-        sockets = lab.run("master", ["ss", "-tonH", "sport", "8883", "dst", lab.address(node)]).stdout
+        sockets = lab.run("server1", ["ss", "-tonH", "sport", "8883", "dst", lab.address(node)]).stdout
         return sockets and "timer" not in sockets
 
     # The hub's hellos (every 60 s) and the node's pings (every 74 s) leave a gap of 46 s only once in their
@@ -130,7 +130,7 @@ def test_node_boots_and_runs_pods_services_and_cron_jobs_without_server_or_netwo
     eventually(
         (lab.options.directory / "node1/agent/cron-jobs.json").exists, "the node has stored the CronJob"
     )
-    for machine in ("master", "node1"):
+    for machine in ("server1", "node1"):
         lab.cut_power(machine)
     lab.start_node("node1", plugged=False)
 

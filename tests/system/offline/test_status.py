@@ -130,10 +130,10 @@ def test_pod_is_ready_again_without_a_restart_after_its_node_reconnects(cluster)
 @pytest.mark.parametrize(
     ("machine", "program", "number"),
     [
-        ("master", "mosquitto", signal.SIGTERM),
-        ("master", "mosquitto", signal.SIGKILL),
-        ("master", "main server", signal.SIGTERM),
-        ("master", "main server", signal.SIGKILL),
+        ("server1", "mosquitto", signal.SIGTERM),
+        ("server1", "mosquitto", signal.SIGKILL),
+        ("server1", "main server", signal.SIGTERM),
+        ("server1", "main server", signal.SIGKILL),
         ("node2", "main agent", signal.SIGTERM),
     ],
 )

@@ -20,7 +20,7 @@ def run_pod(cluster, namespace, name, node, **more):
 
 def server_memory(cluster):
     """Return the resident memory of the server process, in MiB."""
-    lines = cluster.lab.run("master", ["ps", "-eo", "rss,args"]).stdout.splitlines()
+    lines = cluster.lab.run("server1", ["ps", "-eo", "rss,args"]).stdout.splitlines()
     return max(int(line.split()[0]) for line in lines if "edgekube.cli.main server" in line) / 1024
 
 
@@ -33,7 +33,7 @@ def assert_broker_refuses(cluster, credentials, *, alert):
         alert: OpenSSL's text for the TLS alert that the broker must send.
     """
     paths = AgentPaths(cluster.lab.options.directory / "node2" / "agent")
-    command = ["mosquitto_sub", "-h", cluster.lab.address("master"), "-p", "8883", "-V", "5", "-d"]
+    command = ["mosquitto_sub", "-h", cluster.lab.address("server1"), "-p", "8883", "-V", "5", "-d"]
     command += ["-E", "-W", "20", "-t", "#", "--cafile", str(paths.broker_authority)]
     valid = ["--cert", str(paths.broker_certificate), "--key", str(paths.key)]
     accepted = cluster.lab.run("client1", [*command, *valid])
@@ -41,7 +41,7 @@ def assert_broker_refuses(cluster, credentials, *, alert):
     refused = cluster.lab.run("client1", [*command, *credentials])
     assert "received CONNACK" not in refused.stdout
     # mosquitto_sub often reports only a lost connection, so OpenSSL's client reads the alert.
-    address = f"{cluster.lab.address('master')}:8883"
+    address = f"{cluster.lab.address('server1')}:8883"
     handshake = cluster.lab.run(
         "client1", ["openssl", "s_client", "-quiet", "-connect", address, *credentials]
     )

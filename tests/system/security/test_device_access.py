@@ -58,7 +58,7 @@ def site(tmp_path_factory):
         )
     )
     try:
-        site.lab.start(["master"])
+        site.lab.start(["server1"])
         boot(site)
         site.lab.wait_ready(["node1"])
         yield site
@@ -136,7 +136,7 @@ def test_dra_device_stays_exclusive_to_its_claim_when_node_reboots_while_server_
     assert shell(site, "owner", "exec 3<>/dev/edgekube/npu; echo open") == "open"
     pod(site, "past-the-scheduler", {"limits": {"edgekube.io/hailo": 1}}, nodeName="node1")
     wait_for_status(site, "past-the-scheduler", "unavailable for edgekube.io/hailo")
-    site.lab.cut_power("master")
+    site.lab.cut_power("server1")
     boot(site)
     plug(site, "hailo0")
     names = eventually(
@@ -144,7 +144,7 @@ def test_dra_device_stays_exclusive_to_its_claim_when_node_reboots_while_server_
         "a pod has the device",
     )
     assert {each.rpartition("/")[2] for each in names.split()} == {"npu"}
-    site.lab.power("master", "on")
+    site.lab.power("server1", "on")
     eventually(site.api.ready, "the server is ready again")
     site.kubectl("delete", "pod", "owner", timeout=120)
     assert shell(site, "past-the-scheduler", "exec 3<>/dev/edgekube/hailo0; echo open") == "open"

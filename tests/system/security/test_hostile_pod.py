@@ -78,7 +78,7 @@ def test_yaml_bomb_is_rejected_without_exhausting_server_memory(cluster, unprivi
                 "Content-Type: application/yaml",
                 "--data-binary",
                 "\n".join(lines),
-                f"https://{cluster.lab.address('master')}:6443/"
+                f"https://{cluster.lab.address('server1')}:6443/"
                 + (
                     "api/v1/namespaces/unprivileged/pods"
                     if kind == "pods"

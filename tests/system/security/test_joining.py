@@ -50,7 +50,7 @@ def lab(tmp_path_factory):
         )
     )
     try:
-        lab.start(["master", "node1"])
+        lab.start(["server1", "node1"])
         lab.wait_ready(["node1"])
         yield lab
     finally:
@@ -129,7 +129,7 @@ def test_join_token_is_rejected_when_expired_exhausted_or_deleted(site, record_p
     card = site.enroll("client1", "late", "--server", SERVER, "--token-file", str(file))
     message = wait_for_join_status(card, "join token .* expired on .*")
     record_property("message for the expired token", message)
-    assert message in site.log("master", "server")
+    assert message in site.log("server1", "server")
     shutil.copy(once, file)
     wait_until_joined(card)
     thief = site.enroll("client2", "thief", "--server", SERVER, "--token-file", str(once))
@@ -144,7 +144,7 @@ def test_joining_node_with_a_duplicate_name_is_renamed_and_the_existing_node_kee
 ):
     run_pod(site, "default", "db-0", "node1")
     before = site.containers("node1")
-    disconnects = site.log("master", "server").count("node1 disconnected")
+    disconnects = site.log("server1", "server").count("node1 disconnected")
     card = site.boot_agent(
         "node3",
         "--server",
@@ -161,7 +161,7 @@ def test_joining_node_with_a_duplicate_name_is_renamed_and_the_existing_node_kee
     site.run_cli("board", "approve", "node1")
     site.ready("node1-abcd1234")
     assert (site.containers("node1"), site.containers("node3")) == (before, [])
-    assert before and site.log("master", "server").count("node1 disconnected") == disconnects
+    assert before and site.log("server1", "server").count("node1 disconnected") == disconnects
 
 
 @pytest.mark.parametrize("serials", [("aaaa", "bbbb"), ("0", "0")], ids=["with serial numbers", "without"])
@@ -207,7 +207,7 @@ def test_nodes_join_only_their_own_cluster_despite_impostor_servers_and_packet_l
         args = ("setsid", "--fork", *ATTACKER, "impersonate", token.authority, "https://10.50.0.12:6443")
         subprocess.run(site.lab.command("node5", args), stdout=output, check=True)
     with contextlib.ExitStack() as stack:
-        for machine in ("master", "client2"):
+        for machine in ("server1", "client2"):
             site.lab.loss(machine, 20)
             stack.callback(site.lab.loss, machine, 0)
         files = {SERVER: file, "https://10.51.0.250:6443": site.folder("client2") / "server/node-token"}
@@ -327,4 +327,4 @@ def test_flood_of_join_requests_does_not_block_legitimate_nodes(site, record_pro
     )
     site.run_cli(*line.split())
     wait_until_joined(early)
-    assert "Traceback" not in site.log("master", "server")
+    assert "Traceback" not in site.log("server1", "server")

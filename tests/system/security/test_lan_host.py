@@ -50,7 +50,7 @@ def hold_connections(cluster):
 
     def start(code):
         command = cluster.lab.command(
-            "client1", ["python3", "-c", code, cluster.lab.address("master"), "200"]
+            "client1", ["python3", "-c", code, cluster.lab.address("server1"), "200"]
         )
         program = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         started.append(program)
@@ -64,7 +64,7 @@ def hold_connections(cluster):
 
 
 def test_anonymous_client_cannot_read_secrets_snapshots_or_metrics(cluster, victim_secret):
-    server_address = cluster.lab.address("master")
+    server_address = cluster.lab.address("server1")
     for path in (
         "/api/v1/secrets",
         "/api/v1/namespaces/shop/secrets/db",

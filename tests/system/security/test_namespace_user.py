@@ -118,7 +118,7 @@ spec: {{request: {encoded}, signerName: kubernetes.io/kube-apiserver-client, usa
 def test_user_created_services_cannot_hijack_api_server_or_mqtt_broker_ports(
     cluster, mallory, assert_cluster_works
 ):
-    server_address = cluster.lab.address("master")
+    server_address = cluster.lab.address("server1")
     for name, kind, external in (
         ("external", "ClusterIP", f"externalIPs: [{server_address}, {cluster.lab.address('node2')}]"),
         ("balanced", "LoadBalancer", ""),

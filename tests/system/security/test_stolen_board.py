@@ -35,7 +35,7 @@ DEEPLY_NESTED_MSGPACK = bytes([0x91]) * 3000 + b"\xc0"
 def call(cluster, board):
     """Return a function that calls the API with the stolen certificate and returns status and body."""
     paths, run = board
-    url = f"https://{cluster.lab.address('master')}:6443"
+    url = f"https://{cluster.lab.address('server1')}:6443"
 
     def request(method, path, body=None):
         output = run(
@@ -78,7 +78,7 @@ def mqtt(cluster, board):
             [
                 program,
                 "-h",
-                cluster.lab.address("master"),
+                cluster.lab.address("server1"),
                 "-p",
                 "8883",
                 "-V",
@@ -201,16 +201,16 @@ def test_deleted_node_stays_locked_out_despite_finalizers_and_snapshot_restore(
         args = ("snapshot", action, tmp_path / "snapshot", *flags)
         subprocess.run([sys.executable, "-m", "edgekube.cli.main", *args], check=True, timeout=60)
 
-    server = cluster.lab.options.directory / "master" / "server"
+    server = cluster.lab.options.directory / "server1" / "server"
     snapshot("save", "--kubeconfig", server / "admin.kubeconfig")
     finalizer_patch = {"metadata": {"finalizers": ["example.com/stay"]}}
     assert call("PATCH", "/api/v1/nodes/node1", finalizer_patch)[0] == 403
     cluster.kubectl("patch", "node", "node1", "-p", json.dumps(finalizer_patch))
     cluster.kubectl("delete", "node", "node1", "--wait=false")
     assert_locked_out()
-    cluster.lab.power("master", "off")
+    cluster.lab.power("server1", "off")
     snapshot("restore", "--data-dir", server)
-    cluster.lab.power("master", "on")
+    cluster.lab.power("server1", "on")
     assert_locked_out()
     assert cluster.kubectl("get", "nodes", "-o", "name").split() == ["node/node2"]
     assert_cluster_works()

@@ -34,7 +34,7 @@ def test_every_simulated_machine_has_a_unique_ip_address_and_switch_port(nodes, 
 
 def test_simulated_network_with_one_lan_has_no_router_and_no_routes(tmp_path):
     machines = lab_machines(options(tmp_path, nodes=2))
-    assert list(machines) == ["switch", "master", "node1", "node2", "client1"]
+    assert list(machines) == ["switch", "server1", "node1", "node2", "client1"]
     assert not any(machine.routes for machine in machines.values())
 
 

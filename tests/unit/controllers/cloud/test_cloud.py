@@ -206,14 +206,14 @@ async def test_load_balancer_uses_node_addresses_when_no_pool_is_configured(cont
 
 async def test_load_balancer_without_a_pool_cannot_take_a_port_that_the_server_needs(control_plane):
     """A user's Mosquitto with TLS would take port 8883, which nodes use to reach the cluster's own broker."""
-    await add_node(control_plane, node("master", address=SERVER))
+    await add_node(control_plane, node("server1", address=SERVER))
     await create(control_plane, service("mosquitto", ports=(core_v1.ServicePort(port=8883),)))
 
     async def failure_events():
         return [e for e in await control_plane.list(core.EVENTS) if e.reason == "SyncLoadBalancerFailed"]
 
     (event, *_) = await control_plane.eventually(failure_events)
-    assert "port 8883/TCP is needed by node master itself" in event.message
+    assert "port 8883/TCP is needed by node server1 itself" in event.message
     await create(control_plane, service("web"))
     await wait_for_addresses(control_plane, "web", SERVER)
     await wait_for_addresses(control_plane, "mosquitto")
