@@ -62,7 +62,13 @@ def pytest_addoption(parser):
         metavar="N",
         help="how long to measure idle writes and to apply load",
     )
-    add("--patience", type=float, default=300, metavar="SECONDS", help="the timeout for a boot or a pod")
+    add(
+        "--timeout-seconds",
+        type=float,
+        default=300,
+        metavar="SECONDS",
+        help="the timeout for a boot or a pod",
+    )
     add("--report", type=Path, metavar="FILE", help="also write the report to this file")
 
 
@@ -107,7 +113,7 @@ def pytest_collection_modifyitems(config, items):
         if not needed <= permissions(config):
             item.add_marker(pytest.mark.skip(f"needs --allow {','.join(sorted(needed))}"))
         if config.pluginmanager.hasplugin("timeout"):
-            item.add_marker(pytest.mark.timeout(0))  # --patience limits each wait.
+            item.add_marker(pytest.mark.timeout(0))  # --timeout-seconds limits each wait.
 
 
 @pytest.fixture(scope="session")
@@ -129,7 +135,7 @@ def board(request, options):
             # Share one SSH connection, because every login writes to the SD card.
             ssh_options += ["-oControlMaster=auto", f"-oControlPath={folder}/ssh", "-oControlPersist=120"]
         connection = Board(
-            request.param, tuple(ssh_options), options.patience, request.config.stash[SUDO_PASSWORD]
+            request.param, tuple(ssh_options), options.timeout_seconds, request.config.stash[SUDO_PASSWORD]
         )
         connection.run("true")
         connection.check_sudo_password()
@@ -140,7 +146,7 @@ def board(request, options):
 @pytest.fixture(scope="session")
 def node(board, options):
     """Find the board's Node by boot ID, because names and machine IDs may not be unique."""
-    cluster = Cluster(options.kubeconfig, options.patience)
+    cluster = Cluster(options.kubeconfig, options.timeout_seconds)
     boot_id = board.read(BOOT_ID)
     nodes = cluster.get("nodes")
     for each in nodes.get("items", ()):
@@ -170,7 +176,7 @@ def pods(node, options):
         eventually(
             lambda: node.cluster.get(account),
             "the namespace has its default ServiceAccount",
-            seconds=options.patience,
+            seconds=options.timeout_seconds,
         )
         assert node.run_pod("first", "echo hello") == "hello"
         yield node

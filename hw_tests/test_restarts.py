@@ -70,7 +70,7 @@ def restart(board, pods, web, options):
     start = time.monotonic()
 
     def seconds_until(check, what):
-        eventually(check, what, seconds=options.patience, pause=1)
+        eventually(check, what, seconds=options.timeout_seconds, pause=1)
         return time.monotonic() - start
 
     with ThreadPoolExecutor() as threads:

@@ -292,7 +292,7 @@ class UpOptions:
     """Whether the sandbox has no route to the outside. `edgekube up` sets this only for `--offline`."""
     publish_address: str = ""
     """The host's IP address on which the sandbox's ports are published, or "" to publish none."""
-    patience: float = 120.0
+    timeout_seconds: float = 120.0
     """The number of seconds to wait for the cluster to become ready."""
 
     @property

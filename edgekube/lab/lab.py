@@ -369,7 +369,7 @@ class Lab:
             wait_for(
                 (self.paths_of(name).broker / "mosquitto.conf").exists,
                 f"{name} has joined",
-                patience=JOIN_TIMEOUT_SECONDS,
+                timeout_seconds=JOIN_TIMEOUT_SECONDS,
             )
 
     def _copy_images(self, folder: Path) -> None:

@@ -223,7 +223,7 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
             the last lines of the logs.
     """
     paths = ServerPaths(options.data_dir / "server")
-    deadline = time.monotonic() + options.patience
+    deadline = time.monotonic() + options.timeout_seconds
     api: Api | None = None
     api_was_ready = False
     while (poll_started_at := time.monotonic()) < deadline:
@@ -253,24 +253,24 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
         # Poll less often on a slow board, where the checks would take CPU time from the starting cluster.
         time.sleep(min(POLL_SECONDS + 3 * (time.monotonic() - poll_started_at), MAX_POLL_SECONDS))
     logs = log_tails(options) if supervised else "See why: sudo edgekube status"
-    raise UpError(f"the cluster is not ready after {options.patience:.0f} s\n{logs}")
+    raise UpError(f"the cluster is not ready after {options.timeout_seconds:.0f} s\n{logs}")
 
 
-def wait_for(condition: Callable[[], bool], what: str, *, patience: float = 120.0) -> None:
+def wait_for(condition: Callable[[], bool], what: str, *, timeout_seconds: float = 120.0) -> None:
     """Poll until `condition` returns True.
 
     Args:
         condition: The function to poll.
         what: The condition in words, which completes "waiting until ..." in the error message.
-        patience: The timeout in seconds.
+        timeout_seconds: The maximum time to wait.
 
     Raises:
         UpError: The timeout expired.
     """
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout_seconds
     while not condition():
         if time.monotonic() > deadline:
-            raise UpError(f"timed out after {patience:.0f} s waiting until {what}")
+            raise UpError(f"timed out after {timeout_seconds:.0f} s waiting until {what}")
         time.sleep(POLL_SECONDS)
 
 

@@ -42,7 +42,7 @@ def cluster(**overrides):
         name=f"ekb-{os.getpid()}",
         port=port,
         node_name="edge1",
-        patience=90,
+        timeout_seconds=90,
         **overrides,
     )
     # Also clean up when the benchmark is terminated by a signal.

@@ -220,6 +220,6 @@ def _wait(new_settings: Settings, seconds: float) -> None:
     ):
         try:
             if service in new_settings.services:
-                up.wait_for(is_reached, goal, patience=deadline - time.monotonic())
+                up.wait_for(is_reached, goal, timeout_seconds=deadline - time.monotonic())
         except up.UpError as error:
             raise ProvisionError(f"{error}\n{systemd.log_tail(units.unit_name(service))}") from error

@@ -42,9 +42,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--demo", action="store_true", help="deploy a small web server and print its URL")
     parser.add_argument(
         "--timeout",
-        dest="patience",
+        dest="timeout_seconds",
         type=timeout,
-        default=UpOptions().patience,
+        default=UpOptions().timeout_seconds,
         metavar="DURATION",
         help="how long to wait until the node is Ready",
     )
@@ -63,7 +63,7 @@ def run(options: argparse.Namespace) -> int:
         cluster = replace(cluster, address=own_address(ipv6=cluster.families.startswith("IPv6")))
     cluster = replace(
         cluster,
-        patience=options.patience,
+        timeout_seconds=options.timeout_seconds,
         agent_flags=tuple(options.agent_flag),
         ingress=options.ingress,
     )

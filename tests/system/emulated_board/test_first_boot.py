@@ -36,7 +36,7 @@ def test_hardware_test_suite_passes_on_emulated_board(board, emulator, laptop):
         "power-off": f"rm {emulator.plug}",
         "power-on": f"touch {emulator.plug}",
         "sample-seconds": 10,
-        "patience": board.timeout,
+        "timeout-seconds": board.timeout,
         "report": REPO_ROOT / "build/boards/report.md",
     }
     command = [sys.executable, "-m", "pytest", "hw_tests", "--verbose", "--disable-plugin-autoload"]

@@ -100,7 +100,7 @@ def test_duration_flags_of_all_commands_accept_the_same_formats(line):
 
     def parsed(text):
         options = vars(build_parser(BY_NAME[command]).parse([*args, text]))
-        return options["patience" if command == "up" else name]
+        return options["timeout_seconds" if command == "up" else name]
 
     assert [parsed(text) for text in ("4s", "1m30s", "1.5h", "500ms", "0")] == [4, 90, 5400, 0.5, 0]
     with pytest.raises(UsageError, match="'4x' is not a valid duration, such as 90s, 5m or 1h30m"):

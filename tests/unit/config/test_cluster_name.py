@@ -83,7 +83,7 @@ def test_up_command_rejects_name_of_a_cluster_running_in_another_directory(tmp_p
         with pytest.raises(
             EdgekubeError, match=f"named x is already running in {tmp_path / 'a'}. Choose another --name"
         ):
-            up(UpOptions(data_dir=tmp_path / "b", run_dir=tmp_path, name="x", patience=1), print)
+            up(UpOptions(data_dir=tmp_path / "b", run_dir=tmp_path, name="x", timeout_seconds=1), print)
     finally:
         sandbox.stop(tmp_path, "x")
 
