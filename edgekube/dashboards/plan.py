@@ -1,6 +1,7 @@
-"""Build a Board, a node's health summary for dashboards, from its Node, pods and statistics.
+"""Compute the summary of a node's health and hardware that dashboards display.
 
-The functions in this module do no I/O.
+The inputs are the Node object, the node's pods and its statistics. The result is an object of the API kind
+`Board` (edgekube.io/v1). The functions in this module do no I/O.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

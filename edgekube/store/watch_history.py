@@ -100,7 +100,19 @@ class WatchHistory:
                 watcher.wake.set()
 
     async def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
-        """Yield batches of changes like `Store.watch`. The iterator ends when the store is closed."""
+        """Yield batches of changes to the keys that start with `prefix`, in revision order.
+
+        The iterator first yields the matching changes from the history, and then waits for new ones. It ends
+        when the store is closed.
+
+        Args:
+            prefix: The prefix of the keys to watch.
+            after: A store revision. Only changes with a higher revision are yielded.
+
+        Raises:
+            Compacted: The history no longer reaches back to `after`, or the caller fell too far behind. The
+                caller must list the keys again.
+        """
         if after < self.compacted_revision:
             raise Compacted(self.compacted_revision)
         watcher = _Watcher(prefix)

@@ -45,5 +45,8 @@ def run(options: argparse.Namespace) -> int:
         "--server and --virtual-ip."
     )
     if flags:
-        print(f"Add these flags, which the server previously got from its cluster: {' '.join(flags)}")
+        print(
+            "The server no longer reads the cluster's shared settings. To keep these settings, add the "
+            f"following flags to the `edgekube server` command when you start it: {' '.join(flags)}"
+        )
     return 0

@@ -201,13 +201,17 @@ def _release_cancellation(task: "asyncio.Task[None]") -> None:
 
 
 def renew_allowance(request: web.BaseRequest, allowance: float | None = None) -> None:
-    """Let the connection of an authenticated request send more bytes.
+    """Reset the number of bytes that the client may still send on a request's connection.
+
+    A `MeteredServer` reads only a limited number of bytes from each connection. This limit, the allowance,
+    bounds the memory that an unauthenticated client can use. Call this after authenticating the client.
 
     This has no effect while pipelined requests are waiting behind this one.
 
     Args:
         request: A request of a `MeteredServer`.
-        allowance: The bytes that the connection may send from now on. None means the server's allowance.
+        allowance: The number of bytes that the client may send from now on. None means the allowance that
+            the server gives to a new connection.
     """
     cast("_MeteredConnection", request.protocol).renew_allowance(allowance)
 

@@ -16,7 +16,11 @@ from edgekube.transport.wire import EventReport, MessageKind
 MAX_BYTES = 256 << 10
 MAX_MESSAGE_LENGTH = 1024
 RECENT_EVENTS = 128
-"""The number of newest events that are kept for the local API even after the hub has confirmed them."""
+"""The number of newest events that are kept even after the hub has confirmed them.
+
+These events are served by the local API, a small Kubernetes API on the node that lets root use kubectl while
+the node is offline. See `edgekube.app.agent.local_api`.
+"""
 DROPPED = "EventsDropped"
 
 

@@ -45,7 +45,12 @@ def fencing_kind() -> str:
 async def start_guard(folder: Path) -> None:
     """Start the `fence_guard` process unless it is running, and wait until it is active.
 
-    The process kills pods whose lease deadline in `folder` has passed.
+    Some pods may run only while the server keeps renewing a time-limited permission, called a lease. When the
+    lease expires, for example because the node is offline, the control plane may start a replacement on
+    another node. The guard process kills the pod so that the two copies never run at the same time.
+
+    Args:
+        folder: The directory that holds one file for each such pod, with the time at which its lease expires.
 
     Raises:
         OSError: The process cannot be started.

@@ -191,7 +191,12 @@ class ServiceProxy:
             self._set_context(replace(self._context, zone=zone))
 
     def _update_machine_addresses(self) -> None:
-        """Update the addresses and ports that belong to the cluster's own machines."""
+        """Refresh the node and server addresses from which this proxy computes its forwarding rules.
+
+        The port guard receives the addresses and reserved ports of this node and of the servers, so that no
+        Service or host port can take over those ports. The `NodeContext` receives the IP addresses of all
+        nodes. If anything changed, the affected rules are computed again.
+        """
         nodes = self._cache.nodes
         own = nodes.get(Key("", self._context.node_name))
         if self._guard.update(own, self._slices.get(_KUBERNETES, {}).values()):

@@ -58,7 +58,8 @@ def test_up_and_down_commands_reuse_the_options_of_the_last_start(tmp_path):
     assert up_options(options("up", "--data-dir", tmp_path, "--port", "1")).port == 1
 
 
-def test_down_command_rejects_a_port_that_differs_from_the_saved_port(tmp_path, monkeypatch):
+def test_down_command_rejects_an_api_server_port_that_the_cluster_was_not_started_with(tmp_path, monkeypatch):
+    """`edgekube down` accepts --port because it shares the flags that select a cluster with `edgekube up`."""
     monkeypatch.setattr("os.geteuid", lambda: 0)
     saved_options.save_options(UpOptions(data_dir=tmp_path, port=7443))
     with pytest.raises(UsageError, match="has port 7443, not 6543"):

@@ -129,7 +129,8 @@ class LocalApi:
     async def _apply_update(self, changed: Mapping[str, list[JsonObject]]) -> None:
         """Store the Kubernetes objects that the agent sent, grouped by resource name.
 
-        Then rebuild the list of namespaces, and the HTTP DELETE routes that restart each pod.
+        This method also rebuilds the list of namespaces and registers an HTTP DELETE route for each pod. Only
+        the control plane can remove a pod, so this API handles `kubectl delete pod` by restarting the pod.
         """
         for plural, trees in changed.items():
             await self._replace(RESOURCES[plural], map(self._event, trees) if plural == "events" else trees)
