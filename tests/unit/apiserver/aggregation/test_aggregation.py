@@ -5,12 +5,7 @@ import json
 import socket
 
 from edgekube.api.kinds.core_v1 import PODS
-from edgekube.apiserver.aggregation.autoregister import (
-    BUILT_IN_PRIORITY,
-    CUSTOM_PRIORITY,
-    desired_api_services,
-    plan,
-)
+from edgekube.apiserver.aggregation.autoregister import desired_api_services, plan
 from edgekube.apiserver.aggregation.availability import AvailabilityProber
 from edgekube.apiserver.aggregation.extension_server import extension_server_of, headers_of
 from edgekube.apiserver.base.user import User
@@ -90,7 +85,9 @@ async def test_api_service_is_created_and_deleted_with_its_crd(api):
 
     await until(is_registered)
     spec = (await api.get(f"{API_SERVICES}/v1alpha1.wardle.example.com"))["spec"]
-    assert (spec["groupPriorityMinimum"], spec["versionPriority"]) == CUSTOM_PRIORITY
+    assert (spec["groupPriorityMinimum"], spec["versionPriority"]) == (1000, 100)  # As in kube-apiserver.
+    built_in = (await api.get(f"{API_SERVICES}/v1.apps"))["spec"]
+    assert built_in["groupPriorityMinimum"] > spec["groupPriorityMinimum"]
     await api.delete(f"{path}/flunders.wardle.example.com")
 
     async def gone():
@@ -164,7 +161,6 @@ def test_api_service_reconciliation_changes_only_automanaged_local_api_services(
     }
     assert plan(desired, [changed]).replace == [desired["v1."]]
     assert plan(desired, [changed | {"metadata": {"name": "v1."}}]).replace == []
-    assert BUILT_IN_PRIORITY != CUSTOM_PRIORITY
 
 
 # ---- extension API servers ----
