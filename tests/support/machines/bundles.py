@@ -53,7 +53,7 @@ def broken_package(folder: Path) -> Path:
     (root / "usr/lib/edgekube/BUILD").write_text(f"{version}\n")
     (server,) = root.rglob("edgekube/app/server/main.py")
     server.write_text(f"{server.read_text()}\ndef run(*_, **__):\n    return 1\n")
-    for compiled in server.parent.glob("__pycache__/server.*"):
+    for compiled in server.parent.glob(f"__pycache__/{server.stem}.*"):
         compiled.unlink()
     run("dpkg-deb", "-Znone", "--build", root, folder)
     return next(folder.glob("*.deb"))
