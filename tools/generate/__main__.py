@@ -1,6 +1,6 @@
 """Generate API types and schemas from the definitions that Kubernetes publishes.
 
-The index of modules in docs/architecture.md is generated too. The generated files are committed to the repository.
+The index of modules in docs/architecture.md is generated too. All generated files are committed.
 
   python -m tools.generate            Write the files that are out of date.
   python -m tools.generate --check    Write nothing, and exit with 1 if a file is out of date.
@@ -71,7 +71,9 @@ def is_current(path: Path, content: bytes) -> bool:
 def main(arguments: list[str]) -> int:
     """Write or check all generated files, and return the exit code."""
     found = definitions()
-    files = types.generate(found) | schema.generate(found) | protobuf.generate(found) | module_index.generate(TOP)
+    files = (
+        types.generate(found) | schema.generate(found) | protobuf.generate(found) | module_index.generate(TOP)
+    )
     outdated = [path for path, content in files.items() if not is_current(TOP / path, content)]
     if "--check" in arguments:
         for path in outdated:
