@@ -26,7 +26,7 @@ OTHER = pair()
         (GOOD[0], OTHER[1], False, "tls.key is not the key of tls.crt"),
         (b"garbage", b"\xff\x00", False, "are not a certificate and its key in PEM"),
         (GOOD[0] + 200 * OTHER[0], GOOD[1], False, "clients accept at most 65536"),
-        (GOOD[0], GOOD[1] * 20, False, "use RSA with 4096 bits at most"),
+        (GOOD[0], GOOD[1] * 20, False, "RSA key of at most 4096 bits"),
         (*weak_rsa_pair(), False, "the certificate's key is too short"),
         (*pair(NOW - timedelta(days=400)), True, "certificate has expired"),
     ],

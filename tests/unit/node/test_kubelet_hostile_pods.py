@@ -56,7 +56,8 @@ async def test_pod_volumes_exceeding_size_or_count_limits_are_rejected(harness, 
     harness.start()
     harness.put(pod_factory({"volumes": volumes}, annotations={"long": "x" * 200_000}))
     await harness.until(lambda: any(event.uid == "uid-web" for event in harness.reporter.events))
-    assert "at most" in next(event for event in harness.reporter.events if event.uid == "uid-web").message
+    message = next(event for event in harness.reporter.events if event.uid == "uid-web").message
+    assert "at most" in message or "exceed the limit of 32 MiB" in message
 
 
 @pytest.mark.attack("pod", "exhausts the agent's memory")

@@ -44,5 +44,5 @@ def test_tcp_keepalive_check_closes_a_connection_whose_peer_stops_acknowledging_
 
 
 def test_truncated_tcp_info_from_an_emulator_raises_os_error(accepted):
-    with pytest.raises(OSError, match="only 4 bytes"):
+    with pytest.raises(OSError, match="expected 60 bytes, got 4"):
         parse_tcp_info(accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4))
