@@ -38,6 +38,7 @@ from edgekube.joining.node.enroll_process import (
 )
 from edgekube.lib.aio import keep_running
 from edgekube.lib.net.hosts import url_host
+from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
 from edgekube.lib.process.children import keep_module_running
 from edgekube.network.neighbors.announce import AddressAnnouncer
@@ -95,6 +96,7 @@ def run(options: AgentOptions) -> int:
     os.umask(0o022)
     create_private_directories(options.data_dir, options.run_dir)
     notifier = ServiceNotifier.from_environment()
+    problems = Problems()
     # Start even if preflight checks fail, so that the node can report the problems and run what it can.
     for failure in LinuxBoard(server=False).preflight_failures():
         log.warning("%s", failure.describe())
@@ -108,7 +110,7 @@ def run(options: AgentOptions) -> int:
     # scanning the modules each time would stall the event loop.
     gc.collect()
     gc.freeze()
-    asyncio.run(_run_until_signal(options, paths, member, notifier))
+    asyncio.run(_run_until_signal(options, paths, member, notifier, problems))
     leave_if_copied(options, paths)
     return 0
 
@@ -122,11 +124,15 @@ def _set_oom_score_adj(score: int) -> None:
 
 
 async def _run_until_signal(
-    options: AgentOptions, paths: AgentPaths, member: Membership, notifier: ServiceNotifier
+    options: AgentOptions,
+    paths: AgentPaths,
+    member: Membership,
+    notifier: ServiceNotifier,
+    problems: Problems,
 ) -> None:
     loop = asyncio.get_running_loop()
     stop_requested = asyncio.Event()
-    agent = asyncio.create_task(serve(options, paths, member, stop_requested))
+    agent = asyncio.create_task(serve(options, paths, member, stop_requested, problems=problems))
 
     def stop() -> None:
         if stop_requested.is_set():
@@ -142,7 +148,12 @@ async def _run_until_signal(
 
 
 async def serve(
-    options: AgentOptions, paths: AgentPaths, member: Membership, stop_requested: asyncio.Event
+    options: AgentOptions,
+    paths: AgentPaths,
+    member: Membership,
+    stop_requested: asyncio.Event,
+    *,
+    problems: Problems,
 ) -> None:
     """Create all components of the agent, and run them until it is stopped or canceled.
 
@@ -151,7 +162,9 @@ async def serve(
         paths: The paths of the agent's files.
         member: The node's name and the cluster settings.
         stop_requested: An event that starts a graceful shutdown when it is set.
+        problems: Collects the agent's lasting problems and its repairs.
     """
+    del problems  # No component reports to it yet.
     facts = member.facts
     name = member.node_name
     transport = open_transport(_transport_options(options, facts, name, paths))

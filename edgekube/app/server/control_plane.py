@@ -44,6 +44,7 @@ from edgekube.control.informer import Informers
 from edgekube.controllers.certificates.signers import JOIN_TOKEN
 from edgekube.joining.server.discovery import serve_discovery
 from edgekube.joining.server.handler import JoinHandler
+from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
 from edgekube.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.security import credentials
@@ -85,10 +86,12 @@ class ControlPlane:
         *,
         encryption: SecretsEncryption,
         gateway: StreamGateway,
+        problems: Problems,
         replica: ReplicaHooks | None = None,
     ) -> None:
         self.options = options
         self.secret = secret
+        self.problems = problems
         self.paths = paths = ServerPaths(options.data_dir)
         self.leader: Leader | None = None
         """The leader-only components, or None while another server is the leader."""

@@ -12,6 +12,7 @@ from edgekube.app.server.control_plane import ControlPlane
 from edgekube.cloud.open import open_cloud
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths, create_private_directories
+from edgekube.lib.problems import Problems
 from edgekube.lib.process import garbage_collection, open_files, single_heap
 from edgekube.provision.service_notify import ServiceNotifier, is_listening
 from edgekube.security import credentials
@@ -31,23 +32,26 @@ def run(options: ServerOptions) -> int:
     single_heap.share_between_threads()
     open_files.raise_limit()
     os.umask(0o077)
+    problems = Problems()
     create_private_directories(options.data_dir)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_run_until_signal(options, collections))
+        runner.run(_run_until_signal(options, collections, problems))
     return 0
 
 
-async def _run_until_signal(options: ServerOptions, collections: garbage_collection.FullCollections) -> None:
+async def _run_until_signal(
+    options: ServerOptions, collections: garbage_collection.FullCollections, problems: Problems
+) -> None:
     loop = asyncio.get_running_loop()
     collections.collect_when_idle(loop)
-    server = asyncio.create_task(serve(options))
+    server = asyncio.create_task(serve(options, problems))
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, server.cancel)
     with contextlib.suppress(asyncio.CancelledError):
         await ServiceNotifier.from_environment().watch(server, lambda: is_listening(options.port))
 
 
-async def serve(options: ServerOptions) -> None:
+async def serve(options: ServerOptions, problems: Problems) -> None:
     """Open the store, create all server components and run them until canceled."""
     paths = ServerPaths(options.data_dir)
     if options.cloud:
@@ -55,7 +59,7 @@ async def serve(options: ServerOptions) -> None:
     if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):
         from edgekube.app.server.ha import startup  # noqa: PLC0415 - only for several servers
 
-        await startup.serve(options)
+        await startup.serve(options, problems)
         return
     if options.virtual_ip:
         raise StoreError("--virtual-ip requires a control plane with several servers. Add --cluster-init")
@@ -66,13 +70,17 @@ async def serve(options: ServerOptions) -> None:
             store, paths.encryption_config, pre_restore_state=pre_restore_file(paths)
         )
         await encryption.check()
-        await _run_standalone(options, paths, secret, encryption)
+        await _run_standalone(options, paths, secret, encryption, problems)
     finally:
         await store.close()
 
 
 async def _run_standalone(
-    options: ServerOptions, paths: ServerPaths, secret: Credentials, encryption: SecretsEncryption
+    options: ServerOptions,
+    paths: ServerPaths,
+    secret: Credentials,
+    encryption: SecretsEncryption,
+    problems: Problems,
 ) -> None:
     transport = open_transport(hub_transport(options, paths))
     downward = open_transport(downward_transport(options, paths))
@@ -82,7 +90,9 @@ async def _run_standalone(
         return plane.is_connected(node)
 
     gateway = NodeStreamGateway(transport, Topics(options.cluster), is_connected=is_connected)
-    plane: ControlPlane = ControlPlane(options, secret, encryption=encryption, gateway=gateway)
+    plane: ControlPlane = ControlPlane(
+        options, secret, encryption=encryption, gateway=gateway, problems=problems
+    )
     leader = plane.build_leader(plane.informers, transport=transport, downward=downward)
     async with asyncio.TaskGroup() as group:
         group.create_task(plane.api.run(), name="api")

@@ -33,6 +33,7 @@ from edgekube.ha.server_tokens import ServerTokens
 from edgekube.ha.shared_keys import SharedSecretsEncryption
 from edgekube.ha.state import MembershipError, MemberState, Phase, has_etcd_data, save_state
 from edgekube.lib.aio import Signal, keep_running, race
+from edgekube.lib.problems import Problems
 from edgekube.security.credentials import Credentials, renew
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import EtcdStore
@@ -73,7 +74,13 @@ class Replica:
     """
 
     def __init__(
-        self, options: ServerOptions, secret: Credentials, *, state: MemberState, durable: EtcdStore
+        self,
+        options: ServerOptions,
+        secret: Credentials,
+        *,
+        state: MemberState,
+        durable: EtcdStore,
+        problems: Problems,
     ) -> None:
         self.state = state
         self._options = options
@@ -91,7 +98,12 @@ class Replica:
             summaries=self._summary_of,
         )
         self._plane = plane = ControlPlane(
-            options, secret, encryption=self._encryption, gateway=self._brokers.gateway, replica=hooks
+            options,
+            secret,
+            encryption=self._encryption,
+            gateway=self._brokers.gateway,
+            problems=problems,
+            replica=hooks,
         )
         roster = Roster(options, durable, election=election, generation=state.generation)
         self._leadership = Leadership(plane, store, election=election, brokers=self._brokers, roster=roster)

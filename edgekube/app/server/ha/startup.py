@@ -26,6 +26,7 @@ from edgekube.ha.state import (
     set_etcd_data_aside,
 )
 from edgekube.lib.aio import cancel_and_wait, race
+from edgekube.lib.problems import Problems
 from edgekube.security import credentials
 from edgekube.store.etcd import EtcdStore, open_store
 from edgekube.store.sqlite.database_file import locked
@@ -40,7 +41,7 @@ REMOVAL_GRACE_SECONDS = 3.0
 """The time for which a removed server keeps running, so that it can respond to the removal request."""
 
 
-async def serve(options: ServerOptions) -> None:
+async def serve(options: ServerOptions, problems: Problems) -> None:
     """Create, join or rejoin the cluster, and run the server until canceled.
 
     Raises:
@@ -54,9 +55,9 @@ async def serve(options: ServerOptions) -> None:
         state = await _initial_state(options, paths)
         options = effective_options(options, state)
         if options.store:
-            await _serve_external(options, state)
+            await _serve_external(options, state, problems=problems)
         else:
-            await _serve_member(options, state)
+            await _serve_member(options, state, problems=problems)
 
 
 async def _initial_state(options: ServerOptions, paths: ServerPaths) -> MemberState:
@@ -101,18 +102,20 @@ async def _initial_state(options: ServerOptions, paths: ServerPaths) -> MemberSt
     return state
 
 
-async def _serve_external(options: ServerOptions, state: MemberState) -> None:
+async def _serve_external(options: ServerOptions, state: MemberState, *, problems: Problems) -> None:
     paths = ServerPaths(options.data_dir)
     store = open_store(options.store)
     try:
         if state.phase is Phase.FOUNDING:
             state = await migration.import_embedded_store(paths, state, store=store)
-        await Replica(options, credentials.prepare(options, paths), state=state, durable=store).run()
+        await Replica(
+            options, credentials.prepare(options, paths), state=state, durable=store, problems=problems
+        ).run()
     finally:
         await store.close()
 
 
-async def _serve_member(options: ServerOptions, state: MemberState) -> None:
+async def _serve_member(options: ServerOptions, state: MemberState, *, problems: Problems) -> None:
     paths = ServerPaths(options.data_dir)
     is_new = not (paths.tls / "peer.crt").exists()
     secret = credentials.prepare(options, paths)
@@ -132,7 +135,7 @@ async def _serve_member(options: ServerOptions, state: MemberState) -> None:
         secret = credentials.prepare(options, paths)
     migration.set_store_aside(paths)
     store = EtcdStore(etcd_options(options, state).client())
-    replica = Replica(options, secret, state=state, durable=store)
+    replica = Replica(options, secret, state=state, durable=store, problems=problems)
     # etcd stops after everything else, so that the server can still release its lease.
     member = asyncio.create_task(etcd_process.supervise(etcd_options(options, state)), name="etcd")
     try:

@@ -1,0 +1,106 @@
+"""Collects the lasting problems and automatic repairs of a server or agent process.
+
+A log line does not reach the owner of a remote board. A component therefore reports a lasting problem here,
+together with its remedy. The process then publishes it, for example as a condition.
+"""
+
+import logging
+from collections import deque
+from dataclasses import dataclass
+
+from edgekube.lib.aio import Signal
+from edgekube.lib.errors import EdgekubeError
+
+log = logging.getLogger(__name__)
+
+MAX_PROBLEMS = 64
+"""The maximum number of problems that are kept. Further problems are only logged."""
+MAX_REPAIRS = 64
+"""The maximum number of unpublished repairs. The oldest ones are dropped."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Problem:
+    """A fault that edgekube cannot repair by itself.
+
+    Attributes:
+        reason: The kind of fault in CamelCase, such as "StoreDamaged".
+        message: What is wrong.
+        remedy: What the owner should do. If there is a command, the last sentence introduces it.
+        command: A shell command that applies the remedy on this machine, or "" if there is none.
+    """
+
+    reason: str
+    message: str
+    remedy: str
+    command: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.message.rstrip('.')}. {self.remedy} {self.command}".rstrip()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Repair:
+    """A fault that edgekube has repaired by itself. `reason` is in CamelCase, like that of an event."""
+
+    reason: str
+    message: str
+
+
+class ProblemError(EdgekubeError):
+    """The process cannot start or continue until the owner applies the remedy of `problem`."""
+
+    def __init__(self, problem: Problem) -> None:
+        super().__init__(str(problem))
+        self.problem = problem
+
+
+class Problems:
+    """The current problems of one process, and the repairs that it has not published yet.
+
+    Call its methods before the event loop starts, or from the event loop's thread.
+    """
+
+    def __init__(self) -> None:
+        self.changed = Signal()
+        """Notified when a problem begins, changes or ends, and when a repair is recorded."""
+        self._current: dict[tuple[str, str], Problem] = {}
+        self._repairs: deque[Repair] = deque(maxlen=MAX_REPAIRS)
+
+    @property
+    def current(self) -> tuple[Problem, ...]:
+        """The problems that have not been cleared, oldest first."""
+        return tuple(self._current.values())
+
+    def report(self, problem: Problem, *, key: str = "") -> None:
+        """Record and log a problem, unless it is already recorded with the same text.
+
+        Args:
+            problem: The problem. It replaces an earlier one with the same reason and key.
+            key: Distinguishes problems that have the same reason, for example by the path of a file.
+        """
+        identity = (problem.reason, key)
+        if self._current.get(identity) == problem:
+            return
+        log.error("%s", problem)
+        if identity in self._current or len(self._current) < MAX_PROBLEMS:
+            self._current[identity] = problem
+            self.changed.notify()
+
+    def clear(self, reason: str, *, key: str = "") -> None:
+        """Record that the problem with this reason and key has ended. Do nothing if there is none."""
+        if self._current.pop((reason, key), None) is not None:
+            log.info("the problem %s has ended", f"{reason} ({key})" if key else reason)
+            self.changed.notify()
+
+    def repaired(self, reason: str, message: str) -> None:
+        """Record and log an automatic repair, so that it can be published as an event."""
+        log.warning("%s", message)
+        self._repairs.append(Repair(reason=reason, message=message))
+        self.changed.notify()
+
+    def take_repairs(self) -> tuple[Repair, ...]:
+        """Return the repairs that were recorded since the last call, oldest first."""
+        repairs = tuple(self._repairs)
+        self._repairs.clear()
+        return repairs

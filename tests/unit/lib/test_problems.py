@@ -1,0 +1,42 @@
+"""Tests the collection of a process's problems and repairs."""
+
+from dataclasses import replace
+
+from edgekube.lib.problems import MAX_PROBLEMS, Problem, ProblemError, Problems, Repair
+
+PROBLEM = Problem(reason="KeyDamaged", message="The key is empty", remedy="Join again:", command="join")
+
+
+def test_error_text_contains_the_message_the_remedy_and_the_command():
+    assert str(ProblemError(PROBLEM)) == "The key is empty. Join again: join"
+
+
+def test_repeated_problem_is_logged_once(caplog):
+    problems = Problems()
+    problems.report(PROBLEM)
+    problems.report(PROBLEM)
+    assert problems.current == (PROBLEM,)
+    assert len(caplog.records) == 1
+
+
+def test_clearing_a_problem_keeps_those_with_other_keys():
+    problems = Problems()
+    other = replace(PROBLEM, message="The other key is empty")
+    problems.report(PROBLEM, key="a")
+    problems.report(other, key="b")
+    problems.clear("KeyDamaged", key="a")
+    assert problems.current == (other,)
+
+
+def test_number_of_problems_is_bounded():
+    problems = Problems()
+    for number in range(MAX_PROBLEMS + 1):
+        problems.report(PROBLEM, key=str(number))
+    assert len(problems.current) == MAX_PROBLEMS
+
+
+def test_each_repair_is_returned_once():
+    problems = Problems()
+    problems.repaired("Renewed", "The certificate was renewed.")
+    assert problems.take_repairs() == (Repair(reason="Renewed", message="The certificate was renewed."),)
+    assert problems.take_repairs() == ()
