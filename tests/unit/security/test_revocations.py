@@ -66,7 +66,7 @@ async def test_snapshot_restore_on_a_new_machine_revokes_join_tokens_and_the_nod
     await store.snapshot(tmp_path / "saved")
     await store.close()
     args = ["snapshot", "restore", str(tmp_path / "saved"), f"--data-dir={paths.root}", *flags]
-    with pytest.raises(UsageError, match="not in the snapshot .*: stlen"):
+    with pytest.raises(UsageError, match=r"not in the snapshot .*: stlen"):
         run([*args, "--remove-board=stlen"])
     run(args)
     assert "kept, stolen" in capsys.readouterr().out
