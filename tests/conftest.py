@@ -44,8 +44,11 @@ WRITES = frozenset({"create", "update", "patch", "delete", "deletecollection"})
 
 
 def pytest_sessionstart() -> None:
-    """Disable garbage collection during test collection, which creates only long-lived objects."""
+    # Test collection creates only long-lived objects, so garbage collection would only slow it down.
     gc.disable()
+    # looptime requests the current event loop for synchronous tests too. Without this call, asyncio would
+    # create a loop that is never closed, and Python 3.12 and later would warn about it.
+    asyncio.set_event_loop(None)
 
 
 def pytest_asyncio_loop_factories() -> dict[str, type[SteadyLoop]]:
