@@ -1,0 +1,43 @@
+"""Tests that a file with a second copy survives damage to either copy."""
+
+import pytest
+
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.mirrored import copy_of, read_mirrored, remove_mirrored, write_mirrored
+from tests.support.file_damage import DAMAGES
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_damage_to_one_copy_does_not_change_the_content_and_only_that_copy_is_rewritten(
+    tmp_path, damage, is_copy
+):
+    path = tmp_path / "token"
+    write_mirrored(path, b"content")
+    victim = copy_of(path) if is_copy else path
+    damage(victim)
+    assert read_mirrored(path) == b"content"
+    assert write_mirrored(path, b"content") == [victim]
+    assert write_mirrored(path, b"content") == []
+
+
+def test_file_without_an_intact_copy_is_accepted_only_if_it_is_valid(tmp_path):
+    path = tmp_path / "number"
+    path.write_bytes(b"12")
+    assert read_mirrored(path, int) == b"12"
+    for invalid in (b"", b"1x"):
+        path.write_bytes(invalid)
+        with pytest.raises(DamagedFile):
+            read_mirrored(path, int)
+
+
+def test_removed_file_is_missing_but_a_file_with_only_a_damaged_copy_is_damaged(tmp_path):
+    path = tmp_path / "token"
+    write_mirrored(path, b"content")
+    path.unlink()
+    copy_of(path).write_bytes(b"")
+    with pytest.raises(DamagedFile):
+        read_mirrored(path)
+    remove_mirrored(path)
+    with pytest.raises(FileNotFoundError):
+        read_mirrored(path)
