@@ -71,6 +71,8 @@ def open_snapshot(data: bytes, key: bytes) -> SnapshotContent:
     Raises:
         StoreError: The key is wrong, or the snapshot is damaged.
     """
+    if not data.startswith(MAGIC):
+        raise StoreError("the file is not a snapshot, or is damaged")
     return msgspec.msgpack.decode(open_file(key, data.removeprefix(MAGIC), PURPOSE), type=SnapshotContent)
 
 
