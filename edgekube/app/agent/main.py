@@ -13,6 +13,7 @@ import os
 import signal
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -59,6 +60,7 @@ from edgekube.node.shutdown import MARKER, is_machine_shutting_down
 from edgekube.node.static_pods.system_pods import DNS
 from edgekube.node.status.address import AddressPreference
 from edgekube.node.status.hardware import HardwareMonitor
+from edgekube.node.status.node_status import MAX_RUNTIME_OUTAGE_SECONDS
 from edgekube.node.time_sync import TimeSync
 from edgekube.provision.service_notify import ServiceNotifier
 from edgekube.proxy.dns.server import DnsServer
@@ -71,7 +73,7 @@ from edgekube.proxy.services.plan import DNS_LISTEN_PORT
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.proxy.services.reserved_ports import PortGuard
 from edgekube.proxy.services.usage import ServiceUsage
-from edgekube.runtime.base import ContainerRuntime
+from edgekube.runtime.base import ContainerRuntime, RuntimeUnavailable
 from edgekube.runtime.podman.runtime import open_runtime
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.runtime.registry.lan import Lan
@@ -164,13 +166,12 @@ async def serve(
         stop_requested: An event that starts a graceful shutdown when it is set.
         problems: Collects the agent's lasting problems and its repairs.
     """
-    del problems  # No component reports to it yet.
     facts = member.facts
     name = member.node_name
     transport = open_transport(_transport_options(options, facts, name, paths))
     link = NodeLink(transport, facts.cluster, name, paths.desired_state)
     brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
-    network = await _node_network(options, paths, member=member, link=link)
+    network = await _node_network(options, paths, member=member, link=link, problems=problems)
     policies = NetworkPolicyEnforcer(
         link.cache,
         NftablesPolicyRules(),
@@ -241,7 +242,6 @@ async def serve(
         )
         if not options.runtime:
             group.create_task(service.run(), name="podman")
-            await service.ready()
         group.create_task(_server_search(options, transport, brokers).run(), name="server-search")
         group.create_task(warn_of_ignored_options(options, member), name="ignored-options")
         group.create_task(stop_when_refused(link.refused, paths, agent=agent_task), name="duplicate")
@@ -253,17 +253,18 @@ async def serve(
         )
         group.create_task(link.run(kubelet.stream_handler), name="link")
         group.create_task(node_certificates.keep_renewed(link, paths), name="certificate")
-        group.create_task(kubelet.run(), name="kubelet")
-        group.create_task(kubelet.image_commands.serve(options.data_dir), name="image-commands")
+        group.create_task(_run_kubelet(options, kubelet, podman=service), name="kubelet")
         group.create_task(_watch_hardware(options, kubelet, board_devices), name="hardware")
-        group.create_task(network.follow_address(kubelet, transport), name="address")
-        await network.open()
+        group.create_task(
+            keep_running(partial(network.follow_address, kubelet, transport), "address"), name="address"
+        )
+        await network.wait_until_open()
         group.create_task(
             network.follow_nodes(kubelet, AgentParts(link=link, transport=transport, proxy=proxy)),
             name="routes",
         )
         group.create_task(proxy.run(), name="proxy")
-        group.create_task(diagnosis.run(), name="diagnosis")
+        group.create_task(keep_running(diagnosis.run, "diagnosis"), name="diagnosis")
         group.create_task(policies.run(), name="policies")
         group.create_task(kubelet.system_pods.run(DNS, dns.run), name="dns")
         group.create_task(LocalhostNodePorts(link.cache).run(), name="localhost-ports")
@@ -273,8 +274,22 @@ async def serve(
             nameservers.follow((facts.cluster_dns,), dns.set_upstreams, settings=config.resolv_conf),
             name="nameservers",
         )
-        group.create_task(announcer.run(), name="announcer")
+        group.create_task(keep_running(announcer.run, "announcer"), name="announcer")
         group.create_task(ServiceAddressAnnouncer(link.cache, announcer, name).run(), name="announced")
+
+
+async def _run_kubelet(options: AgentOptions, kubelet: Kubelet, *, podman: PodmanService) -> None:
+    """Give podman time to start, and then run the kubelet even if podman is down.
+
+    The wait keeps the node Ready during a restart of the agent. Without podman, the kubelet reports that the
+    node is not ready.
+    """
+    if not options.runtime:
+        with contextlib.suppress(RuntimeUnavailable):
+            await podman.ready(timeout_seconds=MAX_RUNTIME_OUTAGE_SECONDS)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(kubelet.run(), name="kubelet")
+        group.create_task(kubelet.image_commands.serve(options.data_dir), name="image-commands")
 
 
 def _compose_kubelet(
@@ -405,13 +420,15 @@ def _transport_options(
 
 
 async def _node_network(
-    options: AgentOptions, paths: AgentPaths, *, member: Membership, link: NodeLink
+    options: AgentOptions, paths: AgentPaths, *, member: Membership, link: NodeLink, problems: Problems
 ) -> NodeNetwork:
     node = AddressPreference(options.node_ip, options.node_interface)
     probe_key = hmac.digest(paths.key.read_bytes(), b"neighbour probes", "sha256")[:16].hex()
     settings = NetworkOptions(directory=paths.network, mode=options.network, node=node, probe_key=probe_key)
     node_ips = await current_node_ips(node, member.facts)
-    return NodeNetwork(settings, member.facts, link.cache, member.node_name, node_ips=node_ips)
+    return NodeNetwork(
+        settings, member.facts, link.cache, member.node_name, node_ips=node_ips, problems=problems
+    )
 
 
 async def _serve_kubelet_api(config: KubeletConfig) -> None:

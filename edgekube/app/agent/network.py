@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from pathlib import Path
@@ -13,7 +13,8 @@ from edgekube.app.agent import uplink
 from edgekube.app.agent.sites import AgentParts, SiteRoutes
 from edgekube.config.membership import ClusterFacts
 from edgekube.config.paths import AgentPaths
-from edgekube.network.base import NetworkError
+from edgekube.lib.problems import Problem, Problems
+from edgekube.network.base import NetworkError, NodeAddress
 from edgekube.network.config import NodeNetworkConfig
 from edgekube.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.network.peer_routes import RoutingMode
@@ -36,7 +37,8 @@ from edgekube.transport.base import Transport
 log = logging.getLogger(__name__)
 
 _RETRY_SECONDS = 5.0
-"""The delay before retrying a failed switch to a new pod CIDR."""
+"""The delay before retrying a failed setup of the pod network, or a failed switch to a new pod CIDR."""
+_SETUP_FAILED = "PodNetworkSetupFailed"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,11 +65,13 @@ class NodeNetwork:
         name: str,
         *,
         node_ips: tuple[str, str],
+        problems: Problems,
     ) -> None:
         self._options = options
         self._facts = facts
         self._cache = cache
         self._name = name
+        self._problems = problems
         self._create_lock = asyncio.Lock()
         self._changed = asyncio.Event()
         cache.nodes.subscribe(lambda _old, _new: self._changed.set())
@@ -113,8 +117,21 @@ class NodeNetwork:
         """
         async with self._create_lock:
             if self._network is None:
-                self._network = await self._create()
+                try:
+                    self._network = await self._create()
+                except (NetworkError, OSError) as error:
+                    self._problems.report(_setup_problem(error))
+                    raise NetworkError(str(error)) from error
+                self._problems.clear(_SETUP_FAILED)
             return self._network
+
+    async def wait_until_open(self) -> None:
+        """Set up the pod network, and retry until that succeeds."""
+        while self._network is None:
+            try:
+                await self.open()
+            except NetworkError:
+                await asyncio.sleep(_RETRY_SECONDS)
 
     async def sample_packets(self) -> list[SamplePacket]:
         """Return examples of the network packets that pods send and receive.
@@ -250,12 +267,28 @@ class NodeNetwork:
             await self._changed.wait()
 
 
+def _setup_problem(error: Exception) -> Problem:
+    return Problem(
+        reason=_SETUP_FAILED,
+        message=f"The agent cannot set up the pod network: {error}",
+        remedy=(
+            "The agent keeps retrying. If the kernel was upgraded, reboot the node. "
+            "Otherwise, check the kernel's features and the disk with `sudo edgekube doctor`."
+        ),
+    )
+
+
 async def current_node_ips(preference: AddressPreference, facts: ClusterFacts) -> tuple[str, str]:
     """Return the node's primary and secondary IP addresses.
 
-    The secondary address is "" if the node is not dual-stack.
+    The secondary address is "" if the node is not dual-stack. If the addresses cannot be read, the node
+    starts like one that has none, and `NodeNetwork.follow_address` supplies them later.
     """
-    async with LinuxHostAddresses() as host:
-        found = await host.addresses()
+    found: Sequence[NodeAddress] = ()
+    try:
+        async with LinuxHostAddresses() as host:
+            found = await host.addresses()
+    except (NetworkError, OSError) as error:
+        log.warning("cannot read this node's IP addresses: %s", error)
     address = choose_address(found, preference, ipv6=facts.ipv6_first)
     return address, choose_secondary_address(found, address) if facts.dual_stack else ""
