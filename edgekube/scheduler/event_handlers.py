@@ -9,6 +9,7 @@ from edgekube.api.edge.node_conditions import lacks_memory_cgroup
 from edgekube.api.edge.resource_claims import driver_resources
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds import policy_v1 as policy
 from edgekube.api.kinds import resource_v1 as resource
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import key_of
@@ -62,6 +63,8 @@ class EventHandlers:
                 partial(self._on_device_object, cache.devices.claim_changed),
             ),
             (informers.of(core.PODS), self._on_pod),
+            # Preemption reads this cache directly, and would ignore the budgets that are not listed yet.
+            (informers.of(policy.POD_DISRUPTION_BUDGETS), lambda _old, _new: None),
         )
 
     async def start(self) -> None:

@@ -107,6 +107,7 @@ class CronPods:
         self._version = 0
         self.controller: Controller[Key] = Controller("hub-cron-pods", self, workers=2)
         self.controller.wait_for(self._nodes)
+        self.controller.wait_for(self._cron_jobs)
         self._cron_jobs.subscribe(self._changed)
 
     async def announce_synced(self) -> None:

@@ -67,8 +67,9 @@ class PodReportWriter:
         self._pending: dict[PodKey, _PendingReport] = {}
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[PodKey] = Controller("hub-pods", self, workers=WORKERS)
-        # A report can arrive before the pod cache has synced.
+        # A report can arrive before the caches have synced.
         self.controller.wait_for(self._pods)
+        self.controller.wait_for(self._nodes)
 
     def enqueue(self, node: str, seq: int, body: PodStatusReport | PodTerminated) -> None:
         """Queue a node's report about a pod for writing to the API.

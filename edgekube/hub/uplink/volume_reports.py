@@ -43,6 +43,7 @@ class VolumeReportWriter:
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[tuple[str, str]] = Controller("hub-volumes", self)
         self.controller.wait_for(self._volumes)
+        self.controller.wait_for(self._nodes)
 
     def enqueue(self, node: str, seq: int, body: VolumeDeleted) -> None:
         """Queue a node's report that it has deleted the data of a PersistentVolume.
