@@ -208,7 +208,7 @@ class Kubelet:
             imported=imported,
             pulled=pulled,
             containers=self._containers,
-            pods=self._pods,
+            pods=self._pods_if_loaded,
             events=self.events,
             clock=clock,
         )
@@ -521,6 +521,8 @@ class Kubelet:
             await self._containers.synced.wait()
             self._group = group
             group.create_task(self._static.run(), name="static-pods")
+            # An incomplete desired state may contain deleted pods, or lack the objects that a pod depends on.
+            await self._cache.pods.synced.wait()
             self._cache.pods.subscribe(self._bound_changed)
             boot_order = start_in_order(
                 self._workers.values(),
@@ -654,6 +656,11 @@ class Kubelet:
         yield from self._cache.cron_pods
         yield from (pod for pod in self._cache.pods if not self._is_terminated(pod.metadata.uid))
         yield from (worker.pod for worker in self._workers.values() if worker.active)
+
+    def _pods_if_loaded(self) -> Iterator[core_v1.Pod] | None:
+        """Return `_pods()`, or None until the desired state, the manifests and the containers are loaded."""
+        events = (self._cache.pods.synced, self._static.loaded, self._containers.synced)
+        return self._pods() if all(event.is_set() for event in events) else None
 
     def _is_terminated(self, uid: str) -> bool:
         worker = self._workers.get(uid)

@@ -36,6 +36,7 @@ async def follow(
 ) -> None:
     """Poll a resolv.conf file and report changes of its name servers, until canceled.
 
+    The first servers that are found are reported too, because the caller may have read the file much earlier.
     If the file no longer lists any server, nothing is reported and the previous servers stay in use.
 
     Args:
@@ -43,14 +44,14 @@ async def follow(
         on_change: A function that is called with the new name servers.
         settings: The path of the resolv.conf file.
     """
-    known = read(own, settings=settings)
+    known: tuple[str, ...] = ()
     while True:
-        await asyncio.sleep(_POLL_SECONDS)
         found = read(own, settings=settings)
         if found and found != known:
-            log.info("the name servers changed to %s", ", ".join(found))
+            log.info("the name servers are %s", ", ".join(found))
             known = found
             on_change(found)
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 def _is_address(text: str) -> bool:

@@ -30,6 +30,7 @@ from edgekube.runtime.registry.reference import parse_reference
 log = logging.getLogger(__name__)
 
 PERIOD_SECONDS = 300.0
+STARTUP_POLL_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +124,11 @@ def _pinned(image: ImageInfo, patterns: Sequence[str]) -> bool:
 
 
 class ImageGc:
-    """Runs image garbage collection. `pods` returns all pods on the node."""
+    """Runs image garbage collection.
+
+    `pods` returns all pods on the node, or None until they are loaded. No image is removed until then,
+    because the image of a pod that is not loaded yet would look unused.
+    """
 
     def __init__(
         self,
@@ -134,7 +139,7 @@ class ImageGc:
         imported: ImportedImages,
         pulled: PulledImages,
         containers: ContainerCache,
-        pods: Callable[[], Iterable[core_v1.Pod]],
+        pods: Callable[[], Iterable[core_v1.Pod] | None],
         events: EventRecorder,
         clock: Clock,
     ) -> None:
@@ -153,6 +158,8 @@ class ImageGc:
 
     async def run(self) -> None:
         """Collect unused images every five minutes until the task is canceled."""
+        while self._pods() is None:  # noqa: ASYNC110 - runs only at startup
+            await asyncio.sleep(STARTUP_POLL_SECONDS)
         while True:
             try:
                 await self.collect()
@@ -208,9 +215,12 @@ class ImageGc:
     async def _candidates(self) -> list[ImageInfo]:
         now = self._clock()
         images = await self._images.list()
+        pods = self._pods()
+        if pods is None:
+            return []
         ids = {info.image_id.removeprefix("sha256:") for info in self._containers.all()}
         ids.update(self._imported.ids.values())
-        names = {image for pod in self._pods() for image in image_references(pod)}
+        names = {image for pod in pods for image in image_references(pod)}
         used = in_use(images, ids, names)
         previous_records = self._records
         self._records = {}

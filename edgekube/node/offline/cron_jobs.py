@@ -159,6 +159,8 @@ class OfflineCronJobs:
         Raises:
             OSError: The records of the runs cannot be saved.
         """
+        # Until then, the runs of a CronJob that is not loaded yet would be deleted as orphans.
+        await self._link.cache.cron_pods.synced.wait()
         while True:
             for template in self._link.cache.cron_pods:
                 self._seen[template.metadata.uid] = self._now()

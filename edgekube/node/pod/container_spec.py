@@ -103,16 +103,9 @@ class ContainerSpecBuilder:
                 "image without it"
             )
         config = self._config
-        address = (
-            self._network.node_ip
-            if pod.spec.host_network
-            else worker_state.attachment.address
-            if worker_state.attachment
-            else ""
-        )
         try:
             files = await self._volumes.env_files(pod, container)
-            env = environment(pod, container, self._sources(pod, address, worker_state, files=files))
+            env = environment(pod, container, self._sources(pod, worker_state, files=files))
             command = expand_all(container.command, env)
             args = expand_all(container.args, env)
             mounts = await self._volumes.mounts(pod, container, env, attempt=attempt)
@@ -164,7 +157,6 @@ class ContainerSpecBuilder:
     def _sources(
         self,
         pod: core_v1.Pod,
-        address: str,
         worker_state: WorkerState,
         *,
         files: Mapping[tuple[str, str], Mapping[str, str]],
@@ -176,7 +168,7 @@ class ContainerSpecBuilder:
             secret=self._cache.secrets.get,
             services=service_environment(services, pod.metadata.namespace, links=links),
             place=self._network.placement(
-                address, worker_state.attachment, allocatable=self._resources.allocatable()
+                pod, worker_state.attachment, allocatable=self._resources.allocatable()
             ),
             files=files,
         )

@@ -11,8 +11,8 @@ from edgekube.node.common.pod_spec import container_named
 from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.pod.hooks import run_hook
 from edgekube.node.pod.state import ContainerToStop, StopContainers, WorkerState
-from edgekube.node.probes.check import ProbeTarget
-from edgekube.node.status.network_state import NetworkState
+from edgekube.node.probes.check import ProbeResult, ProbeTarget, needs_address
+from edgekube.node.status.network_state import NetworkState, pod_address
 from edgekube.runtime.base import ContainerNotFound, ContainerRuntime
 
 MIN_GRACE_SECONDS = 2.0
@@ -110,14 +110,31 @@ class ContainerStopper:
     ) -> None:
         try:
             async with asyncio.timeout(target.grace):
-                result = await run_hook(hook, self.target(container, target.id), self._runtime.sessions)
+                result = await self.run_hook(pod, hook, container=container, container_id=target.id)
         except TimeoutError:
             return
         if not result.success:
             text = f"PreStopHook failed: {result.output}"
             self._events.pod_event(pod, "FailedPreStopHook", text, warning=True, container=container.name)
 
-    def target(self, container: core_v1.Container, container_id: str) -> ProbeTarget:
-        """Return the container's spec, ID and pod IP address, which its probes and hooks need."""
-        address = self._network.pod_address(self._worker_state.attachment)
-        return ProbeTarget(container=container, id=container_id, address=address)
+    async def run_hook(
+        self,
+        pod: core_v1.Pod,
+        hook: core_v1.LifecycleHandler,
+        *,
+        container: core_v1.Container,
+        container_id: str,
+    ) -> ProbeResult:
+        """Run a lifecycle hook of a container. The caller must apply a timeout.
+
+        If a pod is deleted while the agent is stopped, its worker never attaches it. The pod's address is
+        then looked up in the pod network.
+        """
+        attachment = self._worker_state.attachment
+        if attachment is None and not pod.spec.host_network and needs_address(hook):
+            attachment = await self._network.find_attachment(pod.metadata.uid)
+        address = pod_address(pod, attachment, node_ip=self._network.node_ip)
+        if address is None and needs_address(hook):
+            return ProbeResult(success=False, output="the pod has no IP address")
+        target = ProbeTarget(container=container, id=container_id, address=address or "")
+        return await run_hook(hook, target, self._runtime.sessions)

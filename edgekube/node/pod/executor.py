@@ -28,7 +28,6 @@ from edgekube.node.pod import backoff
 from edgekube.node.pod.allocation import with_granted_resources
 from edgekube.node.pod.container_spec import ContainerSpecBuilder
 from edgekube.node.pod.container_stopper import ContainerStopper
-from edgekube.node.pod.hooks import run_hook
 from edgekube.node.pod.resizer import Resizer
 from edgekube.node.pod.sandbox import PodCleanup, SandboxNetwork, SandboxVolumes
 from edgekube.node.pod.state import (
@@ -384,7 +383,7 @@ class ContainerRunner:
         container_id: str,
         hook: core_v1.LifecycleHandler,
     ) -> None:
-        result = await run_hook(hook, self._stopper.target(container, container_id), self._runtime.sessions)
+        result = await self._stopper.run_hook(pod, hook, container=container, container_id=container_id)
         if not result.success:
             self._events.pod_event(
                 pod,

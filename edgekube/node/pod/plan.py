@@ -386,5 +386,8 @@ def _release(draft: _Draft, *, everything: bool) -> None:
     # Remove the volumes first. On a full disk, the other steps may need the space.
     if not worker_state.volumes_removed or everything:
         draft.steps.append(RemoveVolumes(everything))
-    if not worker_state.detached and not draft.pod_snapshot.pod.spec.host_network:
+    # The worker is woken when the pod network is set up. If it has finished by then, the orphan cleaner
+    # releases the pod's address.
+    is_attached = not worker_state.detached and not draft.pod_snapshot.pod.spec.host_network
+    if is_attached and draft.pod_snapshot.observed.network_ready:
         draft.steps.append(DetachNetwork())

@@ -271,12 +271,11 @@ class SandboxVolumes:
         if not worker_state.volumes_ready and not await self._prepare_claims(pod):
             return False
         worker_state.volumes_stale = False
-        address = self._network.pod_address(worker_state.attachment)
         try:
             worker_state.volumes_refresh_at = await self._volumes.make(
                 with_granted_resources(pod, worker_state.granted),
                 self._network.placement(
-                    address, worker_state.attachment, allocatable=self._resources.allocatable()
+                    pod, worker_state.attachment, allocatable=self._resources.allocatable()
                 ),
                 partial(self._tokens.get, pod),
                 resumed=bool(self._containers.of_pod(pod.metadata.uid)),
@@ -331,12 +330,12 @@ class PodCleanup:
             NetworkError: The pod's network cannot be removed.
         """
         network = self._network.pod_network
-        if network is not None:
-            try:
-                await network.detach(pod.metadata.uid)
-            except NetworkError as error:
-                self._events.pod_event(pod, "FailedKillPod", f"error killing pod: {error}", warning=True)
-                raise
+        assert network is not None, "the plan waits for the pod network"
+        try:
+            await network.detach(pod.metadata.uid)
+        except NetworkError as error:
+            self._events.pod_event(pod, "FailedKillPod", f"error killing pod: {error}", warning=True)
+            raise
         self._worker_state.attachment = None
         self._worker_state.detached = True
         return True

@@ -40,9 +40,10 @@ from edgekube.node.pod.state import (
     WorkerState,
 )
 from edgekube.node.pod.status_reports import StatusReports
-from edgekube.node.probes.check import ProbeResult, ProbeTarget
+from edgekube.node.probes.check import ProbeResult, ProbeTarget, needs_address
 from edgekube.node.probes.prober import ProbeKey, Prober, ProbeSpec
 from edgekube.node.probes.state import UNKNOWN, Health, ProbeKind, apply_verdict
+from edgekube.node.status.network_state import pod_address
 from edgekube.runtime.base import ContainerPhase
 
 log = logging.getLogger(__name__)
@@ -330,15 +331,17 @@ class PodWorker:
     def _update_probes(self, observed: ObservedPod) -> None:
         specs: dict[ProbeKey, ProbeSpec] = {}
         if not self.state.final:
+            address = pod_address(self.pod, self.state.attachment, node_ip=observed.node_ip)
             for view in container_views(self.pod, observed, self.state):
-                specs |= self._probe_specs(view, observed.node_ip)
+                specs |= self._probe_specs(view, address)
         if self._terminating.is_set():
             # Readiness probes continue during termination. The other probes stop, because nothing is
             # restarted.
             specs = {key: spec for key, spec in specs.items() if key.kind is ProbeKind.READINESS}
         self._prober.set_probes(self.pod.metadata.uid, specs, self._handle_probe_result)
 
-    def _probe_specs(self, view: ContainerView, node_ip: str) -> dict[ProbeKey, ProbeSpec]:
+    def _probe_specs(self, view: ContainerView, address: str | None) -> dict[ProbeKey, ProbeSpec]:
+        """Return a container's probes. Those that connect to the pod wait until `address` is known."""
         info = view.current
         container = view.container
         if info is None or not view.running:
@@ -349,13 +352,11 @@ class PodWorker:
         }
         if container.startup_probe is not None and view.health.started is not True:
             probes = {ProbeKind.STARTUP: container.startup_probe}
-        attachment = self.state.attachment
-        address = node_ip if attachment is None else attachment.address
-        target = ProbeTarget(container=container, id=info.id, address=address)
+        target = ProbeTarget(container=container, id=info.id, address=address or "")
         return {
             ProbeKey(info.id, kind): ProbeSpec(probe=probe, target=target, since=info.started_at)
             for kind, probe in probes.items()
-            if probe is not None
+            if probe is not None and (address is not None or not needs_address(probe))
         }
 
     def _handle_probe_result(self, key: ProbeKey, result: ProbeResult, verdict: bool | None) -> None:  # noqa: FBT001 - Verdict callback

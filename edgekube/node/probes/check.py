@@ -40,6 +40,7 @@ class ProbeTarget:
     container: core_v1.Container
     id: str
     address: str
+    """The pod's address. It may be "" for an action that does not connect to it (see `needs_address`)."""
 
 
 class Handler(Protocol):
@@ -59,6 +60,13 @@ class Handler(Protocol):
     def tcp_socket(self) -> core_v1.TCPSocketAction | None:
         """The TCP port to connect to, if any."""
         ...
+
+
+def needs_address(handler: core_v1.Probe | core_v1.LifecycleHandler) -> bool:
+    """Return whether a probe or lifecycle hook connects to its pod's IP address."""
+    if isinstance(handler, core_v1.Probe) and handler.grpc is not None:
+        return True
+    return any(action is not None and not action.host for action in (handler.http_get, handler.tcp_socket))
 
 
 async def check(probe: core_v1.Probe, target: ProbeTarget, sessions: SessionManager) -> ProbeResult:

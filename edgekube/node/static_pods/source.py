@@ -9,7 +9,7 @@ This follows the kubelet's config/file.go and pod/mirror_client.go.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from edgekube.api.helpers.annotations import CONFIG_HASH_ANNOTATION, MIRROR_ANNOTATION
@@ -71,7 +71,7 @@ class StaticPods:
         self._mirror_requested_at: dict[Key, float] = {}
         self._wake = asyncio.Event()
         self.loaded = asyncio.Event()
-        """Set after the first scan of the directory, when the kubelet has a worker for every static pod."""
+        """Set when every manifest has been read, so that the kubelet has a worker for every static pod."""
 
     def __iter__(self) -> Iterator[core_v1.Pod]:
         return iter(tuple(self._running.values()))
@@ -102,12 +102,14 @@ class StaticPods:
                     for path, version in files.items()
                     if path not in self._files or self._files[path][0] != version
                 ]
-                self._update_files(files, {path: await asyncio.to_thread(_content, path) for path in fresh})
+                contents = await asyncio.to_thread(_contents, fresh)
             except OSError as error:
                 log.warning("cannot read the static pod manifests: %s", error)
             else:
+                self._update_files(files, contents)
                 self._apply()
-            self.loaded.set()
+                if files.keys() <= self._files.keys():
+                    self.loaded.set()
             self._sync_mirrors()
             self._wake.clear()
             try:
@@ -200,7 +202,7 @@ class StaticPods:
             return
         now = self._clock()
         for pod in self._cache.pods:
-            if is_mirror_pod(pod) and not self._is_current_mirror(pod):
+            if self.loaded.is_set() and is_mirror_pod(pod) and not self._is_current_mirror(pod):
                 self._reporter.pod_gone(key_of(pod), pod.metadata.uid)
         for key, pod in (self._mirror_only | self._running).items():
             if (
@@ -221,9 +223,16 @@ class StaticPods:
         return same and not mirror.metadata.deletion_timestamp
 
 
-def _content(path: Path) -> bytes:
-    with path.open("rb") as file:
-        return file.read(MAX_MANIFEST_BYTES + 1)
+def _contents(paths: Iterable[Path]) -> dict[Path, bytes]:
+    """Return the contents of the manifests that can be read. The others are read again in the next scan."""
+    contents = {}
+    for path in paths:
+        try:
+            with path.open("rb") as file:
+                contents[path] = file.read(MAX_MANIFEST_BYTES + 1)
+        except OSError as error:
+            log.warning("cannot read the static pod manifest %s: %s", path, error)
+    return contents
 
 
 class MirrorReporter:

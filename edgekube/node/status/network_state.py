@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 
+from edgekube.api.types import core_v1
 from edgekube.network.base import Attachment, NetworkError, PodNetwork
 from edgekube.node.env.downward import PodPlacement
 
@@ -12,6 +13,17 @@ log = logging.getLogger(__name__)
 OpenNetwork = Callable[[], Awaitable[PodNetwork]]
 """A function that waits for the node's pod CIDR and returns the pod network, or raises NetworkError."""
 RETRY_SECONDS = 5.0
+
+
+def pod_address(pod: core_v1.Pod, attachment: Attachment | None, *, node_ip: str) -> str | None:
+    """Return a pod's primary IP address, or None if it is not known.
+
+    After the agent restarts, a running pod has an address before its worker has loaded the `attachment`.
+    Only a pod with hostNetwork has the node's address.
+    """
+    if pod.spec.host_network:
+        return node_ip
+    return None if attachment is None else attachment.address
 
 
 class NetworkState:
@@ -29,6 +41,7 @@ class NetworkState:
         self.other_ip = other_ip
         self.pod_network: PodNetwork | None = None
         self.problem = ""
+        self._is_open = asyncio.Event()
 
     async def open_pod_network(self, open_network: OpenNetwork) -> None:
         """Set up the pod network, and retry until that succeeds."""
@@ -38,6 +51,7 @@ class NetworkState:
             except NetworkError as error:
                 log.warning("cannot set up the pod network, retrying: %s", error)
                 await asyncio.sleep(RETRY_SECONDS)
+        self._is_open.set()
 
     def set_addresses(self, node_ip: str, other_ip: str) -> None:
         """Record that the node's addresses have changed."""
@@ -48,23 +62,24 @@ class NetworkState:
         """Record why other nodes cannot reach this node's pods. An empty string clears the problem."""
         self.problem = problem
 
-    def pod_address(self, attachment: Attachment | None) -> str:
-        """Return a pod's primary IP address.
-
-        A pod that is not attached to the pod network has the node's address.
-        """
-        return self.node_ip if attachment is None else attachment.address
+    async def find_attachment(self, uid: str) -> Attachment | None:
+        """Wait until the pod network is set up, and return a pod's attachment, or None if it has none."""
+        await self._is_open.wait()
+        assert self.pod_network is not None
+        return next((each for each in await self.pod_network.list() if each.uid == uid), None)
 
     def placement(
-        self, address: str, attachment: Attachment | None, *, allocatable: Mapping[str, str]
+        self, pod: core_v1.Pod, attachment: Attachment | None, *, allocatable: Mapping[str, str]
     ) -> PodPlacement:
         """Return the values of the downward API that are not in the pod's own object.
 
         Args:
-            address: The pod's primary address.
-            attachment: The pod's network attachment, which has its addresses in all IP families.
+            pod: The pod.
+            attachment: The pod's network attachment. Only a pod with hostNetwork may have none.
             allocatable: The node's allocatable resources, as quantities.
         """
-        pod_ips = ",".join(attachment.addresses) if attachment is not None else ""
+        address = pod_address(pod, attachment, node_ip=self.node_ip)
+        assert address is not None, "a pod is attached before its volumes and containers are created"
+        pod_ips = ",".join(attachment.addresses) if attachment is not None else address
         node_ips = ",".join(filter(None, (self.node_ip, self.other_ip)))
-        return PodPlacement(address, self.node_ip, allocatable, pod_ips=pod_ips or address, node_ips=node_ips)
+        return PodPlacement(address, self.node_ip, allocatable, pod_ips=pod_ips, node_ips=node_ips)

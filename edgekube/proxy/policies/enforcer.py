@@ -96,7 +96,12 @@ class NetworkPolicyEnforcer:
         self._controller.queue.add_after(_KEY, _SETTLE_SECONDS)
 
     async def open_network(self) -> PodNetwork:
-        """Return a pod network whose `attach` method enforces NetworkPolicies before it returns."""
+        """Return a pod network whose `attach` method enforces NetworkPolicies before it returns.
+
+        This waits until the policies are synced. Otherwise, a pod could start without its policies, and the
+        rules of the running pods would be removed.
+        """
+        await self._cache.policies.synced.wait()
         return PolicyEnforcingPodNetwork(await self._network(), self)
 
     async def enforce(self) -> None:

@@ -121,6 +121,8 @@ class KubeletHarness:
     versions: itertools.count = field(default_factory=lambda: itertools.count(1))
     tmpfs: bool = False
     """Whether memory-backed volumes are really mounted (needs root)."""
+    network_delay_seconds: float = 0.0
+    """The time that a starting agent needs to set up the pod network."""
     runtime_wrapper: object = staticmethod(lambda runtime: runtime)
     network_wrapper: object = staticmethod(lambda network: network)
 
@@ -150,6 +152,8 @@ class KubeletHarness:
 
     def start(self):
         async def open_network():
+            if self.network_delay_seconds:
+                await asyncio.sleep(self.network_delay_seconds)
             return self.network_wrapper(self.network)
 
         self.kubelet = Kubelet(

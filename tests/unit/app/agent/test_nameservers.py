@@ -25,7 +25,7 @@ def test_reading_resolv_conf_returns_only_usable_upstream_nameservers(tmp_path, 
 
 
 @pytest.mark.looptime
-async def test_resolv_conf_watcher_reports_each_nonempty_nameserver_change_once(tmp_path):
+async def test_resolv_conf_watcher_reports_the_first_nameservers_and_each_nonempty_change_once(tmp_path):
     settings = tmp_path / "resolv.conf"
     reported = []
     settings.write_text("nameserver 192.168.1.1\n")
@@ -35,6 +35,6 @@ async def test_resolv_conf_watcher_reports_each_nonempty_nameserver_change_once(
     for text in ("", "nameserver 172.16.0.1\n", "# again\nnameserver 172.16.0.1\n"):
         settings.write_text(text)
         await asyncio.sleep(11)
-    assert reported == [("172.16.0.1",)]
+    assert reported == [("192.168.1.1",), ("172.16.0.1",)]
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)

@@ -254,3 +254,16 @@ async def test_disk_pressure_removes_image_of_finished_pod(harness, pod_factory)
     assert "example.org/job:1" in names(harness)
     harness.board.set_stats(disk_available=GI)
     await harness.until(lambda: "example.org/job:1" not in names(harness), 60)
+
+
+@pytest.mark.looptime
+async def test_image_gc_removes_nothing_until_the_pods_are_loaded(harness):
+    harness.cache.pods.synced.clear()
+    harness.start()
+    await pull(harness, "example.org/one:1")
+    harness.board.set_stats(disk_available=int(USAGE.disk_capacity * 0.01))
+    await asyncio.sleep(1000)
+    assert "example.org/one:1" in names(harness)
+    harness.cache.pods.synced.set()
+    await asyncio.sleep(1000)
+    assert "example.org/one:1" not in names(harness)

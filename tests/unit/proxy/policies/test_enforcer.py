@@ -194,3 +194,16 @@ class TestNodePolicies:
                 cache.pods.set(pod("web", "", app=f"web{number}"))
                 await asyncio.sleep(1)
             assert rules.transactions == transactions_before
+
+
+async def test_pods_get_no_network_until_the_policies_are_synced():
+    async def opened():
+        return MemoryPodNetwork()
+
+    cache = ClusterCache()
+    enforcer = NetworkPolicyEnforcer(cache, MemoryPolicyRules(), opened, node_name="n1", cluster_cidrs=())
+    opening = asyncio.create_task(enforcer.open_network())
+    await asyncio.sleep(0.01)
+    assert not opening.done()
+    cache.policies.synced.set()
+    await opening

@@ -1,0 +1,108 @@
+"""Test that a starting agent makes no decision from state that it has not loaded yet."""
+
+import asyncio
+import errno
+from pathlib import Path
+
+import pytest
+
+from edgekube.node.probes import check
+from edgekube.runtime.base import ContainerPhase
+from tests.support.node.kubelet_harness import make_pod
+
+pytestmark = pytest.mark.looptime
+
+HTTP = {"httpGet": {"port": 8080}}
+STATIC_POD = """
+apiVersion: v1
+kind: Pod
+metadata: {name: NAME}
+spec: {containers: [{name: main, image: fake/sleep}]}
+"""
+
+
+@pytest.fixture
+def requested_addresses(monkeypatch):
+    """Return the list of addresses to which probes and hooks have sent HTTP requests."""
+    addresses = []
+
+    async def respond(_action, target):
+        addresses.append(target.address)
+        return check.ProbeResult(success=True)
+
+    monkeypatch.setattr(check, "_http", respond)
+    return addresses
+
+
+async def run_and_stop_agent(harness, pod):
+    """Start a pod, stop the agent, and return the pod's IP address."""
+    harness.start()
+    harness.put(pod)
+    await harness.until(lambda: harness.reporter.statuses and harness.reporter.last().phase == "Running")
+    await harness.stop()
+    return harness.reporter.last().pod_ip
+
+
+@pytest.mark.parametrize("host_network", [False, True])
+async def test_first_probe_after_a_restart_goes_to_the_pod(harness, requested_addresses, host_network):
+    container = {"name": "main", "livenessProbe": HTTP}
+    pod = make_pod({"containers": [container], "hostNetwork": host_network})
+    address = await run_and_stop_agent(harness, pod)
+    assert (address == "127.0.0.1") == host_network
+    requested_addresses.clear()
+    harness.network_delay_seconds = 3
+    harness.start()
+    await harness.until(lambda: requested_addresses)
+    assert set(requested_addresses) == {address}
+
+
+async def test_hook_of_a_pod_that_was_deleted_during_a_restart_goes_to_the_pod(harness, requested_addresses):
+    pod = make_pod({"containers": [{"name": "main", "lifecycle": {"preStop": HTTP}}]})
+    address = await run_and_stop_agent(harness, pod)
+    harness.delete(pod)
+    harness.network_delay_seconds = 3
+    harness.start()
+    await harness.until(lambda: harness.reporter.gone)
+    assert requested_addresses == [address]
+
+
+async def test_pod_that_finished_during_a_restart_releases_its_address(harness):
+    await run_and_stop_agent(harness, make_pod({"restartPolicy": "Never"}))
+    harness.machine.end(harness.containers()[0].id, 0)
+    assert await harness.network.list()
+    harness.network_delay_seconds = 3
+    harness.start()
+    await asyncio.sleep(10)
+    assert not await harness.network.list()
+
+
+async def test_pods_of_an_incomplete_desired_state_wait_until_it_is_complete(harness):
+    harness.cache.pods.synced.clear()
+    harness.put(make_pod())
+    harness.start()
+    await asyncio.sleep(30)
+    assert harness.containers() == []
+    harness.cache.pods.synced.set()
+    await harness.until(harness.containers)
+
+
+async def test_unreadable_manifest_neither_removes_its_pod_nor_delays_other_static_pods(harness, monkeypatch):
+    folder = harness.config().manifests_dir
+    folder.mkdir()
+    (folder / "old.yaml").write_text(STATIC_POD.replace("NAME", "old"))
+    harness.start()
+    await harness.until(harness.containers)
+    await harness.stop()
+    (folder / "new.yaml").write_text(STATIC_POD.replace("NAME", "new"))
+    open_file = Path.open
+
+    def fail_for_old_manifest(path, *args, **kwargs):
+        if path.name == "old.yaml":
+            raise OSError(errno.EIO, "Input/output error")
+        return open_file(path, *args, **kwargs)
+
+    monkeypatch.setattr(Path, "open", fail_for_old_manifest)
+    harness.start()
+    await harness.until(lambda: len(harness.containers()) == 2)
+    await asyncio.sleep(30)
+    assert [info.phase for info in harness.containers()] == [ContainerPhase.RUNNING] * 2
