@@ -95,8 +95,7 @@ async def import_embedded_store(paths: ServerPaths, state: MemberState, *, store
 
 def set_store_aside(paths: ServerPaths) -> None:
     """Rename the SQLite database to `state.db.before-etcd`, because the server now uses etcd."""
-    if paths.store.exists():
-        paths.store.replace(paths.store.with_name(f"{paths.store.name}.before-etcd"))
+    backup.set_aside(paths.store, paths.store.with_name(f"{paths.store.name}.before-etcd"))
 
 
 def to_etcd(paths: ServerPaths) -> None:

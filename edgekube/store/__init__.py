@@ -7,5 +7,5 @@ event. Read `base` first for the interface and its guarantees. `open` selects a 
 - `etcd` is the backend for several servers. `replicated`, `volatile` and `peers` add keys that those servers
   share in memory only.
 - `encryption` wraps any backend and encrypts values such as Secrets at rest.
-- `watch_history` and `preconditions` hold logic that the backends share.
+- `watch_history`, `preconditions` and `checksums` hold logic that the backends share.
 """

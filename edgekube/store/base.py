@@ -5,6 +5,8 @@ Every implementation gives these guarantees:
 - One global revision increases with every change. Revisions never repeat, even after a crash.
 - An acknowledged durable write survives `kill -9` and a power cut.
 - A watch delivers every later event exactly once and in order, or raises Compacted.
+- Damaged data is never returned. A damaged value is marked in its record, and other damage raises
+  StoreDamaged.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -30,6 +32,11 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     revision: int
     create_revision: int
     """The revision at which the key was created."""
+    damage: str = ""
+    """Why the value cannot be read, or "" if it is intact.
+
+    The `value` of a damaged record is empty. The key can still be overwritten or deleted.
+    """
 
 
 class StoreEvent(msgspec.Struct, frozen=True, gc=False):
@@ -99,6 +106,10 @@ class StoreUnavailable(StoreError):
 
     A write that fails with this error may or may not have been applied.
     """
+
+
+class StoreDamaged(StoreUnavailable):
+    """Stored data was lost or changed, so the store must be restored from a backup."""
 
 
 class Store(Protocol):
@@ -171,7 +182,11 @@ class Store(Protocol):
         ...
 
     async def snapshot(self, path: Path) -> int:
-        """Write a consistent backup to `path` without stopping the store, and return its revision."""
+        """Write a consistent backup to `path` without stopping the store, and return its revision.
+
+        Raises:
+            StoreDamaged: The store or one of its values is damaged. No backup is written.
+        """
         ...
 
     async def close(self) -> None:

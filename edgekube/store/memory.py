@@ -6,6 +6,7 @@ from pathlib import Path
 
 from edgekube.api.resource import Durability
 from edgekube.store.base import Record, RecordPage, Store, StoreEvent, StoreUnavailable
+from edgekube.store.checksums import check_undamaged
 from edgekube.store.preconditions import check_existing, check_revision, page_of
 from edgekube.store.watch_history import MAX_BYTES, MAX_EVENTS, WatchHistory
 
@@ -76,7 +77,7 @@ class MemoryStore:
         self._check_open()
         current = check_existing(key, self._records.get(key), expected)
         revision = self._history.revision + 1
-        record = Record(key, current.value, revision, current.create_revision)
+        record = Record(key, current.value, revision, current.create_revision, current.damage)
         self.apply(StoreEvent(record, current, deleted=True))
         return record
 
@@ -119,6 +120,7 @@ class MemoryStore:
         self._check_open()
         from edgekube.store.sqlite.backup import write_new  # noqa: PLC0415 - rarely used
 
+        check_undamaged(self._records.values())
         write_new(path, self._records.values(), self._history.revision)
         return self._history.revision
 

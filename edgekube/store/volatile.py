@@ -14,6 +14,7 @@ import msgspec
 
 from edgekube.api.resource import Durability
 from edgekube.store.base import Record, RecordPage, StoreEvent, StoreUnavailable
+from edgekube.store.checksums import check_undamaged
 from edgekube.store.etcd.election import Term
 from edgekube.store.etcd.store import RESERVED_REVISIONS_KEY, EtcdStore
 from edgekube.store.memory import MemoryStore
@@ -86,6 +87,7 @@ class VolatilePrimary:
         This reserves a range of revisions in etcd and loads the initial records into memory.
         """
         reserved = await self._durable.get(RESERVED_REVISIONS_KEY)
+        check_undamaged(filter(None, [reserved]))
         first = max(int(reserved.value) if reserved else 0, self.term.token.revision) + 1
         await self._durable.put(
             RESERVED_REVISIONS_KEY,
@@ -98,7 +100,8 @@ class VolatilePrimary:
         for prefix in set(keys.prefixes) - set(keys.inherited):
             for stored in (await self._durable.list(prefix)).records:
                 self._keys_in_etcd.add(stored.key)
-                records.append(Record(stored.key, keys.refresh(stored), first, first))
+                value = b"" if stored.damage else keys.refresh(stored)
+                records.append(Record(stored.key, value, first, first, stored.damage))
         self._memory.replace(RecordPage(records, first))
 
     def end(self) -> None:

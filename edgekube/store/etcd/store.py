@@ -27,6 +27,7 @@ from edgekube.store.base import (
     StoreEvent,
     StoreUnavailable,
 )
+from edgekube.store.checksums import check_undamaged, seal, seal_record, unseal
 from edgekube.store.etcd import messages
 from edgekube.store.etcd.client import RETRY_SECONDS, EtcdClient, EtcdRefused
 from edgekube.store.etcd.messages import (
@@ -120,7 +121,7 @@ class EtcdStore:
             lease: The ID of an etcd lease whose expiry deletes the key, or 0 for none.
         """
         del durability
-        operation = _put_operation(self._key(key), value, lease=lease)
+        operation = _put_operation(self._key(key), seal(value, key.encode()), lease=lease)
         revision, previous = await self._write(key, operation, expected=expected)
         return Record(key, value, revision, previous.create_revision if previous else revision)
 
@@ -130,7 +131,7 @@ class EtcdStore:
         operation = RequestOp(delete_range=messages.DeleteRangeRequest(self._key(key), prev_kv=True))
         revision, last = await self._write(key, operation, expected=expected or -1)
         assert last is not None
-        return Record(key, last.value, revision, last.create_revision)
+        return Record(key, last.value, revision, last.create_revision, last.damage)
 
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
         """Yield batches of changes after revision `after`.
@@ -151,6 +152,7 @@ class EtcdStore:
         """Write a backup in the SQLite store's format, so that the SQLite store can open it."""
         page = await self.list("")
         records = [record for record in page.records if not record.key.startswith(SERVERS_PREFIX)]
+        check_undamaged(records)
         reserved = [int(record.value) for record in records if record.key == RESERVED_REVISIONS_KEY]
         await asyncio.to_thread(write_new, path, records, max([page.revision, *reserved]))
         return page.revision
@@ -203,7 +205,7 @@ class EtcdStore:
                 await self._commit(TxnRequest(success=tuple(batch)))
                 batch = []
                 size = len(record.value)
-            batch.append(_put_operation(self._key(record.key), record.value))
+            batch.append(_put_operation(self._key(record.key), seal_record(record, record.key.encode())))
         await self._commit(TxnRequest(success=tuple(batch)))
 
     async def _read(self, request: RangeRequest) -> RangeResponse:
@@ -326,7 +328,9 @@ class EtcdStore:
         record = self._record(event.kv)
         previous = self._record(event.prev_kv) if event.prev_kv else None
         if event.deleted and previous:
-            record = Record(record.key, previous.value, record.revision, previous.create_revision)
+            record = Record(
+                record.key, previous.value, record.revision, previous.create_revision, previous.damage
+            )
         return StoreEvent(record, previous, event.deleted)
 
     def _key(self, key: str) -> bytes:
@@ -334,8 +338,9 @@ class EtcdStore:
 
     def _record(self, found: KeyValue) -> Record:
         key = found.key[len(self._root) :].decode(errors="replace")
+        value, damage = unseal(found.value, key.encode())
         return Record(
-            key, found.value, found.mod_revision + self._offset, found.create_revision + self._offset
+            key, value, found.mod_revision + self._offset, found.create_revision + self._offset, damage
         )
 
 

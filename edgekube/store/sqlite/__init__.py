@@ -2,7 +2,7 @@
 
 Read `store` first. It queues writes for the `writer` thread, which computes the rows of each commit with
 `batch` and runs the SQL in `schema`. `database_file` locks the file, and `backup` creates and restores
-backups.
+backups. `integrity` and `revision_file` detect damage when the store is opened.
 """
 
 from edgekube.store.sqlite.backup import restore

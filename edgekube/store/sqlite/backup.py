@@ -1,15 +1,17 @@
-"""Backs up a running SQLite store, and restores a backup into a stopped one."""
+"""Creates, verifies and restores backups of a SQLite store, and rebuilds a store from its rows."""
 
 import os
 import sqlite3
-from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from edgekube.lib.filesystem.files import sync_folder
-from edgekube.store.base import Record, RecordPage, StoreError, StoreUnavailable
-from edgekube.store.sqlite import schema
-from edgekube.store.sqlite.database_file import lock, path_of
+from edgekube.store.base import Record, RecordPage, StoreDamaged, StoreError, StoreUnavailable
+from edgekube.store.checksums import check_undamaged
+from edgekube.store.sqlite import integrity, schema
+from edgekube.store.sqlite.database_file import WAL_SUFFIX, locked, path_of, remove_logs, sibling
+from edgekube.store.sqlite.revision_file import RevisionFile
 
 REVISION_BUMP = 1_000_000_000
 """The amount by which revisions jump when a backup is restored.
@@ -19,14 +21,25 @@ for `--bump-revision`.
 """
 
 
-def copy_to(source: sqlite3.Connection, path: Path) -> None:
+def copy_to(source: sqlite3.Connection, path: Path, *, source_path: Path) -> None:
     """Atomically copy the database of the connection `source` to `path`, and close `source`.
 
+    Args:
+        source_path: The file that `source` reads, for error messages.
+
     Raises:
+        StoreDamaged: The database is damaged. An existing file at `path` is then left unchanged.
         StoreUnavailable: The file could not be written.
     """
+
+    def fill(connection: sqlite3.Connection) -> None:
+        with integrity.translating_errors(source_path):
+            source.backup(connection)
+            integrity.check_rows(connection, source_path)
+            _check_structure_and_values(connection, source_path)
+
     with closing(source):
-        _create_atomically(path, source.backup)
+        _create_atomically(path, fill)
 
 
 def write_new(path: Path, records: Iterable[Record], revision: int) -> None:
@@ -38,157 +51,208 @@ def write_new(path: Path, records: Iterable[Record], revision: int) -> None:
     Raises:
         StoreUnavailable: The file could not be written.
     """
+    _create_atomically(path, lambda connection: schema.create(connection, records, revision))
 
-    def fill(connection: sqlite3.Connection) -> None:
-        schema.create(connection)
-        connection.execute("BEGIN")
-        schema.write(connection, {record.key: record for record in records})
-        schema.reserve(connection, revision)
-        connection.execute("COMMIT")
 
-    _create_atomically(path, fill)
+def verify(path: Path) -> int:
+    """Verify every row, value and index of a backup or a closed store, without changing the file.
+
+    Returns:
+        The revision of the last change that the file contains.
+
+    Raises:
+        StoreDamaged: The file is missing, damaged or not a store.
+        StoreUnavailable: The file cannot be read for another reason.
+    """
+    with integrity.open_verified(path) as connection:
+        _check_structure_and_values(connection, path)
+        return schema.read_state(connection, path).revision
 
 
 def restore(url: str, path: Path, *, keep: Path | None = None) -> None:
-    """Restore a stopped SQLite store from a backup.
+    """Restore a stopped SQLite store from a backup. The store may be damaged or missing.
+
+    A power cut leaves either the previous or the restored state. Revisions continue above those of the backup
+    and of the previous state. A damaged value in the backup stays damaged, so call `verify` to reject it.
 
     Args:
         url: The URL of the store to restore.
-        path: The backup file.
+        path: The backup file. It may be the same file as `keep`, which undoes the last restore.
         keep: The file in which to preserve an existing store. If it is None, an existing store is an error.
 
     Raises:
-        StoreError: The restore failed and left the store unchanged.
+        StoreError: The restore failed.
     """
     target = path_of(url)
-    handle = lock(target)
-    new = target.with_name(target.name + ".restoring")
-    try:
+    with locked(target):
         if target.exists() and keep is None:
             raise StoreError(
                 f"cannot restore the backup, because {target} already exists. Move or rename that file first"
             )
-        with closing(_open_verified(path)) as source:
-            floor = _checkpoint(target) if target.exists() else 0
-            _create_atomically(new, lambda connection: _copy_and_bump(source, connection, floor))
-        if keep is not None and target.exists():
-            _preserve(target, keep)
-        _remove_logs(target)
-        _sync_and_rename(new, target)
-    except (OSError, sqlite3.Error) as error:
-        raise StoreUnavailable(f"{path}: {error}") from error
-    finally:
-        with suppress(OSError):
-            new.unlink(missing_ok=True)
-        os.close(handle)
+        bump(path, target, keep=keep)
+
+
+def bump(path: Path, target: Path, *, keep: Path | None = None) -> None:
+    """Replace the store `target` with a backup, and advance its revisions by REVISION_BUMP.
+
+    The caller must hold the lock of `target`. See `restore` for `keep`.
+
+    Raises:
+        StoreError: The backup is unusable, or the copy failed.
+    """
+    _merge_log(target)
+    with _replacement_for(target) as new:
+        with integrity.open_verified(path) as source:
+            revision = max(schema.read_state(source, path).reserved, _last_revision(target)) + REVISION_BUMP
+            write_new(new, _scan(source, path), revision)
+        if keep is None or not target.exists():
+            _install(new, target)
+        elif keep.exists() and keep.samefile(path):
+            # The backup must not be overwritten before its contents are in place.
+            _link(target, sibling(keep, ".next"))
+            _install(new, target)
+            _link(sibling(keep, ".next"), keep)
+            remove_logs(sibling(keep, ".next"))
+            sibling(keep, ".next").unlink()
+        else:
+            _link(target, keep)
+            _install(new, target)
+    with closing(RevisionFile(target)) as revision_file:
+        revision_file.write(revision, sync=True)
+
+
+def rebuild(path: Path) -> None:
+    """Write the rows of a store to a new file, which replaces a file with a damaged index or header.
+
+    The caller must hold the store's lock.
+
+    Raises:
+        StoreError: The rows are damaged too, or the new file cannot be written.
+    """
+    _merge_log(path)
+    with _replacement_for(path) as new:
+        with integrity.open_verified(path) as source:
+            write_new(new, _scan(source, path), schema.read_state(source, path).reserved)
+        _install(new, path)
 
 
 def read(path: Path, key: str) -> bytes | None:
     """Read one key from a backup or a closed store. Return None if the key does not exist.
 
     Raises:
-        StoreError: The file is missing, damaged or not a store.
+        StoreError: The file is missing, damaged or not a store, or the key's value is damaged.
     """
-    try:
-        with closing(_open_verified(path)) as connection:
-            record = schema.read(connection, key)
-    except sqlite3.Error as error:
-        raise StoreUnavailable(f"{path}: {error}") from error
-    return record.value if record else None
+    with integrity.open_verified(path) as connection:
+        found = [record for record in schema.scan(connection) if record.key == key]
+    check_undamaged(found)
+    return found[0].value if found else None
 
 
 def read_all(path: Path) -> RecordPage:
-    """Return all records of a store file that is not in use.
+    """Return all records of a store file that is not in use, including those with a damaged value.
 
     The revision of the result is higher than any revision that the store has assigned.
 
     Raises:
         StoreError: The file is missing, damaged or not a store.
     """
-    try:
-        with closing(_open_verified(path)) as connection:
-            return RecordPage(
-                schema.read_range(connection, "", after="", limit=0), schema.reserved(connection) + 1
-            )
-    except sqlite3.Error as error:
-        raise StoreUnavailable(f"{path}: {error}") from error
+    with integrity.open_verified(path) as connection:
+        records = sorted(schema.scan(connection), key=lambda record: record.key)
+        return RecordPage(records, schema.read_state(connection, path).reserved + 1)
 
 
-def bump(path: Path, target: Path) -> None:
-    """Copy a backup to `target` and advance its revisions by REVISION_BUMP.
+def set_aside(path: Path, keep: Path) -> None:
+    """Rename a closed store to `keep`, because its data has moved to another backend."""
+    _merge_log(path)
+    RevisionFile(path).path.unlink(missing_ok=True)
+    if path.exists():
+        _link(path, keep)
+        path.unlink()
+    remove_logs(path)
 
-    The caller must hold the lock of `target`.
 
-    Raises:
-        StoreError: The backup is unusable, or the copy failed.
+def _scan(source: sqlite3.Connection, path: Path) -> Iterator[Record]:
+    """Yield a store's records. A read error is attributed to `path`, and not to the file that is written."""
+    with integrity.translating_errors(path):
+        yield from schema.scan(source)
+
+
+def _check_structure_and_values(connection: sqlite3.Connection, path: Path) -> None:
+    if fault := integrity.find_structure_fault(connection, path):
+        raise StoreDamaged(f"{path} is damaged: {fault}")
+    check_undamaged(schema.scan(connection))
+
+
+def _merge_log(path: Path) -> None:
+    """Merge a store's write-ahead log into its database file, so that one rename can replace the store.
+
+    A damaged store is left unchanged, because its files may still be needed to recover data.
     """
-    _remove_logs(target)
-    with closing(_open_verified(path)) as source:
-        _create_atomically(target, lambda connection: _copy_and_bump(source, connection, 0))
+    with suppress(StoreError, sqlite3.Error):
+        with integrity.open_verified(path):
+            pass
+        with closing(schema.open_connection(path)) as connection:
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
 
-def _checkpoint(target: Path) -> int:
-    """Merge a store's write-ahead log into its database file.
-
-    Return the highest revision that the store may have assigned, or 0 if the file is damaged.
-    """
+def _last_revision(path: Path) -> int:
+    """Return the highest revision that any readable part of a store records, or 0 if no part is readable."""
+    known = RevisionFile(path).read() or 0
     try:
-        with closing(schema.open_connection(target)) as connection:
-            connection.execute("PRAGMA journal_mode = DELETE")
-            return schema.reserved(connection)
-    except sqlite3.DatabaseError:
-        return 0
+        with integrity.translating_errors(path), closing(schema.open_read_only(path)) as connection:
+            return max(known, schema.read_state(connection, path).reserved)
+    except StoreError:
+        return known
 
 
-def _preserve(target: Path, keep: Path) -> None:
-    """Keep the database file `target` under the name `keep` by creating a hard link.
-
-    An existing file `keep` is replaced. If a damaged store has left a write-ahead log, that log is moved next
-    to `keep`.
-    """
-    for suffix in ("-wal", "-shm"):
-        keep.with_name(keep.name + suffix).unlink(missing_ok=True)
-        log = target.with_name(target.name + suffix)
-        if log.exists():
-            log.replace(keep.with_name(keep.name + suffix))
-    linked = keep.with_name(keep.name + ".new")
-    linked.unlink(missing_ok=True)
-    linked.hardlink_to(target)
-    linked.replace(keep)
-
-
-def _remove_logs(target: Path) -> None:
-    for suffix in ("-wal", "-shm"):
-        target.with_name(target.name + suffix).unlink(missing_ok=True)
-
-
-def _copy_and_bump(source: sqlite3.Connection, target: sqlite3.Connection, floor: int) -> None:
-    source.backup(target)
-    schema.reserve(target, max(schema.reserved(target), floor) + REVISION_BUMP)
-
-
-def _open_verified(path: Path) -> sqlite3.Connection:
-    """Open a backup and verify its integrity."""
-    if not path.is_file():
-        raise StoreError(f"cannot open the backup {path}: no such file")
-    connection = schema.open_connection(path)
+@contextmanager
+def _replacement_for(target: Path) -> Iterator[Path]:
+    """Yield the name of a temporary file in which to build the database that will replace `target`."""
+    new = sibling(target, ".restoring")
     try:
-        schema.check_layout(connection, path)
-        verdict = connection.execute("PRAGMA quick_check").fetchone()[0]
-    except BaseException:
-        connection.close()
-        raise
-    if verdict != "ok":
-        connection.close()
-        raise StoreError(f"{path} is damaged: {verdict}")
-    return connection
+        yield new
+    except OSError as error:
+        raise StoreUnavailable(f"{target}: {error}") from error
+    finally:
+        with suppress(OSError):
+            new.unlink(missing_ok=True)
+
+
+def _link(path: Path, name: Path) -> None:
+    """Give a database and its write-ahead log a second name. Both also stay where they are."""
+    # If the names are already linked, an interrupted restore may have removed the log from `path`.
+    if not (name.exists() and name.samefile(path)):
+        remove_logs(name)
+        _link_file(path, name)
+    log = sibling(path, WAL_SUFFIX)
+    if log.exists() and log.stat().st_size:
+        _link_file(log, sibling(name, WAL_SUFFIX))
+    sync_folder(name.parent)
+
+
+def _link_file(path: Path, name: Path) -> None:
+    temporary = sibling(name, ".new")
+    temporary.unlink(missing_ok=True)
+    temporary.hardlink_to(path)
+    temporary.replace(name)
+    temporary.unlink(missing_ok=True)  # rename(2) does nothing if both names refer to the same file.
+
+
+def _install(new: Path, target: Path) -> None:
+    """Replace a database with the finished file `new`."""
+    # SQLite would apply the old log to the new file, so the log's removal must reach the disk first.
+    remove_logs(target)
+    sync_folder(target.parent)
+    _sync_and_rename(new, target)
 
 
 def _create_atomically(path: Path, fill: Callable[[sqlite3.Connection], None]) -> None:
     """Build a database in a temporary file, and rename it to `path` when it is complete."""
-    partial = path.with_name(path.name + ".partial")
+    partial = sibling(path, ".partial")
     try:
+        remove_logs(partial)
         partial.unlink(missing_ok=True)
+        # The file contains Secrets. SQLite gives its other files the same mode.
         os.close(os.open(partial, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
         with closing(schema.open_connection(partial)) as connection:
             connection.execute(f"PRAGMA page_size = {schema.PAGE_SIZE}")
@@ -197,9 +261,10 @@ def _create_atomically(path: Path, fill: Callable[[sqlite3.Connection], None]) -
             connection.execute("PRAGMA journal_mode = DELETE")
         _sync_and_rename(partial, path)
     except (OSError, sqlite3.Error) as error:
+        raise StoreUnavailable(f"{path}: {error}") from error
+    finally:
         with suppress(OSError):
             partial.unlink(missing_ok=True)
-        raise StoreUnavailable(f"{path}: {error}") from error
 
 
 def _sync_and_rename(partial: Path, path: Path) -> None:

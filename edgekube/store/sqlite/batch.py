@@ -38,6 +38,8 @@ class WriteBatch(msgspec.Struct):
     outcomes: list[WriteOutcome] = msgspec.field(default_factory=list)
     disk: dict[str, Record | None] = msgspec.field(default_factory=dict)
     """The rows to write, by key. None deletes the row."""
+    replaced: list[Record] = msgspec.field(default_factory=list)
+    """The existing rows that `disk` overwrites or deletes."""
     memory: dict[str, Record | None] = msgspec.field(default_factory=dict)
     """The records to keep in memory only, by key. None removes the record from memory."""
     deferred: list[str] = msgspec.field(default_factory=list)
@@ -81,13 +83,14 @@ def plan_batch(
             _delete(batch, write, stored=on_disk(write.key) is not None)
         else:
             _put(batch, write, change.record)
+    batch.replaced = [row for key in batch.disk if (row := stored(key))]
     return batch
 
 
 def _change(write: PendingWrite, current: Record | None, revision: int) -> StoreEvent:
     if write.value is None:
         last = check_existing(write.key, current, write.expected)
-        return StoreEvent(Record(write.key, last.value, revision, last.create_revision), last, deleted=True)
+        return StoreEvent(msgspec.structs.replace(last, revision=revision), last, deleted=True)
     check_revision(write.key, current, write.expected)
     return StoreEvent(
         Record(write.key, write.value, revision, current.create_revision if current else revision), current

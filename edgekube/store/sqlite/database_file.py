@@ -9,6 +9,20 @@ from urllib.parse import unquote, urlsplit
 
 from edgekube.store.base import StoreUnavailable
 
+WAL_SUFFIX = "-wal"
+REVISION_SUFFIX = "-revision"
+
+
+def sibling(path: Path, suffix: str) -> Path:
+    """Return the path of the file whose name is that of the database `path` followed by `suffix`."""
+    return path.with_name(path.name + suffix)
+
+
+def remove_logs(path: Path) -> None:
+    """Delete the write-ahead log, its index and the rollback journal of a database."""
+    for suffix in (WAL_SUFFIX, "-shm", "-journal"):
+        sibling(path, suffix).unlink(missing_ok=True)
+
 
 def path_of(url: str) -> Path:
     """Return the file path in a `sqlite:///path` URL. Raise StoreUnavailable if the URL is invalid."""
@@ -26,7 +40,7 @@ def lock(path: Path) -> int:
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        handle = os.open(path.with_name(path.name + "-lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        handle = os.open(sibling(path, "-lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise StoreUnavailable(f"{path}: {error}") from error
     try:

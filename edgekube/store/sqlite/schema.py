@@ -1,40 +1,47 @@
 """Defines the SQL schema and statements of the SQLite store.
 
-The `kv` table has one row per key with its current value. The `meta` table records the highest revision that
-the store may assign. To see all data, run `sqlite3 <file> 'select key, value from kv'`.
+The `kv` table has one row per key with its current value. Each value starts with a checksum that also covers
+the key and the revisions. The `meta` table has a single row, which every commit updates (see `State`). To see
+all data, run `sqlite3 <file> 'select key, value from kv'`.
 
 Flash storage wears out with every byte written, so the store uses small pages and keeps no history. `kv` is
 not a WITHOUT ROWID table. A table with rowids keeps more of each value on its leaf page, which reduces the
 bytes written by a third.
 """
 
-import os
 import sqlite3
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from hashlib import blake2b
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
-from edgekube.store.base import Record, StoreUnavailable
+from edgekube.store.base import Record, StoreDamaged, StoreUnavailable
+from edgekube.store.checksums import seal_record, unseal
+from edgekube.store.sqlite.database_file import WAL_SUFFIX, sibling
 
 APPLICATION_ID = 0x656B7562
-VERSION = 1
+VERSION = 2
 PAGE_SIZE = 1024
 AUTOCHECKPOINT_PAGES = 4000
 """The number of pages in the write-ahead log at which it is checkpointed into the database file."""
 CACHE_KIB = 2048
 BUSY_TIMEOUT_SECONDS = 5.0
 """The time to wait for a lock that another process holds while it inspects the file."""
+DIGEST_MODULUS = 1 << 63
 
-SCHEMA = """
-CREATE TABLE kv (
-    key TEXT PRIMARY KEY, revision INTEGER NOT NULL, created INTEGER NOT NULL, value BLOB NOT NULL
-);
-CREATE TABLE meta (name TEXT PRIMARY KEY, value INTEGER NOT NULL) WITHOUT ROWID;
-INSERT INTO meta VALUES ('reserved', 0);
-"""
-GET = "SELECT key, value, revision, created FROM kv WHERE key = ?"
-GET_MANY = "SELECT key, value, revision, created FROM kv WHERE key IN (SELECT value FROM json_each(?))"
+TABLES = (
+    "CREATE TABLE kv (key TEXT PRIMARY KEY, revision INTEGER, created INTEGER, value BLOB)",
+    "CREATE TABLE meta (revision INTEGER, reserved INTEGER, digest INTEGER, checksum INTEGER)",
+)
+# A flipped bit can change the type of a column. The casts turn such a row into one with a wrong checksum.
+IDENTITY = "CAST(ifnull(key, '') AS TEXT), CAST(ifnull(revision, 0) AS INT), CAST(ifnull(created, 0) AS INT)"
+COLUMNS = f"{IDENTITY}, CAST(value AS BLOB)"
+SCAN = f"SELECT {COLUMNS} FROM kv NOT INDEXED"  # noqa: S608 - a constant
+SCAN_IDENTITIES = f"SELECT {IDENTITY} FROM kv NOT INDEXED"  # noqa: S608 - a constant
+GET = f"SELECT {COLUMNS} FROM kv WHERE key = ?"  # noqa: S608 - a constant
+GET_MANY = f"SELECT {COLUMNS} FROM kv WHERE key IN (SELECT value FROM json_each(?))"  # noqa: S608 - a constant
 PUT = (
     "INSERT INTO kv (key, value, revision, created) VALUES {}"
     " ON CONFLICT (key) DO UPDATE SET value = excluded.value, revision = excluded.revision,"
@@ -47,34 +54,42 @@ They help because the writer thread must reacquire the GIL after each statement.
 """
 DELETE = "DELETE FROM kv WHERE key = ?"
 RANGE = "FROM kv WHERE key >= ? AND key < ?"
-LIST = f"SELECT key, value, revision, created {RANGE} ORDER BY key LIMIT ?"
+LIST = f"SELECT {COLUMNS} {RANGE} ORDER BY key LIMIT ?"
 COUNT = f"SELECT count(*) {RANGE}"
 MAX_CHARACTER = "\U0010ffff"
 FOLDERS = "SELECT DISTINCT rtrim(key, replace(key, '/', '')) FROM kv"
 
 
+class State(NamedTuple):
+    """The row of the `meta` table."""
+
+    revision: int
+    """The revision of the last commit."""
+    reserved: int
+    """The highest revision that the store may assign. After a restart, the store continues above it."""
+    digest: int
+    """The sum of the hashes of every row's key and revisions.
+
+    A sum can be updated from the changed rows alone. It no longer matches the table if a row is lost, comes
+    back after its deletion, or is replaced by an older version.
+    """
+
+
 def connect(path: Path) -> sqlite3.Connection:
-    """Open the database, creating it if necessary. Raise StoreUnavailable if that fails."""
+    """Open an existing database for writing. Raise StoreUnavailable if that fails."""
     try:
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        # The file contains Secrets. SQLite gives its other files the same mode.
-        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         return _open_and_configure(path)
-    except (OSError, sqlite3.Error) as error:
+    except sqlite3.Error as error:
         raise StoreUnavailable(f"{path}: {error}") from error
 
 
 def _open_and_configure(path: Path) -> sqlite3.Connection:
     connection = open_connection(path)
     try:
-        connection.execute(f"PRAGMA page_size = {PAGE_SIZE}")
         _enable_wal(connection, path)
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute(f"PRAGMA wal_autocheckpoint = {AUTOCHECKPOINT_PAGES}")
         connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
-        if pragma(connection, "application_id") == 0 and pragma(connection, "schema_version") == 0:
-            create(connection)
-        check_layout(connection, path)
     except BaseException:
         connection.close()
         raise
@@ -89,25 +104,57 @@ def _enable_wal(connection: sqlite3.Connection, path: Path) -> None:
         )
 
 
-def open_connection(path: Path) -> sqlite3.Connection:
+def open_connection(path: Path, *, mode: str = "rw") -> sqlite3.Connection:
     """Open a connection that uses explicit transactions. Only one thread may use it at a time."""
-    return sqlite3.connect(path, timeout=BUSY_TIMEOUT_SECONDS, isolation_level=None, check_same_thread=False)
-
-
-def create(connection: sqlite3.Connection) -> None:
-    """Create the SQLite store's tables in a new database."""
-    connection.executescript(
-        f"BEGIN IMMEDIATE; {SCHEMA}"
-        f"PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {VERSION}; COMMIT;"
+    return sqlite3.connect(
+        f"{path.absolute().as_uri()}?mode={mode}",
+        uri=True,
+        timeout=BUSY_TIMEOUT_SECONDS,
+        isolation_level=None,
+        check_same_thread=False,
     )
 
 
-def check_layout(connection: sqlite3.Connection, path: Path) -> None:
-    """Raise StoreUnavailable unless the file is an edgekube store with a supported schema version."""
-    if pragma(connection, "application_id") != APPLICATION_ID:
-        raise StoreUnavailable(f"{path} is a SQLite database, but not a store that edgekube created")
-    if pragma(connection, "user_version") != VERSION:
-        raise StoreUnavailable(f"{path} was written by another version of edgekube")
+def open_read_only(path: Path) -> sqlite3.Connection:
+    """Open a database without changing it, so that a damaged write-ahead log is not discarded.
+
+    Raises:
+        StoreDamaged: The file is missing or empty.
+    """
+    if not path.is_file():
+        raise StoreDamaged(f"cannot open {path}: no such file")
+    if not path.stat().st_size:
+        raise StoreDamaged(f"{path} is damaged: the file is empty")
+    # Without a log, a connection that may write is better. It rolls back the journal that a power cut during
+    # the switch to a write-ahead log leaves, and it removes its temporary files when it closes.
+    return open_connection(path, mode="ro" if sibling(path, WAL_SUFFIX).exists() else "rw")
+
+
+def create(connection: sqlite3.Connection, records: Iterable[Record], revision: int) -> None:
+    """Fill a new database with the store's tables and with `records`, which were read at `revision`."""
+    connection.execute("BEGIN")
+    for table in TABLES:
+        connection.execute(table)
+    connection.execute("INSERT INTO meta DEFAULT VALUES")
+    connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
+    write_version(connection)
+    digest = 0
+    for record in records:
+        write(connection, {record.key: record})
+        digest = updated_digest(digest, added=[record], removed=())
+    write_state(connection, State(revision, revision, digest))
+    connection.execute("COMMIT")
+
+
+def write_version(connection: sqlite3.Connection) -> None:
+    """Record the version of the schema. This writes one page even if the version is unchanged."""
+    connection.execute(f"PRAGMA user_version = {VERSION}")
+
+
+def has_expected_structure(connection: sqlite3.Connection) -> bool:
+    """Return whether the table definitions and the header fields that affect writes are unchanged."""
+    tables = connection.execute("SELECT sql FROM sqlite_master WHERE sql NOT NULL ORDER BY name")
+    return tuple(sql for (sql,) in tables) == TABLES and not pragma(connection, "auto_vacuum")
 
 
 def pragma(connection: sqlite3.Connection, name: str) -> int:
@@ -115,10 +162,52 @@ def pragma(connection: sqlite3.Connection, name: str) -> int:
     return int(connection.execute(f"PRAGMA {name}").fetchone()[0])
 
 
+def _context(key: str, revision: int, created: int) -> bytes:
+    return f"{revision} {created} {key}".encode()
+
+
+def _hash(data: bytes) -> int:
+    return int.from_bytes(blake2b(data, digest_size=8).digest()) % DIGEST_MODULUS
+
+
+def _record(key: str, revision: int, created: int, stored: bytes | None) -> Record:
+    value, damage = unseal(stored or b"", _context(key, revision, created))
+    return Record(key, value, revision, created, damage)
+
+
+def _columns(record: Record) -> tuple[str, bytes, int, int]:
+    stored = seal_record(record, _context(record.key, record.revision, record.create_revision))
+    return record.key, stored, record.revision, record.create_revision
+
+
+def updated_digest(digest: int, *, added: Iterable[Record], removed: Iterable[Record]) -> int:
+    """Return the digest of the `kv` table after rows were added and removed. See `State.digest`."""
+    for sign, records in ((1, added), (-1, removed)):
+        digest += sign * sum(_hash(_context(row.key, row.revision, row.create_revision)) for row in records)
+    return digest % DIGEST_MODULUS
+
+
+def compute_digest(connection: sqlite3.Connection) -> int | None:
+    """Compute the digest from the rows of the `kv` table. Return None if a key has two rows."""
+    keys = set()
+    digest = 0
+    for key, revision, created in connection.execute(SCAN_IDENTITIES):
+        if key in keys:
+            return None
+        keys.add(key)
+        digest += _hash(_context(key, revision, created))
+    return digest % DIGEST_MODULUS
+
+
+def scan(connection: sqlite3.Connection) -> Iterator[Record]:
+    """Yield all records in no particular order, without relying on the index."""
+    return (_record(*row) for row in connection.execute(SCAN))
+
+
 def read(connection: sqlite3.Connection, key: str) -> Record | None:
     """Return the record of a key, or None if the key has no row."""
     row = connection.execute(GET, (key,)).fetchone()
-    return Record(*row) if row else None
+    return _record(*row) if row else None
 
 
 def read_many(connection: sqlite3.Connection, keys: Collection[str]) -> dict[str, Record]:
@@ -131,7 +220,7 @@ def read_many(connection: sqlite3.Connection, keys: Collection[str]) -> dict[str
         found = [row for key in keys if (row := read(connection, key))]
     else:
         text = msgspec.json.encode(list(keys)).decode()
-        found = [Record(*row) for row in connection.execute(GET_MANY, (text,))]
+        found = [_record(*row) for row in connection.execute(GET_MANY, (text,))]
     return {record.key: record for record in found}
 
 
@@ -147,7 +236,7 @@ def read_range(connection: sqlite3.Connection, prefix: str, *, after: str, limit
         after: Return only keys that sort after this one.
         limit: The maximum number of records, or 0 for all.
     """
-    return [Record(*row) for row in connection.execute(LIST, (*_span(prefix, after), limit or -1))]
+    return [_record(*row) for row in connection.execute(LIST, (*_span(prefix, after), limit or -1))]
 
 
 def count_range(connection: sqlite3.Connection, prefix: str, *, after: str) -> int:
@@ -172,23 +261,35 @@ def write(connection: sqlite3.Connection, rows: Mapping[str, Record | None]) -> 
         while len(puts) - start >= count:
             chunk = puts[start : start + count]
             start = start + count
-            connection.execute(
-                statement,
-                [part for row in chunk for part in (row.key, row.value, row.revision, row.create_revision)],
-            )
+            connection.execute(statement, [part for row in chunk for part in _columns(row)])
     deleted_keys = [(key,) for key, row in rows.items() if row is None]
     if deleted_keys:
         connection.executemany(DELETE, deleted_keys)
 
 
-def reserved(connection: sqlite3.Connection) -> int:
-    """Return the highest revision that the store may have assigned, as recorded in the database."""
-    return int(connection.execute("SELECT value FROM meta WHERE name = 'reserved'").fetchone()[0])
+def read_state(connection: sqlite3.Connection, path: Path) -> State:
+    """Return the row of the `meta` table.
 
-
-def reserve(connection: sqlite3.Connection, revision: int) -> None:
-    """Record `revision` as the highest revision that the store may assign.
-
-    After a restart, the store continues above it. The write is part of the caller's transaction.
+    Raises:
+        StoreDamaged: The row is damaged, or the file at `path` is not a store of this version.
     """
-    connection.execute("UPDATE meta SET value = ? WHERE name = 'reserved'", (revision,))
+    if pragma(connection, "application_id") != APPLICATION_ID:
+        raise StoreDamaged(f"{path} is damaged, or is not a store that edgekube created")
+    if pragma(connection, "user_version") != VERSION:
+        raise StoreDamaged(f"{path} is damaged, or was written by another version of edgekube")
+    rows = connection.execute("SELECT revision, reserved, digest, checksum FROM meta").fetchall()
+    if len(rows) != 1 or rows[0][3] != _state_checksum(state := State(*rows[0][:3])):
+        raise StoreDamaged(f"{path} is damaged: the checksum of its revision does not match")
+    return state
+
+
+def write_state(connection: sqlite3.Connection, state: State) -> None:
+    """Write the row of the `meta` table in the caller's transaction."""
+    connection.execute(
+        "UPDATE meta SET revision = ?, reserved = ?, digest = ?, checksum = ?",
+        (*state, _state_checksum(state)),
+    )
+
+
+def _state_checksum(state: State) -> int:
+    return _hash(repr(tuple(state)).encode())

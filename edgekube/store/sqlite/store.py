@@ -4,17 +4,32 @@ import asyncio
 import os
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 from edgekube.api.resource import Durability
-from edgekube.store.base import Record, RecordPage, Store, StoreError, StoreEvent, StoreUnavailable
+from edgekube.store.base import (
+    Record,
+    RecordPage,
+    Store,
+    StoreDamaged,
+    StoreError,
+    StoreEvent,
+    StoreUnavailable,
+)
 from edgekube.store.preconditions import page_of
-from edgekube.store.sqlite import schema
-from edgekube.store.sqlite.backup import copy_to
+from edgekube.store.sqlite import backup, integrity, schema
 from edgekube.store.sqlite.batch import PendingWrite, WriteBatch
-from edgekube.store.sqlite.database_file import lock, path_of
-from edgekube.store.sqlite.writer import FLUSH_SECONDS, MAX_BATCH, WriteCounters, WriterTask, WriterThread
+from edgekube.store.sqlite.database_file import lock, path_of, remove_logs
+from edgekube.store.sqlite.writer import (
+    FLUSH_SECONDS,
+    IDLE_SECONDS,
+    MAX_BATCH,
+    WriteCounters,
+    WriterTask,
+    WriterThread,
+)
 from edgekube.store.watch_history import MAX_BYTES, MAX_EVENTS, WatchHistory
 
 MAX_PENDING_WRITES = 8192
@@ -25,6 +40,7 @@ def open_store(url: str) -> Store:
     """Open the store at a `sqlite:///path` URL, creating the file if necessary.
 
     Raises:
+        StoreDamaged: The file has lost data, or is missing although it existed before.
         StoreUnavailable: The file cannot be opened or is in use.
     """
     return SqliteStore(path_of(url))
@@ -35,17 +51,26 @@ class SqliteStore:
 
     `changes` is the maximum number of events in the watch history, and `size` is their maximum size in bytes.
     `flush` is the number of seconds for which a write with `Durability.SOFT` may wait before it is synced to
-    disk.
+    disk. `idle` is the number of seconds without a commit after which the write-ahead log is checkpointed.
     """
 
     def __init__(
-        self, path: Path, *, changes: int = MAX_EVENTS, size: int = MAX_BYTES, flush: float = FLUSH_SECONDS
+        self,
+        path: Path,
+        *,
+        changes: int = MAX_EVENTS,
+        size: int = MAX_BYTES,
+        flush: float = FLUSH_SECONDS,
+        idle: float = IDLE_SECONDS,
     ) -> None:
         self._path = path
         self._lock = lock(path)
         self._reader: sqlite3.Connection | None = None
         try:
-            self._writer = WriterThread(path, self._deliver_soon, flush=flush)
+            self.repair = _prepare(path)
+            """A description of the damage that was repaired when the store was opened, or "" for none."""
+            with integrity.translating_errors(path):
+                self._writer = WriterThread(path, self._deliver_soon, flush=flush, idle=idle)
             self._reader = schema.connect(path)
         except BaseException:
             os.close(self._lock)
@@ -127,9 +152,9 @@ class SqliteStore:
     async def snapshot(self, path: Path) -> int:
         """Write a backup without blocking writes. Values that exist only in memory are not included."""
         pinned, revision = await self._run_on_writer(
-            lambda writer: (_open_snapshot(self._path), writer.revision)
+            lambda writer: (_open_snapshot(self._path, writer.state), writer.revision)
         )
-        await asyncio.to_thread(copy_to, pinned, path)
+        await asyncio.to_thread(backup.copy_to, pinned, path, source_path=self._path)
         return int(revision)
 
     async def close(self) -> None:
@@ -219,9 +244,33 @@ def _page(writer: WriterThread, prefix: str, *, after: str, limit: int) -> Recor
     return RecordPage(records[:limit], writer.revision, more=True, remaining=remaining)
 
 
-def _open_snapshot(path: Path) -> sqlite3.Connection:
-    """Return a connection with a read transaction that keeps seeing the file's current state."""
-    connection = schema.open_connection(path)
-    connection.execute("BEGIN")
-    schema.reserved(connection)
+def _prepare(path: Path) -> str:
+    """Create a new database or verify an existing one, and describe the damage that was repaired."""
+    integrity.check_not_lost(path)
+    if not path.exists():
+        remove_logs(path)
+        backup.write_new(path, (), 0)
+        return ""
+    with integrity.open_verified(path) as connection:
+        fault = integrity.find_structure_fault(connection, path)
+    # This closes the file, which would release the POSIX locks of an open connection.
+    fault = fault or integrity.find_header_fault(path)
+    if not fault:
+        return ""
+    backup.rebuild(path)
+    return f"{path} was rebuilt from its rows without losing data, because it was damaged: {fault}"
+
+
+def _open_snapshot(path: Path, state: schema.State) -> sqlite3.Connection:
+    """Return a connection with a read transaction that keeps seeing the file's current state.
+
+    Raises:
+        StoreDamaged: The file does not have `state`, which is the state that the last commit recorded.
+    """
+    with integrity.translating_errors(path), ExitStack() as on_error:
+        connection = on_error.enter_context(closing(schema.open_read_only(path)))
+        connection.execute("BEGIN")
+        if schema.read_state(connection, path) != state:
+            raise StoreDamaged(f"{path} is damaged: it has lost changes while the store was running")
+        on_error.pop_all()
     return connection

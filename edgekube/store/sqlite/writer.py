@@ -16,6 +16,10 @@ determines how the batch is committed:
 The database records an upper limit for revisions in advance. The store assigns revisions only up to that
 limit, and starts above it when it is reopened. A crash therefore never causes a revision to be reused, even
 that of a write that never reached the disk.
+
+After each sync, the thread records the revision in the revision file, without syncing that file. When there
+has been no commit for `idle` seconds, it copies the WAL into the database file (a checkpoint) and syncs the
+revision file. It then writes nothing until the next commit.
 """
 
 import logging
@@ -33,6 +37,8 @@ from typing import Any
 from edgekube.store.base import Record, StoreError, StoreUnavailable
 from edgekube.store.sqlite import schema
 from edgekube.store.sqlite.batch import PendingWrite, WriteBatch, WriteOutcome, plan_batch
+from edgekube.store.sqlite.database_file import WAL_SUFFIX, sibling
+from edgekube.store.sqlite.revision_file import RevisionFile
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +49,8 @@ MAX_BATCH = 512
 FLUSH_SECONDS = 2.0
 """The maximum time for which a SOFT write stays unsynced."""
 DEFER_SECONDS = 60.0
+IDLE_SECONDS = 15.0
+"""The time without a commit after which the write-ahead log is checkpointed."""
 
 
 FAILURES = (sqlite3.Error, OSError, ValueError, OverflowError, MemoryError)
@@ -77,6 +85,8 @@ class WriteCounters:
     """The number of those transactions that were synced to flash immediately."""
     flushes: int = 0
     """The number of timer-driven syncs of SOFT writes."""
+    checkpoints: int = 0
+    """The number of checkpoints that were made because the store was idle."""
     writes: int = 0
     """The number of acknowledged puts and deletes of any durability."""
     lookups: int = 0
@@ -91,28 +101,35 @@ class WriterThread(threading.Thread):
     """
 
     def __init__(
-        self, path: Path, deliver: Callable[[WriteBatch], None], *, flush: float = FLUSH_SECONDS
+        self, path: Path, deliver: Callable[[WriteBatch], None], *, flush: float, idle: float
     ) -> None:
         super().__init__(name="store-writer", daemon=True)
         self.connection = schema.connect(path)
         self.volatile: dict[str, Record] = {}
         self.counters = WriteCounters()
-        self._wal = path.with_name(path.name + "-wal")
+        self._wal = sibling(path, WAL_SUFFIX)
         self._deliver = deliver
         self._flush_after = flush
         self._queue: queue.SimpleQueue[Item] = queue.SimpleQueue()
-        self._reserved = schema.reserved(self.connection)
+        self._idle_after = idle
+        self.state = schema.read_state(self.connection, path)
+        """The state that the last commit recorded."""
+        self._revision_file = RevisionFile(path)
         self._folders = schema.folders(self.connection)
         """The key prefixes that may have rows.
 
         Keys with other prefixes, such as Events and Leases, need no file lookup.
         """
-        self.revision = self._reserved + 1
+        self.revision = self.state.reserved + 1
         """The newest revision. It starts at a value that has never been used."""
         self._unsynced_since = 0.0
         self._deferred: set[str] = set()
         self._deferred_until = math.inf
         self._synchronous = True
+        self._checkpoint_at = math.inf
+        if self._revision_file.read() != self.state.revision or self._wal.stat().st_size:
+            # The store is new or was not closed cleanly, so the log may hold commits that were never synced.
+            self._unsynced_since = self._checkpoint_at = time.monotonic()
 
     def submit(self, item: list[PendingWrite] | WriterTask) -> None:
         """Queue work for the writer thread, either a function to run or a list of writes.
@@ -128,6 +145,7 @@ class WriterThread(threading.Thread):
     def run(self) -> None:
         """Commit queued writes and run queued functions on the writer thread until it is stopped."""
         group: list[PendingWrite] = []
+        self._flush_if_due()
         while True:
             item = self._next(wait=not group)
             if isinstance(item, list) and len(group) + len(item) <= MAX_BATCH:
@@ -156,7 +174,9 @@ class WriterThread(threading.Thread):
             if not wait:
                 return self._queue.get_nowait()
             flush_at = self._unsynced_since + self._flush_after if self._unsynced_since else math.inf
-            wait_seconds = max(min(flush_at, self._deferred_until) - time.monotonic(), 0.001)
+            wait_seconds = max(
+                min(flush_at, self._deferred_until, self._checkpoint_at) - time.monotonic(), 0.001
+            )
             return self._queue.get(timeout=None if math.isinf(wait_seconds) else wait_seconds)
         except queue.Empty:
             return None
@@ -215,10 +235,13 @@ class WriterThread(threading.Thread):
             self._set_synchronous(enabled=batch.synced or bool(reserve_up_to))
             self.connection.execute("BEGIN IMMEDIATE")
             schema.write(self.connection, batch.disk)
-            if reserve_up_to:
-                schema.reserve(self.connection, reserve_up_to)
+            digest = schema.updated_digest(
+                self.state.digest, added=filter(None, batch.disk.values()), removed=batch.replaced
+            )
+            state = schema.State(batch.revision, reserve_up_to or self.state.reserved, digest)
+            schema.write_state(self.connection, state)
             self.connection.execute("COMMIT")
-            self._reserved = reserve_up_to or self._reserved
+            self.state = state
             self.counters.commits += 1
             self._note_commit()
         self._apply_to_memory(batch)
@@ -231,7 +254,7 @@ class WriterThread(threading.Thread):
         """
         if not batch.changes():
             return 0
-        remaining = self._reserved - batch.revision
+        remaining = self.state.reserved - batch.revision
         if remaining < 0 or (batch.synced and remaining < REVISION_BLOCK // 2):
             return batch.revision + REVISION_BLOCK
         return 0
@@ -242,7 +265,9 @@ class WriterThread(threading.Thread):
             self._synchronous = enabled
 
     def _note_commit(self) -> None:
+        self._checkpoint_at = time.monotonic() + self._idle_after
         if self._synchronous:
+            self._revision_file.write(self.state.revision)
             self.counters.synced += 1
             self._unsynced_since = 0.0
         elif not self._unsynced_since:
@@ -269,7 +294,10 @@ class WriterThread(threading.Thread):
     def _write_deferred(self) -> None:
         waiting = {key: self.volatile.get(key) for key in self._deferred if key in self.volatile}
         try:
-            self._write(WriteBatch(self.revision, disk=waiting, memory=dict.fromkeys(waiting)))
+            replaced = list(schema.read_many(self.connection, waiting).values())
+            self._write(
+                WriteBatch(self.revision, disk=waiting, replaced=replaced, memory=dict.fromkeys(waiting))
+            )
         except FAILURES as error:
             self._rollback()
             log.warning("%s; trying again in %g s", _unavailable(error), DEFER_SECONDS)
@@ -280,9 +308,44 @@ class WriterThread(threading.Thread):
 
     def _flush_if_due(self) -> None:
         if time.monotonic() >= self._deferred_until:
+            was_idle = math.isinf(self._checkpoint_at)
+            commits = self.counters.commits
             self._write_deferred()
+            if was_idle and self.counters.commits > commits:
+                self._checkpoint_at = time.monotonic()
         if self._unsynced_since and time.monotonic() >= self._unsynced_since + self._flush_after:
             self._flush()
+        if time.monotonic() >= self._checkpoint_at:
+            self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        """Copy the write-ahead log into the database file, so that damage to the log can lose nothing."""
+        self._checkpoint_at = time.monotonic() + self._idle_after
+        if not self._sync_everything():
+            return
+        try:
+            _, frames, copied = self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+            if copied < frames:
+                return  # A backup is still reading an earlier state.
+            if frames:
+                # The first commit after a checkpoint invalidates the old frames, for which SQLite syncs the
+                # log's header. This commit does that now, so that the next write needs only its own sync.
+                # Truncating the log instead would make the file system journal every later commit.
+                self._set_synchronous(enabled=False)
+                schema.write_version(self.connection)
+        except FAILURES as error:
+            log.warning("%s; trying the checkpoint again in %g s", _unavailable(error), self._idle_after)
+        else:
+            self._checkpoint_at = math.inf
+            self.counters.checkpoints += bool(frames)
+
+    def _sync_everything(self) -> bool:
+        """Sync the write-ahead log and then the revision file. Return False if the log cannot be synced."""
+        if self._unsynced_since:
+            self._flush()
+        if not self._unsynced_since:
+            self._revision_file.write(self.state.revision, sync=True)
+        return not self._unsynced_since
 
     def _flush(self) -> None:
         """Sync SQLite's write-ahead log file to disk.
@@ -304,13 +367,15 @@ class WriterThread(threading.Thread):
             )
             self._unsynced_since = time.monotonic()
         else:
-            self.counters.flushes += 1
+            self._revision_file.write(self.state.revision)
+            self.counters.flushes += bool(self.counters.commits)
             self._unsynced_since = 0.0
 
     def _close(self) -> None:
         self._write_deferred()
-        if self._unsynced_since:
-            self._flush()
+        if not math.isinf(self._checkpoint_at):
+            self._sync_everything()
+        self._revision_file.close()
         try:
             self.connection.close()
         except sqlite3.Error:

@@ -14,7 +14,7 @@ import sys
 import pytest
 
 from edgekube.api.resource import Durability
-from edgekube.store.base import Compacted, KeyExists, StoreError, StoreUnavailable
+from edgekube.store.base import Compacted, KeyExists, StoreDamaged, StoreError, StoreUnavailable
 from edgekube.store.sqlite import SqliteStore, open_store, restore
 from edgekube.store.sqlite.backup import REVISION_BUMP
 from edgekube.store.sqlite.writer import REVISION_BLOCK
@@ -175,7 +175,7 @@ async def test_revision_saved_in_the_sqlite_database_is_never_lower_than_the_cur
         record = await store.put("/k", b"%d" % step, expected=revision, durability=VOLATILE)
         revision = record.revision
         with sqlite3.connect(path) as other:
-            assert other.execute("SELECT value FROM meta").fetchone()[0] >= revision
+            assert other.execute("SELECT reserved FROM meta").fetchone()[0] >= revision
         other.close()
     assert 3 <= store.counters.commits <= 5
     await store.close()
@@ -251,7 +251,7 @@ async def test_store_rejects_files_that_are_not_a_compatible_database(path, make
     if pending is not None:
         await pending
     for _ in range(2):  # The second attempt shows that the first one released the lock.
-        with pytest.raises(StoreUnavailable, match=message):
+        with pytest.raises(StoreDamaged, match=message):
             SqliteStore(path)
 
 
@@ -339,11 +339,7 @@ async def test_truncated_write_ahead_log_recovers_to_an_earlier_consistent_state
         torn = tmp_path / f"torn{number}.db"
         shutil.copy(path, torn)
         torn.with_name(torn.name + "-wal").write_bytes(wal[:length])
-        try:
-            copy = SqliteStore(torn)
-        except StoreUnavailable:
-            assert length < 20_000  # The log was truncated before the tables were created.
-            continue
+        copy = SqliteStore(torn)
         found = {record.key: record for record in (await copy.list("/")).records}
         await copy.close()
         assert found in states
