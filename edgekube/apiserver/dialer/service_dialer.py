@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 
@@ -82,7 +82,8 @@ class ServiceDialer:
             yield endpoint.address, endpoint.port
             return
         bridge = await asyncio.start_server(lambda r, w: self._tunnel(endpoint, r, w), "127.0.0.1", 0)
-        async with bridge:
+        # Since Python 3.12, `async with bridge` would also wait until every tunneled connection has closed.
+        with closing(bridge):
             host, port = bridge.sockets[0].getsockname()
             yield host, port
 

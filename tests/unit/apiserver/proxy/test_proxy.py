@@ -226,6 +226,28 @@ async def test_proxy_subresource_connects_through_the_node_if_pod_ip_is_outside_
     assert stream_requests == [("n1", "p")]
 
 
+async def test_service_dialer_does_not_wait_for_a_node_after_the_caller_has_given_up(api):
+    opening = asyncio.Event()
+    release = asyncio.Event()
+
+    class Gateway:
+        async def open(self, node, request):
+            opening.set()
+            await release.wait()
+            raise StreamClosed("no stream")
+
+    dialer = ServiceDialer(api.server.services.registry.storage, Gateway())
+    async with (
+        asyncio.timeout(5),
+        dialer.endpoint(Endpoint("10.9.0.1", 80, "n1", Key("a", "p"), "u")) as address,
+    ):
+        reader, writer = await asyncio.open_connection(*address)
+        await opening.wait()
+    release.set()
+    assert await reader.read() == b""
+    writer.close()
+
+
 async def test_service_proxy_forwards_http_options_and_redirects_get_without_a_trailing_slash(http_client):
     root = f"{BASE}/services/web/proxy"
     async with http_client.options(f"{root}/a") as response:
