@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from edgekube.client.errors import KubeconfigError
 from edgekube.lib.formats import yaml
+from edgekube.lib.net.tls import verifying_context
 
 SECTIONS = ("contexts", "clusters", "users")
 
@@ -55,7 +56,7 @@ class ClientConfig(NamedTuple):
             ) from error
 
     def _ssl_context(self) -> ssl.SSLContext:
-        context = ssl.create_default_context(cadata=self.authority.decode() if self.authority else None)
+        context = verifying_context(cadata=self.authority.decode() if self.authority else None)
         if self.insecure:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

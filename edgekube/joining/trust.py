@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from edgekube.board.base import PreflightFailure
 from edgekube.config.options import API_PORT
-from edgekube.lib.net.tls import ignore_dates
+from edgekube.lib.net.tls import ignore_dates, verifying_context
 from edgekube.security.join_tokens import JoinToken
 
 PROBE_TIMEOUT_SECONDS = 3.0
@@ -79,7 +79,7 @@ def server_mismatch(url: str, certificate: Path, *, data_dir: Path) -> Preflight
         parts = urlsplit(url)
         if parts.scheme != "https":
             return None
-        context = ignore_dates(ssl.create_default_context(cafile=certificate))
+        context = ignore_dates(verifying_context(cafile=certificate))
         context.check_hostname = False
         address = (parts.hostname, parts.port or API_PORT)
         with socket.create_connection(address, PROBE_TIMEOUT_SECONDS) as connection:

@@ -24,7 +24,7 @@ from paho.mqtt.properties import Properties
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.net import tcp_keepalive
-from edgekube.lib.net.tls import ignore_dates
+from edgekube.lib.net.tls import ignore_dates, verifying_context
 from edgekube.transport.base import (
     ConnectionState,
     Disconnected,
@@ -294,7 +294,7 @@ class MqttTransport:
 
     def _tls(self) -> ssl.SSLContext:
         # The context is created for each connection, because certificates are renewed while the process runs.
-        context = ssl.create_default_context(
+        context = verifying_context(
             cafile=str(self._options.ca_certificate) if self._options.ca_certificate else None,
             cadata=self._options.ca_data or None,
         )

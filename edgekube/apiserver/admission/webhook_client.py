@@ -20,6 +20,7 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.net.hosts import url_host
+from edgekube.lib.net.tls import verifying_context
 
 if TYPE_CHECKING:
     import aiohttp
@@ -143,7 +144,7 @@ def _decode_response(raw: bytes) -> JsonObject:
 def _ssl_context(bundle: str) -> ssl.SSLContext:
     try:
         authority = base64.b64decode(bundle).decode() if bundle else None
-        return ssl.create_default_context(cadata=authority)
+        return verifying_context(cadata=authority)
     except (ValueError, binascii.Error, ssl.SSLError) as error:
         raise WebhookError(
             f"the webhook's caBundle cannot be read as base64-encoded PEM certificates: {error}"

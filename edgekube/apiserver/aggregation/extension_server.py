@@ -12,6 +12,7 @@ from urllib.parse import quote
 from edgekube.apiserver.base.user import User
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.net.tls import verifying_context
 
 REMOTE_HEADER_PREFIX = "x-remote-"
 """The prefix of the headers that only a front proxy may send. They are removed from client requests."""
@@ -88,7 +89,7 @@ def tls_context(bundle: str, proxy: FrontProxy | None, *, insecure: bool) -> ssl
         InvalidCaBundle: The bundle cannot be parsed.
     """
     try:
-        context = ssl.create_default_context(cadata=base64.b64decode(bundle).decode() if bundle else None)
+        context = verifying_context(cadata=base64.b64decode(bundle).decode() if bundle else None)
     except (ValueError, binascii.Error, ssl.SSLError) as error:
         raise InvalidCaBundle(
             f"the APIService's caBundle cannot be read as base64-encoded PEM certificates: {error}"

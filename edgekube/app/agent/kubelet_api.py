@@ -42,6 +42,7 @@ from edgekube.lib import pki
 from edgekube.lib.metrics import CONTENT_TYPE, exposition
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.metered_server import UNLIMITED, MeteredServer, renew_allowance
+from edgekube.lib.net.tls import verifying_context
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
 from edgekube.node.log import node_logs
 
@@ -227,7 +228,7 @@ async def _tls(client: Client, node: str, *, folder: Path) -> ssl.SSLContext:
     pki.issue(
         pki.new_authority(f"{node}-ca"[-64:], now), pki.Subject(name=node[:64], hosts=(node,)), now
     ).save(*files)
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cadata=found.data["client-ca-file"])
+    context = verifying_context(ssl.Purpose.CLIENT_AUTH, cadata=found.data["client-ca-file"])
     context.verify_mode = ssl.CERT_OPTIONAL
     context.load_cert_chain(*files)
     return context

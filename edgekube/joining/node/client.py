@@ -19,7 +19,7 @@ from edgekube.joining.messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
-from edgekube.lib.net.tls import ignore_dates
+from edgekube.lib.net.tls import ignore_dates, verifying_context
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 RESPONSE_TIMEOUT_SECONDS = 20.0
@@ -79,7 +79,7 @@ def send_request(server: str, authority: bytes, *, request: JoinRequest) -> Join
         ServerUnavailable: The server is unreachable or busy.
     """
     try:
-        context = ignore_dates(ssl.create_default_context(cadata=authority.decode()))
+        context = ignore_dates(verifying_context(cadata=authority.decode()))
     except ssl.SSLError as error:
         raise JoinRefused(f"the server's CA certificate is invalid: {error}") from error
     return decode_response(*_call(server, JOIN_PATH, context=context, body=msgspec.json.encode(request)))
@@ -99,7 +99,7 @@ def post(server: str, authority: bytes, *, path: str, body: bytes, limit: int) -
         JoinRefused: The server rejected the request.
         ServerUnavailable: The server is unreachable or busy.
     """
-    context = ignore_dates(ssl.create_default_context(cadata=authority.decode()))
+    context = ignore_dates(verifying_context(cadata=authority.decode()))
     return _check_status(*_call(server, path, context=context, body=body, limit=limit))
 
 

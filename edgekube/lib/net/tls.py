@@ -1,8 +1,27 @@
-"""TLS settings for machines whose clock may be wrong."""
+"""Creates TLS contexts that verify certificates in the same way on every Python version."""
 
 import ssl
+from pathlib import Path
 
 X509_V_FLAG_NO_CHECK_TIME = 0x200000
+
+
+def verifying_context(
+    purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH,
+    *,
+    cafile: Path | str | None = None,
+    cadata: str | None = None,
+) -> ssl.SSLContext:
+    """Return a TLS context that accepts the same certificate chains as Kubernetes.
+
+    The arguments are those of `ssl.create_default_context`, whose verification flags changed in Python 3.13.
+    Like Go's crypto/x509, this context trusts each given certificate even if it is not a root. It also
+    accepts certificates without the key identifiers and key usage that RFC 5280 requires. Those are common in
+    webhooks and private registries.
+    """
+    context = ssl.create_default_context(purpose, cafile=cafile, cadata=cadata)  # noqa: TID251
+    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
 
 
 def ignore_dates(context: ssl.SSLContext) -> ssl.SSLContext:

@@ -18,6 +18,7 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.net.http1 import ClientConnection, HttpError
+from edgekube.lib.net.tls import verifying_context
 from edgekube.runtime.base import RegistryCredentials
 from edgekube.runtime.registry.configuration import RegistryEndpoint
 from edgekube.runtime.registry.reference import DOCKER_HUB
@@ -234,7 +235,7 @@ class RegistryClient:
         )
 
     def _tls(self, netloc: str) -> ssl.SSLContext:
-        context = ssl.create_default_context()
+        context = verifying_context()
         if netloc == self._endpoint.host and self._endpoint.insecure:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

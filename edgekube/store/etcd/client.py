@@ -10,6 +10,7 @@ from pathlib import Path
 from edgekube.lib.aio import race
 from edgekube.lib.formats.protobuf import M, Message
 from edgekube.lib.net import grpc
+from edgekube.lib.net.tls import verifying_context
 from edgekube.store.base import StoreUnavailable
 
 Endpoint = tuple[str, int]
@@ -49,7 +50,7 @@ class TlsFiles:
         The context is for a client by default, and for a server if `purpose` is CLIENT_AUTH. Raise OSError if
         the files cannot be read.
         """
-        context = ssl.create_default_context(purpose, cafile=self.authority)
+        context = verifying_context(purpose, cafile=self.authority)
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_cert_chain(self.certificate, self.key)
         return context

@@ -30,6 +30,7 @@ from edgekube.apiserver.serving.server import QUERY_HEADER, ExtraRoute
 from edgekube.hub.uplink.event_reports import event_of
 from edgekube.lib.aio import race
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.net.tls import verifying_context
 from edgekube.store.memory import MemoryStore
 from edgekube.transport.base import NODE_OBJECTS, RESTART, StreamClosed, StreamRequest
 from edgekube.transport.pipe import PipeTransport
@@ -208,7 +209,7 @@ async def serve(node: str, credentials: str, *, listener: int, agent: int) -> No
         listener: The file descriptor of the listening socket.
         agent: The file descriptor of the socket that is connected to the agent.
     """
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=credentials)
+    context = verifying_context(ssl.Purpose.CLIENT_AUTH, cafile=credentials)
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_cert_chain(credentials)
     pipe = PipeTransport(*await asyncio.open_connection(sock=socket.socket(fileno=agent)))
