@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
 
 _EVENT_FIELDS = {
@@ -115,8 +116,8 @@ def _autoscaler_v2(tree: JsonObject) -> JsonObject:
 def _decode_annotation(text: str) -> Any:
     """Decode the JSON in an annotation. Return None if it is empty or invalid."""
     try:
-        return msgspec.json.decode(text) if text else None
-    except msgspec.DecodeError:
+        return decode_json(text) if text else None
+    except MalformedData:
         return None
 
 

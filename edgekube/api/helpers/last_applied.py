@@ -10,6 +10,7 @@ from typing import Any
 from edgekube.api.managed_fields import field_sets
 from edgekube.api.managed_fields.field_sets import SELF, Fields
 from edgekube.api.patch import merge_patch
+from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
 
 ANNOTATION = "kubectl.kubernetes.io/last-applied-configuration"
@@ -76,7 +77,7 @@ def claim_removed_fields(live: JsonObject, manifest: JsonObject) -> list[JsonObj
         The new `metadata.managedFields` of `live`, or None if no field has to be transferred.
     """
     try:
-        last = json.loads(live["metadata"]["annotations"][ANNOTATION])
+        last = decode_json(live["metadata"]["annotations"][ANNOTATION])
     except (KeyError, ValueError):
         last = {}
     entries = []
@@ -151,9 +152,9 @@ def _child(value: Any, element: str) -> Any:
     if kind == "f" and isinstance(value, dict):
         return value.get(text, _MISSING)
     if kind == "v" and isinstance(value, list):
-        return next((item for item in value if item == json.loads(text)), _MISSING)
+        return next((item for item in value if item == decode_json(text)), _MISSING)
     if kind == "k" and isinstance(value, list):
-        keys = json.loads(text).items()
+        keys = decode_json(text).items()
         for item in value:
             if isinstance(item, dict) and all(
                 item.get(name, _KEY_DEFAULTS.get(name, key)) == key for name, key in keys

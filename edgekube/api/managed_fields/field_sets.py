@@ -10,6 +10,8 @@ from typing import Any
 
 import msgspec
 
+from edgekube.lib.formats.decoding import MalformedData, decode_json
+
 Fields = dict[str, Any]
 SELF = "."
 Path = tuple[str, ...]
@@ -117,7 +119,10 @@ def _element(element: str) -> str:
     if kind == "f":
         return f".{rest}"
     if kind == "k":
-        keys = msgspec.json.decode(rest)
+        try:
+            keys = decode_json(rest, dict[str, Any])
+        except MalformedData:  # Clients can write their own managed fields.
+            return f"[{rest}]"
         return (
             "["
             + ",".join(f"{key}={msgspec.json.encode(value).decode()}" for key, value in keys.items())

@@ -16,6 +16,8 @@ import msgspec
 
 from edgekube.api.errors import BadRequest, Cause, Invalid, RequestEntityTooLarge
 from edgekube.api.patch.tree import clone, json_equal, limit_depth
+from edgekube.lib.formats.decoding import is_nested_deeper
+from edgekube.lib.formats.depth import MAX_DEPTH, TOO_DEEP_MESSAGE
 
 MAX_OPERATIONS = 10_000
 """The same limit as in kube-apiserver. It prevents one request from keeping the server busy."""
@@ -38,7 +40,7 @@ def json_patch(tree: Any, operations: Any) -> Any:
     """Apply a JSON patch and return a new tree that shares no data with the arguments.
 
     Raises:
-        BadRequest: `operations` is not a list of objects.
+        BadRequest: `operations` is not a list of objects, or the result is nested too deeply.
         RequestEntityTooLarge: The patch has too many operations or copies too much data.
         Invalid: An operation cannot be applied.
     """
@@ -58,7 +60,19 @@ def json_patch(tree: Any, operations: Any) -> Any:
                 "the server rejected our request due to an error in our request",
                 causes=[Cause("UnexpectedServerResponse", str(error))],
             ) from error
+    _encode_within_depth_limit(root[""])
     return root[""]
+
+
+def _encode_within_depth_limit(tree: Any) -> bytes:
+    """Encode a tree as JSON, and raise BadRequest if it is nested too deeply.
+
+    Each operation can add levels, so the limit on the depth of the request body is not enough.
+    """
+    encoded = msgspec.json.encode(tree)
+    if is_nested_deeper(encoded, MAX_DEPTH):
+        raise BadRequest(TOO_DEEP_MESSAGE)
+    return encoded
 
 
 def _apply(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
@@ -99,7 +113,7 @@ def _move(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
 
 def _copy(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
     found = _get(root, _pointer(operation, "from"), "copy")
-    root[COPIED] += len(msgspec.json.encode(found))
+    root[COPIED] += len(_encode_within_depth_limit(found))
     if root[COPIED] > MAX_COPIED_BYTES:
         raise RequestEntityTooLarge(
             f"the copy operations of a JSON patch may add at most {MAX_COPIED_BYTES} bytes"

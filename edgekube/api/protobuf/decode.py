@@ -7,12 +7,10 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-import msgspec
-
 from edgekube.api.errors import BadRequest, RequestEntityTooLarge
 from edgekube.api.protobuf.table import TYPE_META, Field, FieldTable
 from edgekube.lib.clock import format_micro_time, format_time
-from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.formats.protobuf import BYTES, FIXED64, MAX_DEPTH, VARINT, records, signed, varint
 
 MAGIC = b"k8s\x00"
@@ -225,8 +223,8 @@ def _json(data: memoryview, reader: _Reader, depth: int) -> Any:
         return _envelope(data, reader, depth + 1)
     reader.count(sum(map(bytes(data).count, b",[{")))
     try:
-        return msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        return decode_json(bytes(data))
+    except MalformedData as error:
         raise BadRequest(f"proto: embedded JSON is malformed: {error}") from error
 
 

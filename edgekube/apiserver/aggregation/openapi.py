@@ -17,6 +17,7 @@ import msgspec
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.aggregation.availability import AvailabilityProber
 from edgekube.apiserver.aggregation.extension_server import ExtensionServer
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)
@@ -90,8 +91,8 @@ def _document_url(body: bytes, path: str) -> str:
     The result is "" if the index has no such entry or the URL is not below /openapi/v3.
     """
     try:
-        url = msgspec.json.decode(body)["paths"][path]["serverRelativeURL"]
-    except (msgspec.DecodeError, KeyError, TypeError):
+        url = decode_json(body)["paths"][path]["serverRelativeURL"]
+    except (MalformedData, KeyError, TypeError):
         return ""
     return url if isinstance(url, str) and url.startswith(f"{V3_PATH}/") else ""
 
@@ -101,7 +102,7 @@ def _parse_document(body: bytes, remote: ExtensionServer, *, tag: str, is_v3: bo
     from edgekube.api.openapi import gnostic, v2  # noqa: PLC0415 - only needed for extension API servers
 
     try:
-        tree = msgspec.json.decode(body)
+        tree = decode_json(body)
         converted_v3 = b""
         if is_v3:
             found = {name: v2.to_v2(schema) for name, schema in tree["components"]["schemas"].items()}
@@ -119,7 +120,7 @@ def _parse_document(body: bytes, remote: ExtensionServer, *, tag: str, is_v3: bo
                 if path == remote.root or path.startswith(f"{remote.root}/")
             }
             converted_v3 = _compress_json(v2.to_v3(definitions, paths, remote.name))
-    except (msgspec.DecodeError, KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
+    except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
         raise InvalidDocument(f"invalid OpenAPI document: {error!r}") from error
     digest = hashlib.sha256(body).hexdigest()[:32].upper()
     return OpenApiDocument(

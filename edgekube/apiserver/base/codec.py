@@ -19,7 +19,7 @@ from edgekube.api.schema import Normalized, Schemas
 from edgekube.api.structural.numbers import normalize_numbers
 from edgekube.apiserver.base.body_limits import SMALL_BYTES, check_json, check_tree
 from edgekube.lib.formats import yaml
-from edgekube.lib.formats.decoding import has_more_values
+from edgekube.lib.formats.decoding import MalformedData, decode_json, has_more_values
 from edgekube.lib.json_types import JsonObject
 
 OBJECT_META = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
@@ -81,7 +81,7 @@ def from_json(body: bytes) -> Any:
     """
     check_json(body)
     try:
-        tree = msgspec.json.decode(body)
+        tree = decode_json(body)
         if len(body) > SMALL_BYTES:
             check_tree(tree)
         # If encoding the result gives the length of the body without whitespace, no field was duplicated.
@@ -91,7 +91,7 @@ def from_json(body: bytes) -> Any:
         if encoded_length == len(msgspec.json.format(body, indent=-1)):
             return tree
         return _with_duplicates(tree, body)
-    except (msgspec.DecodeError, RecursionError) as error:
+    except (MalformedData, msgspec.DecodeError) as error:
         raise BadRequest(f"error decoding: json parse error: {error}") from error
 
 

@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import msgspec
-
 from edgekube.api import quantity
 from edgekube.api.errors import StatusError
 from edgekube.api.helpers.conditions import has_condition
@@ -33,6 +31,7 @@ from edgekube.controllers.podautoscaler.replica_calculator import (
     round_up,
 )
 from edgekube.lib.clock import parse_time
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 
 CUSTOM_METRICS = ("custom.metrics.k8s.io", "v1beta2")
 EXTERNAL_METRICS = ("external.metrics.k8s.io", "v1beta1")
@@ -109,7 +108,7 @@ class MetricsClient:
             return await source(subject, metric)
         except MetricUnavailable as error:
             return MetricUnavailable(str(error), f"FailedGet{metric.type}Metric", _describe_metric(metric))
-        except (StatusError, Unreachable) as error:
+        except (StatusError, Unreachable, MalformedData) as error:
             text = f"unable to get metric: unable to fetch metrics from the metrics API: {error}"
             return MetricUnavailable(text, f"FailedGet{metric.type}Metric", _describe_metric(metric))
 
@@ -208,7 +207,7 @@ class MetricsClient:
                 subresource=request.subresource,
                 query={**request.query, "labelSelector": selector},
             )
-        body = msgspec.json.decode(await self._client.transport.do(request))
+        body = decode_json(await self._client.transport.do(request))
         items: list[dict[str, Any]] = body.get("items") or []
         if not items:
             raise MetricUnavailable("no metrics returned from the metrics API")

@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.depth import MAX_DEPTH, TOO_DEEP_MESSAGE
 
 MAX_EXPANSION_BYTES = 4 * 1024 * 1024
 """The limit on the growth of a YAML document when its aliases are expanded."""
@@ -89,7 +90,7 @@ def _load(text: str | bytes, *, single: bool) -> tuple[list[Any], list[Duplicate
     except yaml.YAMLError as error:
         raise YamlError(str(error)) from error
     except RecursionError as error:
-        raise YamlError("the YAML document is nested too deeply") from error
+        raise YamlError(TOO_DEEP_MESSAGE) from error
 
 
 def _documents(loader: Any) -> Any:
@@ -97,15 +98,18 @@ def _documents(loader: Any) -> Any:
         yield loader.get_data()
 
 
-def _json_tree(node: Any) -> Any:
+def _json_tree(node: Any, depth: int = 0) -> Any:
     """Convert all keys to strings. Raise YamlError for a value that JSON cannot represent."""
+    # Aliases can nest a value deeper than the text does.
+    if depth >= MAX_DEPTH and isinstance(node, (dict, list)):
+        raise YamlError(TOO_DEEP_MESSAGE)
     if isinstance(node, dict):
         return {
-            key if isinstance(key, str) else _text_of(_json_tree(key)): _json_tree(value)
+            key if isinstance(key, str) else _text_of(_json_tree(key)): _json_tree(value, depth + 1)
             for key, value in node.items()
         }
     if isinstance(node, list):
-        return [_json_tree(item) for item in node]
+        return [_json_tree(item, depth + 1) for item in node]
     if isinstance(node, int) and node.bit_length() > MAX_INTEGER_BITS:
         raise YamlError("an integer in the YAML document is too large")
     if node is None or isinstance(node, (str, int)) or (isinstance(node, float) and math.isfinite(node)):
@@ -140,18 +144,25 @@ def _loader() -> type[Any]:  # noqa: C901 - defines a class whose base is import
             super().__init__(text)
             self.duplicates: list[DuplicateKey] = []
             self.nodes = 0
+            self.depth = 0
             anchor, alias = ("&", "*") if isinstance(text, str) else (b"&", b"*")
             self.limit = len(text) + MAX_EXPANSION_BYTES if anchor in text and alias in text else 0  # type: ignore[operator]
 
         def descend_resolver(self, _parent: Any, _index: Any) -> None:
-            """Count one YAML node, and raise YamlError if the document has too many.
+            """Count one YAML node, and raise YamlError if the document has too many or is too deep.
 
-            The check is here because this is the only callback that can stop libyaml while it builds the
-            document.
+            The checks are here because this is the only callback that can stop libyaml while it builds the
+            document. It does so with recursion in C, which could overflow the stack.
             """
             self.nodes += 1
             if self.nodes > MAX_NODES:
                 raise YamlError(f"document has more than {MAX_NODES} keys and values")
+            if self.depth > MAX_DEPTH:
+                raise YamlError(TOO_DEEP_MESSAGE)
+            self.depth += 1
+
+        def ascend_resolver(self) -> None:
+            self.depth -= 1
 
         def construct_document(self, node: Any) -> Any:
             written = self.nodes

@@ -49,7 +49,7 @@ def test_extremely_nested_json_body_is_rejected(api):
     assert api.send("PATCH", path, b'{"data":{"a":"b"}}', Content_Type=MERGE_PATCH).code == 200
     refused = api.send("PATCH", path, DEEP, Content_Type=MERGE_PATCH)
     assert refused.code == 400
-    assert b"maximum recursion depth exceeded" in refused.body
+    assert b"nested too deeply" in refused.body
 
 
 @pytest.mark.parametrize("levels", [198, 210, 400, 900])

@@ -2,10 +2,9 @@
 
 from base64 import b64decode
 
-import msgspec
-
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
+from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
 
 MAX_DATA_BYTES = 1024 * 1024
@@ -86,8 +85,8 @@ def _keys_of_type(tree: JsonObject, data: JsonObject, errors: FieldErrors) -> No
 
 def _is_json(text: str) -> bool:
     try:
-        msgspec.json.decode(b64decode(text))
-    except (msgspec.DecodeError, ValueError):
+        decode_json(b64decode(text))
+    except ValueError:
         return False
     return True
 

@@ -267,3 +267,14 @@ def test_json_patch_accepts_the_kubernetes_extensions_to_rfc_6902():
         {"op": "remove", "path": "/a/01"},
     ]
     assert json_patch({"a": [1, 2, 3]}, operations) == {"a": [1, 4], "b": 1}
+
+
+def test_json_patch_operations_cannot_exceed_the_depth_limit():
+    def nest(levels):
+        return json_patch(
+            {}, [{"op": "add", "path": "/a" * count, "value": {}} for count in range(1, levels)]
+        )
+
+    assert nest(256)
+    with pytest.raises(BadRequest, match="nested too deeply"):
+        nest(257)

@@ -3,6 +3,7 @@
 import json
 import zlib
 
+import msgspec
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -14,6 +15,7 @@ from edgekube.lib.formats.decoding import (
     inflate,
     is_nested_deeper,
 )
+from edgekube.lib.formats.depth import MAX_DEPTH
 
 TREES = st.recursive(
     st.none() | st.integers() | st.text('[]{}"\\a', max_size=8),
@@ -55,3 +57,24 @@ def test_decompression_rejects_oversized_truncated_and_invalid_data():
     for data in (zlib.compress(bytes(1001)), zlib.compress(b"x")[:-1], b"x"):
         with pytest.raises(MalformedData):
             inflate(data, 1000)
+
+
+class Wrapper(msgspec.Struct, array_like=True):
+    content: object
+
+
+@pytest.mark.parametrize(
+    "decode",
+    [
+        lambda levels: decode_json("[" * levels + "]" * levels),
+        lambda levels: decode_json(b'{"a":' * levels + b"1" + b"}" * levels, dict),
+        lambda levels: decode_msgpack(b"\x91" * (levels - 1) + b"\x90", object),
+        lambda levels: decode_msgpack(b"\x81\xa1a" * levels + b"\x01", dict),
+        lambda levels: decode_msgpack(b"\x91" * levels + b"\x01", Wrapper),
+    ],
+    ids=["JSON arrays", "JSON objects", "msgpack arrays", "msgpack maps", "msgpack in a struct"],
+)
+def test_depth_limit_does_not_depend_on_the_recursion_limit(decode):
+    assert decode(MAX_DEPTH)
+    with pytest.raises(MalformedData, match="nested too deeply"):
+        decode(MAX_DEPTH + 1)

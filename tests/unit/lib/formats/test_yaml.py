@@ -7,6 +7,7 @@ import pytest
 import yaml as pyyaml
 
 from edgekube.lib.formats import yaml
+from edgekube.lib.formats.depth import MAX_DEPTH
 
 LAUGHS = "a: &a [x, x, x, x, x, x, x, x, x, x]\n" + "".join(
     f"{name}: &{name} [{', '.join([f'*{before}'] * 10)}]\n"
@@ -102,3 +103,19 @@ def test_dumped_yaml_has_no_aliases_and_loads_as_the_same_value():
     assert "&" not in text
     assert text.index("a:") < text.index("z:")
     assert yaml.load(text) == {"one": shared, "other": shared}
+
+
+@pytest.mark.parametrize("levels", [MAX_DEPTH + 1, 150_000])
+def test_yaml_nesting_depth_is_limited(levels):
+    assert yaml.load("- " * MAX_DEPTH + "x")
+    with pytest.raises(yaml.YamlError, match="nested too deeply"):
+        yaml.load("- " * levels + "x")
+
+
+def test_yaml_aliases_cannot_exceed_the_depth_limit():
+    def document(levels):
+        return f"- &deep {'[' * 200}{']' * 200}\n{'- ' * (levels - 200)}*deep"
+
+    assert yaml.load(document(MAX_DEPTH))
+    with pytest.raises(yaml.YamlError, match="nested too deeply"):
+        yaml.load(document(MAX_DEPTH + 1))
