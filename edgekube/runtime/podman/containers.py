@@ -26,12 +26,13 @@ from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.errors import to_runtime_error
+from edgekube.runtime.podman.exec.oci_exec import OciExecutor
 from edgekube.runtime.podman.images.mounts import ImageMounts
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
 from edgekube.runtime.podman.process_users import ProcessUsers
-from edgekube.runtime.podman.processes import ContainerProcesses
+from edgekube.runtime.podman.processes import ContainerProcesses, has_lost_conmon
 from edgekube.runtime.podman.secret_erasure import RemovedContainers
 from edgekube.runtime.podman.translate import (
     PHASES,
@@ -54,6 +55,8 @@ INITIALIZED = "initialized"
 """Podman's status for a container whose process has been created but not started."""
 IMPROPER_STATE = "container state improper"
 """Podman's error cause when a container exits after podman checks its state but before podman signals it."""
+CONMON_EXITED = "conmon exited prematurely"
+"""Part of the error that podman 5 returns after it has stopped a container whose conmon was killed."""
 MAX_REMOVE_ATTEMPTS = 3
 """The maximum number of attempts to remove a container that is exiting at the same time."""
 
@@ -73,7 +76,9 @@ class PodmanContainers:
         starts: StartRecords,
         *,
         storage: Path | None = None,
+        executor: OciExecutor | None = None,
     ) -> None:
+        self._executor = executor
         self._podman = podman
         self._image_mounts = images
         self._removed = RemovedContainers(storage)
@@ -170,6 +175,10 @@ class PodmanContainers:
         if processes:
             await self._signal(container_id, item["Config"]["StopSignal"])
             await self._processes.wait_for_exit(path, processes, main=item["State"]["Pid"], seconds=grace)
+            if has_lost_conmon(item):
+                # Podman would wait for an exit code that conmon cannot write, and then report an error.
+                await self._processes.kill(container_id, path)
+                self._starts.record_exit(container_id, SIGKILLED)
         # If the cgroup is not readable, podman must do the waiting. It accepts only whole seconds.
         seconds = 0 if processes else math.ceil(grace)
         await self._post(container_id, f"stop?timeout={seconds}", extra_timeout=seconds)
@@ -197,19 +206,23 @@ class PodmanContainers:
                 except EngineApiError as error:
                     if error.status == 404:
                         break
-                    # Retry if the container exited just before podman signaled it. The next attempt sees that
-                    # it has exited.
-                    if error.cause != IMPROPER_STATE or not attempts_left:
+                    # The next attempt succeeds if podman has only failed to observe the container's exit.
+                    has_exited = error.cause == IMPROPER_STATE or CONMON_EXITED in str(error)
+                    if not has_exited or not attempts_left:
                         raise
         await self._processes.kill(container, self._cgroup_paths.get(container, ""))
         self._forget(container)
 
     async def update(self, container: str, limits: ResourceLimits) -> None:
-        """Change a container's cgroup limits.
+        """Change a container's cgroup limits, bypassing podman if its OCI runtime is known.
 
-        The OCI runtime applies them, but podman does not store them.
+        Podman 5 would replace the container's device rules with a list that lacks the CDI devices. It would
+        also write new copies of the container's environment, which may contain Secrets, to the disk.
         """
-        await self._post(container, "update", body=update_body(limits))
+        if self._executor is None:
+            await self._post(container, "update", body=update_body(limits))
+        else:
+            await self._executor.update((await self._details(container))["Id"], update_body(limits))
 
     async def list(self) -> Sequence[ContainerInfo]:
         """Return the containers of all pods, using a single list request to podman."""

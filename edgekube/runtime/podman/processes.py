@@ -64,15 +64,19 @@ class ContainerProcesses:
             # Podman reads the cgroup path from the main process, if that process exists.
             and container_id not in state.get("CgroupPath", "")
             and not self._cgroups.processes(cgroup_path(details["HostConfig"]["CgroupParent"], container_id))
-            and _has_no_reader(Path(details["StaticDir"]) / "ctl")
+            and has_lost_conmon(details)
         )
 
 
-def _has_no_reader(fifo: Path) -> bool:
-    """Return whether conmon has exited, by checking that its control FIFO has no reader.
+def has_lost_conmon(details: JsonObject) -> bool:
+    """Return whether a container's conmon has exited, by checking that its control FIFO has no reader.
 
     The PID of conmon cannot be used for this, because another process may have reused it.
+
+    Args:
+        details: Podman's inspect response for the container.
     """
+    fifo = Path(details["StaticDir"]) / "ctl"
     try:
         os.close(os.open(fifo, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
     except OSError as error:

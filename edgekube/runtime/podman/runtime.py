@@ -26,8 +26,8 @@ class PodmanRuntime:
         timeout: The time to wait for each response, in seconds.
         pulls: The settings for pulling images.
         storage: Podman's storage directory. The Secrets of removed containers are overwritten in its files.
-        oci_runtime: The command line of podman's crun or runc. If this and `storage` are set, probes and exec
-            bypass podman.
+        oci_runtime: The command line of podman's crun or runc. If this and `storage` are set, probes, exec
+            and resizes bypass podman.
     """
 
     def __init__(
@@ -45,10 +45,10 @@ class PodmanRuntime:
         self._ooms = OomWatcher(state or socket.parent / "oom", self._cgroups)
         mounts = ImageMounts(self._podman, socket.parent / "image-files")
         starts = StartRecords(socket.parent)
-        self.containers = PodmanContainers(
-            self._podman, self._cgroups, self._ooms, mounts, starts, storage=storage
-        )
         executor = OciExecutor(oci_runtime, storage) if oci_runtime and storage else None
+        self.containers = PodmanContainers(
+            self._podman, self._cgroups, self._ooms, mounts, starts, storage=storage, executor=executor
+        )
         self.sessions = PodmanSessions(PodmanSocket(socket, timeout=timeout), executor)
         self.images = PodmanImages(self._podman, mounts, pulls=pulls or PullOptions(), storage=storage)
 

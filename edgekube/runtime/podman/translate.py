@@ -40,6 +40,7 @@ MAX_IMAGE_VOLUMES = 32
 Each volume takes one of the 2,048 locks that podman has for all volumes and containers.
 """
 MAX_USER_LENGTH = 256
+HEALTH_CHECK_TIMEOUT_NANOSECONDS = 1_000_000_000
 PROPAGATIONS = {"private": "rprivate", "rslave": "rslave", "rshared": "rshared"}
 
 
@@ -60,7 +61,8 @@ def create_body(spec: ContainerSpec) -> JsonObject:
         "netns": {"nsmode": "path", "value": spec.netns} if spec.netns else {"nsmode": "host"},
         "log_configuration": {"driver": "k8s-file", "path": str(spec.log_path)},
         # Kubernetes has its own probes, and does not give special treatment to containers that run systemd.
-        "healthconfig": {"Test": ["NONE"]},
+        # Podman 5.4 refuses to update a container whose health check has no timeout, even if it is disabled.
+        "healthconfig": {"Test": ["NONE"], "Timeout": HEALTH_CHECK_TIMEOUT_NANOSECONDS},
         "systemd": "false",
         "httpproxy": False,
         # For an unknown user, podman would generate a passwd file that hides the pod's own file.
@@ -83,10 +85,7 @@ def create_body(spec: ContainerSpec) -> JsonObject:
 
 
 def update_body(limits: ResourceLimits) -> JsonObject:
-    """Return the JSON body for podman's POST /containers/{id}/update request.
-
-    The body has the OCI LinuxResources format.
-    """
+    """Return changed limits in the OCI LinuxResources format, which podman, crun and runc all accept."""
     return _limits(limits)
 
 

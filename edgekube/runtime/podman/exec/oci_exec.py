@@ -18,7 +18,14 @@ from typing import Any, cast
 
 import msgspec
 
-from edgekube.runtime.base import EXEC_OUTPUT_BYTES, ContainerNotFound, ExecResult, RuntimeUnavailable
+from edgekube.lib.json_types import JsonObject
+from edgekube.runtime.base import (
+    EXEC_OUTPUT_BYTES,
+    ContainerNotFound,
+    ContainerRuntimeError,
+    ExecResult,
+    RuntimeUnavailable,
+)
 
 DRAIN_SECONDS = 0.1
 """The time to wait for more output after the command exits. One of its children may keep the pipe open."""
@@ -165,6 +172,34 @@ class OciExecutor:
         except (OSError, msgspec.DecodeError) as error:
             raise RuntimeUnavailable(f"cannot run a command in container {container}: {error}") from error
         return transport
+
+    async def update(self, container: str, resources: JsonObject) -> None:
+        """Change the cgroup limits of a running container.
+
+        Args:
+            container: The full container ID.
+            resources: The new limits in the OCI LinuxResources format.
+
+        Raises:
+            ContainerRuntimeError: The OCI runtime or the kernel rejected the limits.
+            RuntimeUnavailable: The OCI runtime could not be started.
+        """
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *self._runtime,
+                *("update", "--resources", "/dev/stdin", container),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                env={"PATH": os.environ.get("PATH", os.defpath)},
+            )
+        except OSError as error:
+            raise RuntimeUnavailable(f"cannot update container {container}: {error}") from error
+        output, _ = await process.communicate(msgspec.json.encode(resources))
+        if process.returncode:
+            raise ContainerRuntimeError(
+                f"cannot update the limits: {output.decode(errors='replace').strip()}"
+            )
 
     def _process(self, container: str) -> dict[str, Any]:
         try:

@@ -24,6 +24,7 @@ from edgekube.runtime.base import (
     InvalidContainerSpec,
     RuntimeUnavailable,
 )
+from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import PodmanService, ServicePaths, open_runtime
 from edgekube.runtime.spec import ContainerSecurityContext, Device, ResourceLimits
@@ -81,14 +82,16 @@ async def test_container_limits_are_applied_to_cgroup(node):
     await session.close()
 
 
-async def test_updated_container_limits_are_applied_to_cgroup(node):
+@pytest.mark.parametrize("through_podman", [False, True])
+async def test_updated_container_limits_are_applied_to_cgroup(node, through_podman):
+    runtime = open_runtime(node.machine.paths.url if through_podman else node.machine.service.url)
     container, spec = await node.run(
         *SLEEP, limits=ResourceLimits(memory=32 << 20, cpu_shares=512, cpu_quota=20_000)
     )
     root = Path("/sys/fs/cgroup")
     cgroup = f"{spec.cgroup_parent.lstrip('/')}/libpod-{container}"
     for size, shares, quota in ((64 << 20, 1024, 70_000), (24 << 20, 2, 1000)):
-        await node.runtime.containers.update(
+        await runtime.containers.update(
             container, ResourceLimits(memory=size, cpu_shares=shares, cpu_quota=quota)
         )
         v1 = {
@@ -100,6 +103,7 @@ async def test_updated_container_limits_are_applied_to_cgroup(node):
         v2 = {f"{cgroup}/memory.max": str(size), f"{cgroup}/cpu.max": f"{quota} 100000"}
         expected = v2 if (root / "cgroup.controllers").exists() else v1
         assert {name: (root / name).read_text().strip() for name in expected} == expected
+    await runtime.close()
 
 
 async def test_container_initialized_by_podman_init_can_be_started_after_reconnecting_to_podman(node):
@@ -326,6 +330,15 @@ async def test_container_exit_is_detected_after_conmon_is_killed(node, end):
     assert (info.exit_code, info.oom_killed) == (137, False)
     assert info.finished_at >= info.started_at
     await containers.remove(container)
+
+
+async def test_running_container_can_be_removed_after_conmon_is_killed(node):
+    container, spec = await node.run(*SLEEP)
+    conmon = node.machine.podman("inspect", "--format", "{{.State.ConmonPid}}", container)
+    subprocess.run([*node.machine.enter, "sh", "-c", f"kill -KILL {conmon}"], check=True)
+    await node.runtime.containers.remove(container)
+    assert await node.runtime.containers.list() == []
+    assert Cgroups().processes(f"{spec.cgroup_parent}/libpod-{container}") == ()
 
 
 def command_lines() -> list[list[str]]:
