@@ -25,6 +25,7 @@ from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_atomic, write_changed
+from edgekube.lib.filesystem.mirrored import write_mirrored
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.process.children import die_with_parent, end_process
 from edgekube.network.netlink.messages import NetlinkError
@@ -200,6 +201,8 @@ class Broker:
         self._file = options.directory / "boards.json"
         """The file that stores the common names of the authorized and the revoked node certificates."""
         self._boards, self._removed = self._load()
+        self._has_written_boards = False
+        """Whether this object has written the ACL and the revocation list. Older files may be damaged."""
         self._servers: Sequence[str] = ()
         self._writing = threading.Lock()
         self._reloaded_at = -math.inf
@@ -236,7 +239,7 @@ class Broker:
         with self._writing:
             removed = {identity: name for identity, name in self._boards.items() if identity not in boards}
             folder = self._options.directory
-            if boards == self._boards and (folder / "revoked.crl").exists():
+            if boards == self._boards and self._has_written_boards:
                 return removed
             revoked = sorted((self._removed | removed.keys()) - boards.keys())
             numbers = [int(identity, 16) for identity in revoked]
@@ -246,9 +249,10 @@ class Broker:
             write_atomic(folder / "revoked.crl", pki.revocation_list(authority, numbers))
             # The state is updated last, on disk and in memory, so that the next call repeats a write that
             # failed.
-            write_atomic(self._file, json.dumps([dict(boards), revoked]).encode())
+            write_mirrored(self._file, json.dumps([dict(boards), revoked]).encode())
             self._boards = dict(boards)
             self._removed = set(revoked)
+            self._has_written_boards = True
         return removed
 
     def set_servers(self, addresses: Sequence[str]) -> None:

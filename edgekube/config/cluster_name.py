@@ -10,7 +10,8 @@ from pathlib import Path
 
 from edgekube.config.paths import DEFAULT, ServerPaths
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.mirrored import read_mirrored, write_mirrored
 
 DEFAULT_NAME = "edgekube"
 
@@ -19,9 +20,17 @@ class ClusterNameError(EdgekubeError):
     """The data directory belongs to a cluster with a different name."""
 
 
+def is_valid_name(data: bytes) -> bool:
+    """Return whether `data` can be the content of the file that holds the cluster name."""
+    return re.fullmatch(rb"[a-z0-9][a-z0-9-]*\n", data) is not None
+
+
 def stored_name(paths: ServerPaths) -> str:
-    """Return the cluster name stored in the data directory, or "" if none is stored."""
-    return paths.name.read_text(encoding="utf-8").strip() if paths.name.exists() else ""
+    """Return the cluster name stored in the data directory, or "" if none is stored or it is lost."""
+    try:
+        return read_mirrored(paths.name, is_valid_name).decode().strip()
+    except (FileNotFoundError, DamagedFile):
+        return ""
 
 
 def check_name(name: str, paths: ServerPaths) -> None:
@@ -41,7 +50,7 @@ def claim_name(name: str, paths: ServerPaths) -> None:
         ClusterNameError: The data directory belongs to a cluster with a different name.
     """
     check_name(name, paths)
-    write_changed(paths.name, f"{name}\n".encode(), mode=0o644)
+    write_mirrored(paths.name, f"{name}\n".encode(), mode=0o644)
 
 
 def default_name(data_dir: Path) -> str:

@@ -10,7 +10,7 @@ import msgspec
 
 from edgekube.config.options import UpOptions
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.mirrored import read_mirrored, write_mirrored
 
 FILE = "options.json"
 FIXED = {"node_name": "--node-name", "families": "--ip-families", "network": "--network"}
@@ -54,7 +54,7 @@ def save_options(options: UpOptions) -> None:
     names = SavedOptions.__struct_fields__
     values = {name: getattr(options, name) for name in names}
     saved = msgspec.convert(values | {"run_dir": str(options.run_dir.absolute())}, SavedOptions)
-    write_changed(options.data_dir / FILE, msgspec.json.encode(saved) + b"\n", mode=0o644)
+    write_mirrored(options.data_dir / FILE, msgspec.json.encode(saved) + b"\n", mode=0o644)
 
 
 def load_options(data_dir: Path) -> SavedOptions:
@@ -65,8 +65,8 @@ def load_options(data_dir: Path) -> SavedOptions:
     """
     file = data_dir / FILE
     try:
-        return msgspec.json.decode(file.read_bytes(), type=SavedOptions)
-    except (FileNotFoundError, NotADirectoryError):
+        return msgspec.json.decode(read_mirrored(file), type=SavedOptions)
+    except FileNotFoundError:
         return SavedOptions()
     except (OSError, msgspec.DecodeError) as error:
         raise EdgekubeError(f"{file}: {error}") from error

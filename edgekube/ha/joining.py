@@ -22,9 +22,9 @@ from edgekube.ha.state import (
     settings_of,
 )
 from edgekube.joining.node.client import JoinRefused, ServerUnavailable, fetch_authority, post
-from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.net.tls import ignore_dates
 from edgekube.security.join_tokens import JoinToken
+from edgekube.security.server_files import write_file
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.peers import call_peer
 
@@ -112,8 +112,7 @@ async def join(options: ServerOptions, previous: MemberState | None) -> MemberSt
         await asyncio.sleep(RETRY_SECONDS)
     set_etcd_data_aside(paths)
     for name in SHARED_FILES:
-        write_changed(paths.root / name, answer.files[name])
-    (paths.broker / "revoked.crl").unlink(missing_ok=True)
+        write_file(paths.root, name, answer.files[name])
     log.info("joined the cluster as %s", answer.state.name)
     return save_state(paths, answer.state)
 

@@ -14,6 +14,7 @@ from edgekube.ha.etcd_process import peer_url
 from edgekube.ha.health import health_of
 from edgekube.ha.joining import SHARED_FILES, ServerJoinAnswer, ServerJoinRequest
 from edgekube.ha.state import FIXED_SETTINGS, MemberState, Phase, flag_of, settings_of
+from edgekube.security.server_files import read_file
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import EtcdStore, members
 from edgekube.store.etcd.election import Election, ServerIdentity
@@ -81,9 +82,7 @@ class Roster:
             is_external=request.is_external,
             peers=tuple(each.address for each in self._election.known if each != new),
         )
-        return ServerJoinAnswer(
-            state, {name: (options.data_dir / name).read_bytes() for name in SHARED_FILES}
-        )
+        return ServerJoinAnswer(state, {name: read_file(options.data_dir, name) for name in SHARED_FILES})
 
     async def remove(self, name: str) -> None:
         """Remove the server that has this name or address from the control plane and from etcd."""

@@ -11,10 +11,11 @@ import asyncio
 import logging
 import secrets
 import shutil
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
+
+import msgspec
 
 from edgekube.config.paths import ServerPaths
 from edgekube.ha import etcd_process
@@ -33,6 +34,7 @@ from edgekube.ha.state import (
 from edgekube.lib import pki
 from edgekube.lib.aio import race
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.store.etcd import EtcdStore
 from edgekube.store.etcd.client import TlsFiles
 from edgekube.store.sqlite import backup
@@ -132,7 +134,7 @@ def to_sqlite(paths: ServerPaths) -> list[str]:
             "NAME`. If they are permanently lost, run `edgekube server --cluster-reset`"
         )
     _export(paths, state)
-    paths.member.unlink()
+    remove_mirrored(paths.member)
     set_etcd_data_aside(paths)
     return [flag_of(name, value) for name, value in state.settings.items() if name != "virtual_ip"]
 
@@ -150,19 +152,20 @@ def reset(paths: ServerPaths) -> None:
             "discard their data. Start this server without a reset, or stop the others first"
         )
     _export(paths, state)
-    _begin_generation(paths, state)
+    save_state(paths, _next_generation(state))
 
 
-@contextmanager
-def restoring(paths: ServerPaths) -> Iterator[None]:
-    """Prepare a server that uses etcd for a snapshot restore, which runs inside this context.
+def prepare_restore(paths: ServerPaths) -> bytes:
+    """Prepare a server that uses etcd for a snapshot restore.
 
-    The current state is exported to the embedded store, which the restore then replaces. If the restore
-    succeeds, the next start creates a new single-member cluster. On a server without etcd, this does nothing.
+    The current state is exported to the embedded store, which the restore then replaces.
+
+    Returns:
+        The content of the membership file that the restore must write, so that the next start creates a new
+        single-member cluster. It is empty for a server without etcd.
     """
-    if not paths.member.exists():
-        yield
-        return
+    if load_state(paths) is None:
+        return b""
     state = _load_local_member(paths)
     try:
         _export(paths, state)
@@ -172,8 +175,7 @@ def restoring(paths: ServerPaths) -> Iterator[None]:
             "the current cluster state cannot be read from etcd, and the snapshot is restored anyway: %s",
             error,
         )
-    yield
-    _begin_generation(paths, state)
+    return msgspec.json.encode(_next_generation(state))
 
 
 def _load_local_member(paths: ServerPaths) -> MemberState:
@@ -195,14 +197,9 @@ def _load_local_member(paths: ServerPaths) -> MemberState:
     return state
 
 
-def _begin_generation(paths: ServerPaths, state: MemberState) -> None:
-    save_state(
-        paths,
-        state,
-        phase=Phase.FOUNDING,
-        generation=state.generation + 1,
-        initial_cluster="",
-        address="",
+def _next_generation(state: MemberState) -> MemberState:
+    return msgspec.structs.replace(
+        state, phase=Phase.FOUNDING, generation=state.generation + 1, initial_cluster="", address=""
     )
 
 

@@ -12,7 +12,9 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.ha.etcd_process import EtcdOptions
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import sync_folder, write_changed
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.files import sync_folder
+from edgekube.lib.filesystem.mirrored import read_mirrored, write_mirrored
 from edgekube.store.etcd.client import TlsFiles
 
 FIXED_SETTINGS = (
@@ -86,10 +88,10 @@ def load_state(paths: ServerPaths) -> MemberState | None:
         MembershipError: The file is damaged.
     """
     try:
-        return msgspec.json.decode(paths.member.read_bytes(), type=MemberState)
+        return msgspec.json.decode(read_mirrored(paths.member), type=MemberState)
     except FileNotFoundError:
         return None
-    except msgspec.DecodeError as error:
+    except (DamagedFile, msgspec.DecodeError) as error:
         raise MembershipError(
             f"{paths.member} is damaged: {error}. Delete {paths.root}, and join this server to the "
             "cluster again"
@@ -99,7 +101,7 @@ def load_state(paths: ServerPaths) -> MemberState | None:
 def save_state(paths: ServerPaths, state: MemberState, **changes: Any) -> MemberState:
     """Apply `changes` to the server's membership state, save it to disk, and return the result."""
     state = msgspec.structs.replace(state, **changes)
-    write_changed(paths.member, msgspec.json.encode(state))
+    write_mirrored(paths.member, msgspec.json.encode(state))
     return state
 
 

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.exceptions import InternalError, InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
@@ -296,6 +296,38 @@ def is_issued_by(certificate: bytes, authority: bytes) -> bool:
     except (ValueError, InvalidSignature):
         return False
     return True
+
+
+def is_intact_key(key: bytes) -> bool:
+    """Return whether `key` is an unchanged PEM private key that `new_key` generated.
+
+    The file holds both halves of the key, and loading it fails unless they match.
+    """
+    try:
+        private = serialization.load_pem_private_key(key, password=None)
+    except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):
+        return False
+    encoded = private.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    return encoded == key
+
+
+def is_intact_certificate(certificate: bytes, authority: bytes) -> bool:
+    """Return whether `certificate` is one unchanged PEM certificate that the CA `authority` signed."""
+    try:
+        return first_certificate(certificate) == certificate and is_issued_by(certificate, authority)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        return False
+
+
+def is_intact_pair(pair: KeyPair, authority: bytes) -> bool:
+    """Return whether a certificate from the CA `authority` and its key are unchanged and belong together."""
+    return (
+        is_intact_key(pair.key)
+        and is_intact_certificate(pair.certificate, authority)
+        and x509.load_pem_x509_certificate(pair.certificate).public_key() == _private(pair.key).public_key()
+    )
 
 
 def hosts_of(certificate: bytes) -> frozenset[str]:

@@ -18,6 +18,7 @@ from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER
 from edgekube.api.kinds.core_v1 import NODES, SERVICES
 from edgekube.api.kinds.networking_v1 import INGRESSES
 from edgekube.client import kubeconfig
+from edgekube.client.errors import KubeconfigError
 from edgekube.client.https import HttpsTransport
 from edgekube.client.typed import Client
 from edgekube.control.events import EventBroadcaster
@@ -55,14 +56,21 @@ async def _serve(access: kubeconfig.ClientConfig, address: str, *, server_addres
         group.create_task(publisher.run(), name="publisher")
 
 
+def _is_ready(file: Path) -> bool:
+    # Until the server is ready, the kubeconfig may be missing, damaged or name the port of an earlier start.
+    try:
+        return Api(kubeconfig.load((file,))).ready()
+    except (KubeconfigError, ValueError):
+        return False
+
+
 def main() -> None:
     """Wait for the API server, then publish ports until the process is terminated."""
     kubeconfig_name, address, server_address = sys.argv[1:]
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname).1s %(name)s: %(message)s")
     open_files.raise_limit()
     file = Path(kubeconfig_name)
-    # Until the server is ready, the kubeconfig may be missing or name the port of the previous start.
-    wait_for(lambda: file.exists() and Api(kubeconfig.load((file,))).ready(), "the API server is ready")
+    wait_for(lambda: _is_ready(file), "the API server is ready")
     asyncio.run(_serve(kubeconfig.load((file,)), address, server_address=server_address))
 
 

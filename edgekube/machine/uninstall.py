@@ -13,6 +13,7 @@ from edgekube.config import saved_options
 from edgekube.config.options import AgentOptions, UpOptions
 from edgekube.config.paths import NODE_RUN, RUN, AgentPaths, ServerPaths
 from edgekube.joining import status as join_status
+from edgekube.lib.filesystem.mirrored import COPIES
 from edgekube.lib.filesystem.mounts import unmount_below
 from edgekube.machine import installation, sandbox, user_kubeconfig
 from edgekube.node.shutdown import MARKER
@@ -23,7 +24,7 @@ from edgekube.provision.steps import Action, ProvisionError, Step, output_of
 
 PURGED = ".purged"
 """The package's postrm script creates this file in the data directory when it deletes the settings."""
-DATA_ENTRIES = (SERVER, AGENT, "logs", PURGED, saved_options.FILE, Path(REBOOT_NOTE).name)
+DATA_ENTRIES = (SERVER, AGENT, "logs", PURGED, saved_options.FILE, COPIES, Path(REBOOT_NOTE).name)
 """The entries of the data directory that belong to edgekube.
 
 Only these are deleted, because the directory can be a disk that also holds other files.

@@ -10,7 +10,6 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from datetime import datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl
@@ -50,8 +49,7 @@ def up(options: UpOptions, report: ProgressReporter) -> None:
     paths = ServerPaths(options.data_dir / "server")
     if check_start(options) is None:
         if stored_name(paths):
-            since = datetime.fromtimestamp(paths.name.stat().st_mtime).astimezone()
-            report(f"resuming cluster {options.name} of {since:%Y-%m-%d %H:%M} in {options.data_dir}")
+            report(f"resuming cluster {options.name} in {options.data_dir}")
         else:
             report(f"creating cluster {options.name} in {options.data_dir}")
         report("starting server and agent" + (" in a sandbox" if options.sandbox else ""))

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from edgekube.apiserver.aggregation.extension_server import tls_context
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.security import credentials
 
 log = logging.getLogger(__name__)
@@ -58,7 +59,7 @@ class CertificateRenewal:
         try:
             if not credentials.renew(self.options, self._paths, now) and not self._needs_retry:
                 return
-        except OSError as error:
+        except (OSError, DamagedFile) as error:
             log.warning("the server's certificates were not renewed, will retry: %s", error)
             self._needs_retry = True
             return

@@ -8,6 +8,8 @@ import logging
 import os
 import secrets
 import socket
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -15,13 +17,17 @@ from pathlib import Path
 from edgekube.board.preflight import EARLIEST_CLOCK
 from edgekube.broker.mosquitto import gateway_user
 from edgekube.client import kubeconfig
-from edgekube.config.cluster_name import claim_name
+from edgekube.config.cluster_name import check_name, claim_name, stored_name
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
-from edgekube.lib.filesystem.files import write_atomic, write_changed
+from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.mirrored import write_mirrored
 from edgekube.lib.net.hosts import url_host
+from edgekube.security import server_files
 from edgekube.security.join_tokens import InvalidToken, JoinToken
+from edgekube.security.secrets_encryption import encode_configuration, new_key
+from edgekube.store.encryption import KEY_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -70,32 +76,52 @@ class Credentials:
     node_token: JoinToken
 
 
-def prepare(options: ServerOptions, paths: ServerPaths) -> Credentials:
-    """Load or create all of the server's credentials, and write the administrator's kubeconfig.
+def prepare(options: ServerOptions, paths: ServerPaths, *, now: datetime | None = None) -> Credentials:
+    """Load the server's credentials, create those that do not exist, and write the kubeconfigs.
+
+    Call `edgekube.snapshots.recovery.recover_files` first. It ensures that an existing cluster lacks no key
+    that must not be created again.
+
+    Args:
+        options: The server options.
+        paths: The paths of the server's files.
+        now: The wall-clock time, or None for the current time.
 
     Raises:
         ClusterNameError: The data directory belongs to a cluster with a different name.
     """
+    check_name(options.cluster, paths)
+    now = now or datetime.now(UTC)
+    for name in server_files.AUTHORITIES:
+        if name != "peer" or options.is_replicated:
+            _create_authority(paths, name, now=now)
+    key = _read_or_create(paths, "tls/service-account.key", create=pki.new_key)
+    token = _read_or_create(paths, "admin-token", create=lambda: secrets.token_urlsafe(32).encode())
+    if not stored_name(paths):
+        _read_or_create(paths, server_files.SNAPSHOT_KEY, create=new_snapshot_key)
+        _read_or_create(paths, server_files.ENCRYPTION_CONFIG, create=lambda: encode_configuration(new_key()))
+    # The name is written last, so its presence proves that all keys were created.
     claim_name(options.cluster, paths)
-    now = datetime.now(UTC)
-    tls = paths.tls
-    authorities = _authorities(tls, now)
     renew(options, paths, now)
-    key = tls / "service-account.key"
-    if not key.exists():
-        write_atomic(key, pki.new_key())
-    if not paths.admin_token.exists():
-        write_atomic(paths.admin_token, secrets.token_urlsafe(32).encode())
-    return Credentials(
-        authorities,
-        key.read_bytes(),
-        paths.admin_token.read_text().strip(),
-        _node_token(paths, authorities.server),
-    )
+    authorities = _authorities(paths)
+    return Credentials(authorities, key, token.decode().strip(), _node_token(paths, authorities.server))
+
+
+def new_snapshot_key() -> bytes:
+    """Return the content of a new file for the key that encrypts snapshots."""
+    return f"{secrets.token_hex(KEY_BYTES)}\n".encode()
+
+
+def _read_or_create(paths: ServerPaths, name: str, *, create: Callable[[], bytes]) -> bytes:
+    try:
+        return server_files.read_file(paths.root, name)
+    except FileNotFoundError:
+        server_files.write_file(paths.root, name, data := create())
+        return data
 
 
 def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
-    """Issue the certificates that are missing or due for renewal, and update the kubeconfigs.
+    """Issue the certificates that are missing, damaged or due for renewal, and update the kubeconfigs.
 
     Args:
         options: The server options, which determine the host names and addresses in the certificates.
@@ -104,9 +130,13 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
 
     Returns:
         True if at least one certificate was issued.
+
+    Raises:
+        DamagedFile: A CA and its second copy are both damaged.
+        OSError: A CA is missing, or a file cannot be written.
     """
     tls = paths.tls
-    authorities = _authorities(tls, now)
+    authorities = _authorities(paths)
     api = pki.Subject(name="kube-apiserver", hosts=_api_hosts(options))
     broker = pki.Subject(
         name="broker", hosts=("127.0.0.1", "localhost", options.advertise, *_shared_hosts(options))
@@ -124,7 +154,7 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
         ("admin", authorities.client, ADMIN),
         ("front-proxy-client", authorities.front_proxy, FRONT_PROXY),
         *(
-            _multi_server_leaves(options, _authority(tls, "peer-ca", now), broker=authorities.broker)
+            _multi_server_leaves(options, _authority(paths, "peer"), broker=authorities.broker)
             if options.is_replicated
             else ()
         ),
@@ -206,26 +236,31 @@ def _data_files(paths: ServerPaths) -> list[Path]:
     return [file for file in files if file.exists()]
 
 
-def _authorities(tls: Path, now: datetime) -> Authorities:
-    """Load the CAs, and create any that are missing."""
+def _authorities(paths: ServerPaths) -> Authorities:
     return Authorities(
-        server=_authority(tls, "server-ca", now),
-        client=_authority(tls, "client-ca", now),
-        broker=_authority(tls, "broker-ca", now),
-        front_proxy=_authority(tls, "front-proxy-ca", now),
+        server=_authority(paths, "server"),
+        client=_authority(paths, "client"),
+        broker=_authority(paths, "broker"),
+        front_proxy=_authority(paths, "front-proxy"),
     )
 
 
-def _authority(tls: Path, stem: str, now: datetime) -> pki.KeyPair:
-    certificate = tls / f"{stem}.crt"
-    key = tls / f"{stem}.key"
+def _authority(paths: ServerPaths, name: str) -> pki.KeyPair:
+    return pki.KeyPair(
+        server_files.read_file(paths.root, f"tls/{name}-ca.crt"),
+        server_files.read_file(paths.root, f"tls/{name}-ca.key"),
+    )
+
+
+def _create_authority(paths: ServerPaths, name: str, *, now: datetime) -> None:
+    """Create a CA unless it exists."""
     try:
-        return pki.KeyPair.load(certificate, key)
+        _authority(paths, name)
     except FileNotFoundError:
         # The clock may be wrong at the first start, so the CA is valid from a fixed date in the past.
-        authority = pki.new_authority(f"edgekube-{stem}", max(now, CA_NOT_BEFORE), begin=CA_NOT_BEFORE)
-        authority.save(certificate, key)
-        return authority
+        authority = pki.new_authority(f"edgekube-{name}-ca", max(now, CA_NOT_BEFORE), begin=CA_NOT_BEFORE)
+        server_files.write_file(paths.root, f"tls/{name}-ca.key", authority.key)
+        server_files.write_file(paths.root, f"tls/{name}-ca.crt", authority.certificate)
 
 
 def _ensure_leaf(
@@ -233,20 +268,19 @@ def _ensure_leaf(
 ) -> bool:
     """Issue `<stem>.crt` and `<stem>.key` unless usable ones exist. Return True if they were issued.
 
-    An existing certificate is usable if `authority` signed it, it covers all hosts, and more than half of its
-    lifetime is left. Its notBefore time must also be no later than that of the CA certificate. If `now` is
-    None, the time is unknown and the remaining lifetime is ignored.
+    An existing certificate is usable if it and its key are intact, `authority` signed it, it covers all
+    hosts, and more than half of its lifetime is left. Its notBefore time must also be no later than that of
+    the CA certificate. If `now` is None, the time is unknown and the remaining lifetime is ignored.
     """
     certificate = tls / f"{stem}.crt"
     key = tls / f"{stem}.key"
-    if certificate.exists() and key.exists():
-        old = certificate.read_bytes()
-        fresh = now is None or pki.not_after(old) - now > pki.LEAF_LIFETIME / 2
-        begun = pki.not_before(old) <= pki.not_before(authority.certificate)
+    with suppress(OSError):
+        pair = pki.KeyPair.load(certificate, key)
+        old = pair.certificate
         if (
-            fresh
-            and begun
-            and pki.is_issued_by(old, authority.certificate)
+            pki.is_intact_pair(pair, authority.certificate)
+            and (now is None or pki.not_after(old) - now > pki.LEAF_LIFETIME / 2)
+            and pki.not_before(old) <= pki.not_before(authority.certificate)
             and pki.hosts_of(old) >= set(subject.hosts)
         ):
             return False
@@ -282,5 +316,5 @@ def _node_token(paths: ServerPaths, authority: pki.KeyPair) -> JoinToken:
 def renew_node_token(paths: ServerPaths, authority: pki.KeyPair) -> JoinToken:
     """Create a new join token for nodes, write it to the token file and return it."""
     token = JoinToken.new(pki.fingerprint(authority.certificate))
-    write_atomic(paths.node_token, f"{token}\n".encode())
+    write_mirrored(paths.node_token, f"{token}\n".encode())
     return token

@@ -19,7 +19,7 @@ from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.resource import Object, Resource, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.mirrored import remove_mirrored, write_mirrored
 
 log = logging.getLogger(__name__)
 
@@ -69,9 +69,9 @@ class Revocations(Generic[T]):
             OSError: The list of names cannot be written.
         """
         if names:
-            write_atomic(self._pending_file, "\n".join(names).encode())
+            write_mirrored(self._pending_file, "\n".join(names).encode())
         else:
-            self._pending_file.unlink(missing_ok=True)
+            remove_mirrored(self._pending_file)
 
     async def delete_restored(self, client: Client) -> list[T]:
         """Delete the revoked Nodes or join tokens that restoring a snapshot brought back.
@@ -82,8 +82,8 @@ class Revocations(Generic[T]):
         if self.has_pending_revocations:
             names = set(self._pending_file.read_text().split())
             self._revoked |= self._credentials(obj for obj in objects if obj.metadata.name in names)
-            write_atomic(self._file, json.dumps(self._revoked).encode())
-            self._pending_file.unlink()
+            write_mirrored(self._file, json.dumps(self._revoked).encode())
+            remove_mirrored(self._pending_file)
         restored_uids = self._credentials(objects).keys() & self._revoked.keys()
         for obj in objects:
             if obj.metadata.uid in restored_uids:
@@ -106,7 +106,7 @@ class Revocations(Generic[T]):
         known = self._revoked | self._present
         revoked = {uid: name for uid, name in known.items() if uid not in present and name not in granted}
         if revoked != self._revoked:
-            write_atomic(self._file, json.dumps(revoked).encode())
+            write_mirrored(self._file, json.dumps(revoked).encode())
         self._present = present
         self._revoked = revoked
 

@@ -22,7 +22,9 @@ from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.cache.store_keys import prefix_of
-from edgekube.lib.filesystem.files import erase, erase_leftovers, write_atomic, write_erasing
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.files import erase, erase_leftovers
+from edgekube.lib.filesystem.mirrored import copy_of, read_mirrored, write_mirrored
 from edgekube.store.base import Store, StoreError, StoreUnavailable
 from edgekube.store.encryption import KEY_BYTES, EncryptedStore, ValueCipher
 
@@ -70,12 +72,19 @@ def load_keys(path: Path) -> Keys:
         StoreError: The file is not an EncryptionConfiguration with aesgcm keys.
     """
     try:
-        (resource,) = msgspec.json.decode(path.read_bytes(), type=_Configuration).resources
+        return decode_configuration(read_mirrored(path, decode_configuration))
+    except DamagedFile as error:
+        raise StoreError(f"{path}: not an EncryptionConfiguration with aesgcm keys") from error
+
+
+def decode_configuration(data: bytes) -> Keys:
+    """Return the keys in an EncryptionConfiguration. Raise ValueError if it is invalid."""
+    try:
+        (resource,) = msgspec.json.decode(data, type=_Configuration).resources
         provider = resource.providers[0].aesgcm
-        assert provider is not None
-        return {key.name: base64.b64decode(key.secret) for key in provider.keys}
-    except (msgspec.DecodeError, ValueError, IndexError, AssertionError) as error:
-        raise StoreError(f"{path}: not an EncryptionConfiguration with aesgcm keys: {error}") from error
+    except (msgspec.DecodeError, IndexError) as error:
+        raise ValueError(str(error)) from error
+    return {key.name: base64.b64decode(key.secret) for key in provider.keys} if provider else {}
 
 
 def encode_configuration(keys: Mapping[str, bytes]) -> bytes:
@@ -112,8 +121,9 @@ class SecretsEncryption:
         self._pre_restore_state = pre_restore_state
         self._rotating = asyncio.Lock()
         if not config.exists():
-            write_atomic(config, encode_configuration(new_key()))
+            write_mirrored(config, encode_configuration(new_key()))
         erase_leftovers(config.parent)
+        erase_leftovers(copy_of(config).parent)
         self._keys = load_keys(config)
         self.store = EncryptedStore(store, ValueCipher(self._keys), (prefix_of(SECRETS),))
 
@@ -170,7 +180,7 @@ class SecretsEncryption:
             return count
 
     async def _save_keys(self, keys: Keys) -> None:
-        await asyncio.to_thread(write_erasing, self._config, encode_configuration(keys))
+        await asyncio.to_thread(write_mirrored, self._config, encode_configuration(keys), erase=True)
         self._keys = keys
         self.store.cipher = ValueCipher(keys)
 

@@ -8,7 +8,6 @@ restored. To restore a snapshot on another machine, that machine needs the snaps
 """
 
 import asyncio
-import secrets
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,9 +16,10 @@ import msgspec
 
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.base.user import User
-from edgekube.lib.filesystem.files import write_atomic
-from edgekube.security.identity_files import read_identity_files
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.mirrored import read_mirrored
 from edgekube.security.secrets_encryption import SecretsEncryption, forbid_unless_admin
+from edgekube.security.server_files import read_identity_files
 from edgekube.store.base import StoreError
 from edgekube.store.encryption import KEY_BYTES, open_file, seal_file
 
@@ -39,17 +39,6 @@ class SnapshotContent(msgspec.Struct, frozen=True):
     files: dict[str, bytes] = {}
 
 
-def load_key(path: Path) -> bytes:
-    """Return the snapshot key from a file, and create the file first if it does not exist.
-
-    Raises:
-        StoreError: The file does not contain a valid key.
-    """
-    if not path.exists():
-        write_atomic(path, f"{secrets.token_hex(KEY_BYTES)}\n".encode())
-    return read_key(path)
-
-
 def read_key(path: Path) -> bytes:
     """Read the snapshot key from a file.
 
@@ -57,8 +46,8 @@ def read_key(path: Path) -> bytes:
         StoreError: The file is unreadable or does not contain a valid key.
     """
     try:
-        key = bytes.fromhex(path.read_text().strip())
-    except (ValueError, OSError) as error:
+        key = bytes.fromhex(read_mirrored(path).decode().strip())
+    except (ValueError, OSError, DamagedFile) as error:
         raise StoreError(f"{path}: cannot read the snapshot key: {error}") from error
     if len(key) != KEY_BYTES:
         raise StoreError(f"{path}: invalid snapshot key: it must have {2 * KEY_BYTES} hexadecimal digits")
@@ -81,7 +70,7 @@ class Snapshots:
 
     def __init__(self, encryption: SecretsEncryption, key: Path) -> None:
         self._encryption = encryption
-        self._key = load_key(key)
+        self._key_file = key
         self._root = key.parent
         self._lock = asyncio.Lock()
 
@@ -122,10 +111,14 @@ class Snapshots:
         Args:
             user: The authenticated user, or None for an anonymous request.
         """
-        return forbid_unless_admin(user) or (200, "text/plain", f"{self._key.hex()}\n".encode())
+        return forbid_unless_admin(user) or (
+            200,
+            "text/plain",
+            f"{read_key(self._key_file).hex()}\n".encode(),
+        )
 
     def _encrypt(self, path: Path) -> bytes:
         content = SnapshotContent(
             dict(self._encryption.keys), path.read_bytes(), read_identity_files(self._root)
         )
-        return MAGIC + seal_file(self._key, msgspec.msgpack.encode(content), PURPOSE)
+        return MAGIC + seal_file(read_key(self._key_file), msgspec.msgpack.encode(content), PURPOSE)

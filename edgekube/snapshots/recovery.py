@@ -1,15 +1,97 @@
-"""Find the snapshot from which a damaged server can recover, and describe how to restore it."""
+"""Recover a server from damaged files, and describe how to restore a snapshot if its store is damaged."""
 
 import shlex
 from contextlib import suppress
 
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.mirrored import read_mirrored
-from edgekube.lib.problems import Problem
+from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
+from edgekube.lib.problems import Problem, ProblemError, Problems
+from edgekube.security import server_files
+from edgekube.security.secrets_encryption import encode_configuration
 from edgekube.snapshots.archive import SnapshotContent, read_key
 from edgekube.snapshots.folder import SavedSnapshot, read_verified, saved_snapshots
+from edgekube.snapshots.restore import complete_restore
 from edgekube.store.base import StoreError
+
+REPLACEABLE_FILES = {
+    "admin-token": "It was replaced by a new token",
+    "node-token": "It was replaced by a new token",
+    **dict.fromkeys(
+        server_files.REVOCATION_FILES,
+        "Restoring an older snapshot can now bring back nodes and join tokens that were removed",
+    ),
+}
+"""The files without which the server can start, with the consequence of losing each one."""
+
+
+def recover_files(paths: ServerPaths, problems: Problems) -> None:
+    """Complete an interrupted restore, and repair the server's files. Call this before the server starts.
+
+    A file is repaired from its second copy. If a key has lost both copies, it is taken from the newest intact
+    snapshot, which leaves the store unchanged.
+
+    Raises:
+        ProblemError: The cluster has data, and one of its keys cannot be recovered.
+        OSError, StoreError: A file cannot be written.
+    """
+    try:
+        if complete_restore(paths):
+            problems.repaired("RestoreCompleted", "completed a snapshot restore that had been interrupted")
+    except DamagedFile as error:
+        message = f"an interrupted snapshot restore cannot be completed, because {error}"
+        raise ProblemError(restore_problem(paths, message, reason="RestoreInterrupted")) from error
+    damaged = server_files.repair_files(paths.root, server_files.FILES, problems=problems)
+    for name in REPLACEABLE_FILES.keys() & damaged:
+        remove_mirrored(paths.root / name)
+        problems.repaired(
+            "FileLost", f"{paths.root / name} and its second copy were damaged. {REPLACEABLE_FILES[name]}"
+        )
+    if lost := [
+        name for name in _required_files(paths) if name in damaged or not (paths.root / name).exists()
+    ]:
+        _recover_from_snapshot(paths, lost, problems=problems)
+
+
+def _required_files(paths: ServerPaths) -> list[str]:
+    """Return the names of the files that must not be created again. A new cluster has none."""
+    has_etcd = (paths.etcd / "member").exists()
+    traces = (paths.name, copy_of(paths.name), paths.store)
+    if not (has_etcd or any(path.exists() for path in traces) or saved_snapshots(paths.snapshots)):
+        return []
+    names = (*server_files.IDENTITY_FILES, server_files.ENCRYPTION_CONFIG)
+    return [name for name in names if has_etcd or "peer-ca" not in name]
+
+
+def _recover_from_snapshot(paths: ServerPaths, names: list[str], *, problems: Problems) -> None:
+    newest = newest_intact(paths)
+    files = {}
+    if newest is not None:
+        _, content = newest
+        files = content.files | {server_files.ENCRYPTION_CONFIG: encode_configuration(content.keys)}
+    if newest is None or not set(names) <= files.keys():
+        lost = ", ".join(name for name in names if name not in files)
+        raise ProblemError(
+            Problem(
+                reason="KeyLost",
+                message=(
+                    f"these files in {paths.root} are missing or damaged, and so are their second copies: "
+                    f"{lost}. No intact snapshot contains them, and new ones would not work with the "
+                    "cluster's nodes and data"
+                ),
+                remedy=(
+                    "Copy the files from another server of this cluster or from a backup. If you saved a "
+                    f"snapshot elsewhere, copy it to {paths.snapshots}/snapshot-0-19700101T000000Z and its "
+                    f"key to {paths.snapshot_key}. The server then takes only the lost files from it."
+                ),
+            )
+        )
+    snapshot, _ = newest
+    for name in names:
+        server_files.write_file(paths.root, name, files[name])
+        problems.repaired(
+            "FileRepaired", f"{paths.root / name} and its second copy were recovered from {snapshot.path}"
+        )
 
 
 def restore_problem(paths: ServerPaths, message: str, *, reason: str = "StoreDamaged") -> Problem:
@@ -57,10 +139,10 @@ def newest_intact(paths: ServerPaths) -> tuple[SavedSnapshot, SnapshotContent] |
     except StoreError:
         return None
     # After `snapshot restore --force`, the directory also holds snapshots of the previous cluster.
+    name = "tls/server-ca.crt"
     authority = None
     with suppress(OSError, DamagedFile):
-        authority = read_mirrored(paths.api_authority)
-    name = paths.api_authority.relative_to(paths.root).as_posix()
+        authority = server_files.read_file(paths.root, name)
     for snapshot in reversed(saved_snapshots(paths.snapshots)):
         content = read_verified(snapshot.path, key)
         if content is not None and authority in {None, content.files.get(name)}:

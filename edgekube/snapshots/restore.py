@@ -1,7 +1,14 @@
-"""Restore a snapshot on a stopped server, and keep the previous state so that the restore can be undone."""
+"""Restore a snapshot on a stopped server, and keep the previous state so that the restore can be undone.
+
+A restore changes several files, and a power cut can interrupt it anywhere. It therefore first writes
+everything that it needs into one file, the journal. Before that write, the server has its old state. After
+it, the server completes the restore when it starts.
+
+The journal is named `restore.planned` while the old state is untouched, and `restore.started` from then on.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -13,10 +20,19 @@ from edgekube.api.resource import Key
 from edgekube.apiserver.cache.store_keys import path_of, prefix_of
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import private_folder, write_atomic
-from edgekube.security.identity_files import read_identity_files, write_identity_files
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked, write_checked
+from edgekube.lib.filesystem.files import (
+    ERASING_SUFFIX,
+    erase_leftovers,
+    private_folder,
+    sync_folder,
+    write_atomic,
+)
+from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.security import server_files
 from edgekube.security.revocations import removed_boards, spent_tokens
 from edgekube.security.secrets_encryption import encode_configuration, load_keys
+from edgekube.security.server_files import read_identity_files, write_identity_files
 from edgekube.snapshots.archive import MAGIC, open_snapshot, read_key
 from edgekube.store.base import StoreError
 from edgekube.store.open import restore
@@ -25,6 +41,8 @@ from edgekube.store.sqlite.database_file import check_unused
 
 KUBE_SYSTEM_KEY = path_of(NAMESPACES, Key("", "kube-system"))
 PRE_RESTORE_IDENTITY_DIR = "identity.before-restore"
+PLANNED_JOURNAL = "restore.planned"
+STARTED_JOURNAL = "restore.started"
 
 
 class RestoreError(EdgekubeError):
@@ -110,16 +128,6 @@ def is_new_machine(paths: ServerPaths, snapshot: OpenedSnapshot) -> bool:
     return not (is_same_cluster and has_run)
 
 
-def revoke(paths: ServerPaths, revoked: Admitted) -> None:
-    """Make the server delete these Nodes and tokens at its next start, before it serves requests.
-
-    Raises:
-        OSError: The list of revocations cannot be written.
-    """
-    removed_boards(paths.broker).revoke_at_next_start(revoked.boards)
-    spent_tokens(paths.broker).revoke_at_next_start(revoked.tokens)
-
-
 def pre_restore_file(paths: ServerPaths) -> Path:
     """Return the path of the copy of the store from before the last restore."""
     return paths.store.with_name(f"{paths.store.name}.before-restore")
@@ -184,7 +192,7 @@ def decrypt_snapshot(
         yield OpenedSnapshot(file)
         return
     key_file = key_file or paths.snapshot_key
-    if not key_file.exists():
+    if not (key_file.exists() or copy_of(key_file).exists()):
         raise RestoreError(
             f"{file} is encrypted, and {key_file} does not exist. Use --key-file FILE with the "
             "key that `edgekube snapshot key` printed on the old server"
@@ -203,25 +211,107 @@ def decrypt_snapshot(
         state.unlink(missing_ok=True)
 
 
+@contextmanager
+def empty_snapshot(paths: ServerPaths) -> Iterator[OpenedSnapshot]:
+    """Yield a snapshot that contains no objects. Restoring it keeps the cluster's CAs and keys."""
+    private_folder(paths.root)
+    state = paths.root / "snapshot.opened"
+    backup.write_new(state, (), 0)
+    try:
+        yield OpenedSnapshot(state)
+    finally:
+        state.unlink(missing_ok=True)
+
+
 def _starts_with(file: Path, magic: bytes) -> bool:
     with file.open("rb") as content:
         return content.read(len(magic)) == magic
 
 
-def restore_snapshot(paths: ServerPaths, snapshot: OpenedSnapshot) -> None:
+class _Journal(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that is needed to complete a restore. `files` holds the files to write, by name."""
+
+    state: bytes
+    files: dict[str, bytes]
+    revoked: Admitted
+
+
+def restore_snapshot(
+    paths: ServerPaths, snapshot: OpenedSnapshot, *, revoked: Admitted, member: bytes = b""
+) -> None:
     """Replace the server's state with a snapshot, and keep a copy of the previous state.
 
-    The keys that encrypt the snapshot's Secrets are first added to the server's keys. At its next start, the
-    server re-encrypts all Secrets with its own key.
+    The keys that encrypt the snapshot's Secrets are added to the server's keys. At its next start, the server
+    re-encrypts all Secrets with its own key.
+
+    Args:
+        paths: The paths of the server's files.
+        snapshot: The snapshot to restore.
+        revoked: The Nodes and tokens that the server deletes at its next start, before it serves requests.
+        member: The new content of the etcd membership file, or b"" for a server without etcd.
 
     Raises:
-        StoreError: The store cannot be replaced. The previous state is then unchanged.
+        StoreError, OSError: The restore failed. If it had begun, the server completes it at its next start.
     """
-    known = load_keys(paths.encryption_config) if paths.encryption_config.exists() else {}
-    if snapshot.keys.keys() - known.keys():
-        write_atomic(paths.encryption_config, encode_configuration({**known, **snapshot.keys}))
-    if snapshot.key and not paths.snapshot_key.exists():
-        write_atomic(paths.snapshot_key, f"{snapshot.key.hex()}\n".encode())
-    restore(f"sqlite:///{paths.store}", snapshot.state, keep=pre_restore_file(paths))
-    write_identity_files(paths.root / PRE_RESTORE_IDENTITY_DIR, read_identity_files(paths.root))
-    write_identity_files(paths.root, snapshot.files)
+    check_unused(paths.store)
+    identity_of(snapshot.state)  # A journal with an unreadable store could never be completed.
+    files = {name: data for name, data in snapshot.files.items() if name in server_files.IDENTITY_FILES}
+    known = {}
+    with suppress(FileNotFoundError, StoreError):
+        known = load_keys(paths.encryption_config)
+    if snapshot.keys:
+        files[server_files.ENCRYPTION_CONFIG] = encode_configuration({**known, **snapshot.keys})
+    if snapshot.key and not _has_snapshot_key(paths):
+        files[server_files.SNAPSHOT_KEY] = f"{snapshot.key.hex()}\n".encode()
+    if member:
+        files[paths.member.name] = member
+    journal = _Journal(state=snapshot.state.read_bytes(), files=files, revoked=revoked)
+    write_checked(paths.root / PLANNED_JOURNAL, msgspec.msgpack.encode(journal))
+    complete_restore(paths)
+
+
+def _has_snapshot_key(paths: ServerPaths) -> bool:
+    try:
+        server_files.read_file(paths.root, server_files.SNAPSHOT_KEY)
+    except (FileNotFoundError, DamagedFile):
+        return False
+    return True
+
+
+def complete_restore(paths: ServerPaths) -> bool:
+    """Perform the remaining steps of a restore, and return False if no restore was in progress.
+
+    Every step can be repeated.
+
+    Raises:
+        DamagedFile: The journal is damaged.
+        StoreError, OSError: A step failed.
+    """
+    planned = paths.root / PLANNED_JOURNAL
+    started = paths.root / STARTED_JOURNAL
+    previous = pre_restore_file(paths)
+    if planned.exists():
+        read_checked(planned)
+        previous.unlink(missing_ok=True)
+        write_identity_files(paths.root / PRE_RESTORE_IDENTITY_DIR, read_identity_files(paths.root))
+        sync_folder(paths.root)
+        planned.replace(started)
+        sync_folder(paths.root)
+    if not started.exists():
+        return False
+    journal = msgspec.msgpack.decode(read_checked(started), type=_Journal)
+    state = paths.root / "restore.db"
+    write_atomic(state, journal.state)
+    # If an interrupted attempt has already kept the previous store, the current store may be the new one.
+    keep = paths.root / "restore.db.replaced" if previous.exists() else previous
+    restore(f"sqlite:///{paths.store}", state, keep=keep)
+    for name, data in journal.files.items():
+        server_files.write_file(paths.root, name, data)
+    removed_boards(paths.broker).revoke_at_next_start(journal.revoked.boards)
+    spent_tokens(paths.broker).revoke_at_next_start(journal.revoked.tokens)
+    for file in (*paths.root.glob("restore.db*"), *paths.root.glob(".restore.*")):
+        file.unlink()
+    started.replace(started.with_name(started.name + ERASING_SUFFIX))
+    sync_folder(paths.root)
+    erase_leftovers(paths.root)
+    return True

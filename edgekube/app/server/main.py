@@ -18,7 +18,9 @@ from edgekube.provision.service_notify import ServiceNotifier, is_listening
 from edgekube.security import credentials
 from edgekube.security.credentials import Credentials
 from edgekube.security.secrets_encryption import SecretsEncryption
+from edgekube.snapshots.recovery import recover_files
 from edgekube.snapshots.restore import pre_restore_file
+from edgekube.snapshots.server_lock import exclusive_use
 from edgekube.store.base import StoreError
 from edgekube.store.open import open_store
 from edgekube.transport.mqtt import open_transport
@@ -52,8 +54,14 @@ async def _run_until_signal(
 
 
 async def serve(options: ServerOptions, problems: Problems) -> None:
-    """Open the store, create all server components and run them until canceled."""
+    """Repair the server's files, open the store, and run all server components until canceled."""
     paths = ServerPaths(options.data_dir)
+    with exclusive_use(paths):
+        recover_files(paths, problems)
+        await _serve(options, paths, problems=problems)
+
+
+async def _serve(options: ServerOptions, paths: ServerPaths, *, problems: Problems) -> None:
     if options.cloud:
         open_cloud(options.cloud)  # Reject an invalid URL now, not only when this server becomes the leader.
     if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):

@@ -1,6 +1,6 @@
 """Implement `edgekube snapshot`, which saves and restores the cluster's state.
 
-A snapshot is saved from a running cluster and restored into a stopped server.
+A snapshot is saved from a running cluster. A restore needs a stopped server, and can stop and start it.
 """
 
 import argparse
@@ -12,18 +12,19 @@ from edgekube.cli.machine.lab import LABS
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import kubeconfig_files, local_kubeconfig, open_server_session
-from edgekube.config.paths import RUN, SCHEDULED_SNAPSHOTS_PATH, SNAPSHOT_KEY_PATH, SNAPSHOT_PATH
+from edgekube.config.paths import RUN, SCHEDULED_SNAPSHOTS_PATH, SNAPSHOT_KEY_PATH, SNAPSHOT_PATH, ServerPaths
 
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments to `parser`."""
     parser.add_argument(
         "action",
-        choices=("save", "restore", "undo", "key", "ls", "prune"),
+        choices=("save", "restore", "undo", "key", "new-key", "ls", "prune"),
         help=(
-            "'save' writes a snapshot to a file. 'restore' loads a file into a stopped server. "
-            "'undo' reverts the last restore. 'key' prints the snapshot encryption key. 'ls' and "
-            "'prune' list and delete the scheduled snapshots of the server that you are connected to"
+            "'save' writes a snapshot to a file. 'restore' replaces the cluster's state with a snapshot. "
+            "'undo' reverts the last restore. 'key' prints the snapshot encryption key, and 'new-key' "
+            "replaces a lost key. 'ls' and 'prune' list and delete the scheduled snapshots of the server "
+            "that you are connected to"
         ),
     )
     parser.add_argument(
@@ -40,9 +41,19 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=Path,
         metavar="DIR",
         help=(
-            "with restore and undo: the stopped cluster's data directory (default: the cluster of "
+            "with restore, undo and new-key: the cluster's data directory (default: the cluster of "
             "the current kubeconfig, or the only cluster on this machine)"
         ),
+    )
+    parser.add_argument(
+        "--restart",
+        action="store_true",
+        help="with restore and undo: stop the server first if it is running, and start it afterward",
+    )
+    parser.add_argument(
+        "--empty",
+        action="store_true",
+        help="with restore and no file: replace the cluster's state with an empty one, and keep its keys",
     )
     parser.add_argument(
         "--key-file",
@@ -98,7 +109,11 @@ def run(options: argparse.Namespace) -> int:
         return _scheduled(options)
     if options.action == "undo":
         return _undo(options)
-    if options.file is None:
+    if options.action == "new-key":
+        return _new_key(options)
+    if options.empty and (options.action != "restore" or options.file is not None):
+        raise UsageError("--empty replaces the file in: edgekube snapshot restore FILE")
+    if options.file is None and not options.empty:
         raise UsageError(f"specify the file: edgekube snapshot {options.action} FILE")
     return _save(options) if options.action == "save" else _restore(options)
 
@@ -139,17 +154,37 @@ def _save(options: argparse.Namespace) -> int:
     return 0
 
 
+def _new_key(options: argparse.Namespace) -> int:
+    from edgekube.lib.filesystem.checked import DamagedFile  # noqa: PLC0415
+    from edgekube.security import credentials, server_files  # noqa: PLC0415 - needs Linux
+
+    root = server_directory(options.data_dir, options.kubeconfig)
+    try:
+        server_files.read_file(root, server_files.SNAPSHOT_KEY)
+    except (FileNotFoundError, DamagedFile):
+        server_files.write_file(root, server_files.SNAPSHOT_KEY, credentials.new_snapshot_key())
+        print("created a new snapshot key. Store the output of `edgekube snapshot key` in a separate place.")
+        return 0
+    raise UsageError(f"the snapshot key in {root} is not lost, and existing snapshots need it")
+
+
 def _restore(options: argparse.Namespace) -> int:
-    from edgekube.config.paths import ServerPaths  # noqa: PLC0415
     from edgekube.ha import migration  # noqa: PLC0415
     from edgekube.snapshots import restore  # noqa: PLC0415 - needs Linux
+    from edgekube.snapshots.server_lock import exclusive_use  # noqa: PLC0415
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
+    source = options.file or "an empty state"
     with (
-        restore.decrypt_snapshot(paths, options.file, options.key_file) as snapshot,
-        migration.restoring(paths),
+        (
+            restore.empty_snapshot(paths)
+            if options.empty
+            else restore.decrypt_snapshot(paths, options.file, options.key_file)
+        ) as snapshot,
+        exclusive_use(paths, stop_server=options.restart),
     ):
-        replaced = restore.check(paths, snapshot.state, force=options.force)
+        member = migration.prepare_restore(paths)
+        replaced = restore.check(paths, snapshot.state, force=options.force or options.empty)
         admitted = restore.admitted_by(snapshot)
         is_new = restore.is_new_machine(paths, snapshot)
         if unknown := set(options.remove_board).difference(admitted.boards):
@@ -159,12 +194,11 @@ def _restore(options: argparse.Namespace) -> int:
             )
         if paths.store.exists():
             print(
-                f"replacing the state of the cluster in {paths.root} ({replaced}) with {options.file}",
-                flush=True,
+                f"replacing the state of the cluster in {paths.root} ({replaced}) with {source}", flush=True
             )
-        restore.restore_snapshot(paths, snapshot)
         tokens = admitted.tokens if is_new and not options.keep_tokens else ()
-        restore.revoke(paths, restore.Admitted(options.remove_board, tokens))
+        revoked = restore.Admitted(options.remove_board, tokens)
+        restore.restore_snapshot(paths, snapshot, revoked=revoked, member=member)
     if tokens:
         print(
             "The snapshot's join tokens are revoked, because this machine cannot know which of "
@@ -176,35 +210,66 @@ def _restore(options: argparse.Namespace) -> int:
             "If one of these boards was removed from the cluster after the snapshot was saved, "
             "restore again with --remove-board NAME."
         )
-    print(f"restored {options.file} into {paths.root}. Now start the server.")
+    print(f"restored {source} into {paths.root}.")
     if paths.member.exists():
         print("Do not restore on any other server. The other servers copy their state from this one.")
     if restore.pre_restore_file(paths).exists():
         print(
             "To return to the previous state, run: "
-            f"{sudo_command_line('snapshot', 'undo', '--data-dir', str(paths.root))}"
+            f"{sudo_command_line('snapshot', 'undo', '--data-dir', str(paths.root), '--restart')}"
         )
-    return 0
+    return _start_server(paths) if options.restart else _ask_to_start_server()
 
 
 def _undo(options: argparse.Namespace) -> int:
-    from edgekube.config.paths import ServerPaths  # noqa: PLC0415
     from edgekube.ha import migration  # noqa: PLC0415
     from edgekube.snapshots import restore  # noqa: PLC0415 - needs Linux
+    from edgekube.snapshots.server_lock import exclusive_use  # noqa: PLC0415
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
-    backup = restore.pre_restore_file(paths)
-    if not backup.exists():
-        raise UsageError(f"{backup}: no such file. There is no restore to undo in {paths.root}")
-    print(
-        f"replacing the state of the cluster in {paths.root} with the state from before the last restore",
-        flush=True,
-    )
-    with migration.restoring(paths):
-        restore.restore_snapshot(paths, restore.pre_restore_snapshot(paths))
-        restore.revoke(paths, restore.Admitted())
-    print(f"the state from before the last restore is back in {paths.root}. Now start the server.")
+    with exclusive_use(paths, stop_server=options.restart):
+        restore.complete_restore(paths)
+        backup = restore.pre_restore_file(paths)
+        if not backup.exists():
+            raise UsageError(f"{backup}: no such file. There is no restore to undo in {paths.root}")
+        print(
+            f"replacing the state of the cluster in {paths.root} with the state from before the last restore",
+            flush=True,
+        )
+        member = migration.prepare_restore(paths)
+        snapshot = restore.pre_restore_snapshot(paths)
+        restore.restore_snapshot(paths, snapshot, revoked=restore.Admitted(), member=member)
+    print(f"the state from before the last restore is back in {paths.root}.")
+    return _start_server(paths) if options.restart else _ask_to_start_server()
+
+
+def _ask_to_start_server() -> int:
+    print("Now start the server.")
     return 0
+
+
+def _start_server(paths: ServerPaths) -> int:
+    """Start the server in the way in which it was last started, and wait for it."""
+    from edgekube.cli.machine import up  # noqa: PLC0415 - needs Linux
+    from edgekube.config import saved_options  # noqa: PLC0415
+    from edgekube.machine import installation  # noqa: PLC0415
+    from edgekube.provision import settings, systemd, units  # noqa: PLC0415
+
+    root = paths.root.resolve()
+    installed = settings.in_effect() if installation.is_installed() else settings.Settings()
+    if settings.SERVER in installed.services and (installed.data_dir / settings.SERVER).resolve() == root:
+        systemd.RestartUnit(units.unit_name(settings.SERVER)).apply()
+        print("The server is running again.")
+        return 0
+    data_dir = paths.root.absolute().parent
+    if root.name != settings.SERVER or not (data_dir / saved_options.FILE).exists():
+        print("Now start the server, unless a supervisor restarts it.")
+        return 0
+    saved = saved_options.load_options(data_dir)
+    flags = [f"--data-dir={data_dir}", *(f"--agent-flag={flag}" for flag in saved.agent_flags)]
+    parser = argparse.ArgumentParser()
+    up.add(parser)
+    return up.run(parser.parse_args([*flags, "--ingress" if saved.ingress else "--no-ingress"]))
 
 
 def server_directory(data_dir: Path | None, explicit: str) -> Path:
@@ -244,7 +309,6 @@ def _other_clusters() -> list[str]:
     that does not use the default data directory.
     """
     from edgekube.config.cluster_name import DEFAULT_NAME, stored_name  # noqa: PLC0415 - only needed here
-    from edgekube.config.paths import ServerPaths  # noqa: PLC0415
 
     default_cluster = stored_name(ServerPaths(local_kubeconfig().parent)) or DEFAULT_NAME
     running = [file.stem for file in RUN.glob("*.json") if file.stem != default_cluster]

@@ -17,6 +17,7 @@ from edgekube.ha.peer_service import PeerService
 from edgekube.ha.state import MembershipError, MemberState, Phase, load_state, save_state
 from edgekube.lib import pki
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.filesystem.mirrored import write_mirrored
 from edgekube.security import credentials
 from edgekube.security.join_tokens import JoinToken
 from tests.support.ports import free_port
@@ -67,8 +68,7 @@ async def running_peer(options, generation):
 async def test_server_restored_from_a_snapshot_joins_only_a_server_that_was_also_restored(
     options, member, generation, expected
 ):
-    with migration.restoring(member):
-        pass
+    write_mirrored(member.member, migration.prepare_restore(member))
     async with running_peer(options, generation):
         state = await _initial_state(options, member)
     assert (state.phase, state.peers) == expected

@@ -112,7 +112,7 @@ def test_certificates_issued_with_the_clock_ahead_are_valid_after_it_is_correcte
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
     for now in (NOW + AHEAD,) if first else (NOW, NOW + AHEAD):
-        credentials.renew(options, paths, now)
+        credentials.prepare(options, paths, now=now)
         assert all_certificates_valid(paths, now)
     assert all_certificates_valid(paths, NOW)
 
@@ -120,7 +120,7 @@ def test_certificates_issued_with_the_clock_ahead_are_valid_after_it_is_correcte
 def test_certificate_that_is_not_yet_valid_is_renewed(tmp_path):
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
-    credentials.renew(options, paths, NOW)
+    credentials.prepare(options, paths)
     later = pki.new_authority("x", NOW + AHEAD)
     authority = pki.KeyPair.load(paths.tls / "client-ca.crt", paths.tls / "client-ca.key")
     mixed = pki.KeyPair(later.certificate, authority.key)
@@ -134,7 +134,7 @@ def test_certificate_that_is_not_yet_valid_is_renewed(tmp_path):
 def test_implausible_clock_prevents_certificate_renewal_and_is_logged(tmp_path, caplog, off):
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
-    credentials.renew(options, paths, NOW)
+    credentials.prepare(options, paths)
     paths.store.touch()
     assert not credentials.renew(options, paths, NOW + off)
     assert f"the clock shows {NOW + off:%Y-%m-%d}" in caplog.text
@@ -147,6 +147,7 @@ def test_implausible_clock_prevents_certificate_renewal_and_is_logged(tmp_path, 
 def test_certificates_are_renewed_even_if_the_datastore_has_no_writes_for_a_year(tmp_path):
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
+    credentials.prepare(options, paths)
     paths.store.touch()
     for days in range(0, AHEAD.days, 50):
         credentials.renew(options, paths, NOW + timedelta(days=days))
@@ -156,7 +157,7 @@ def test_certificates_are_renewed_even_if_the_datastore_has_no_writes_for_a_year
 def test_failed_write_postpones_certificate_renewal_without_stopping_the_server(tmp_path, caplog):
     paths = ServerPaths(tmp_path)
     options = ServerOptions(data_dir=tmp_path)
-    credentials.renew(options, paths, NOW)
+    credentials.prepare(options, paths)
     reloads = []
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     renewal = CertificateRenewal(options, paths, context, lambda: reloads.append(None))

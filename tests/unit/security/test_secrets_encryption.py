@@ -11,6 +11,7 @@ from edgekube.cli.main import run
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
+from edgekube.lib.filesystem.mirrored import remove_mirrored, write_mirrored
 from edgekube.security import credentials
 from edgekube.security.secrets_encryption import SecretsEncryption, encode_configuration, load_keys, new_key
 from edgekube.snapshots import restore
@@ -23,6 +24,7 @@ ADMIN = User("admin", ("system:masters",))
 
 
 def open_encryption(paths):
+    credentials.prepare(ServerOptions(), paths)
     store = SqliteStore(paths.store)
     return SecretsEncryption(
         store, paths.encryption_config, pre_restore_state=restore.pre_restore_file(paths)
@@ -61,7 +63,7 @@ async def test_encryption_key_rotation_interrupted_by_a_power_cut_is_completed(p
     await encryption.store.put(SECRET, b"value", expected=0)
     await encryption.store.close()
     keys = new_key() | load_keys(paths.encryption_config)
-    paths.encryption_config.write_bytes(encode_configuration(keys))
+    write_mirrored(paths.encryption_config, encode_configuration(keys))
     again = open_encryption(paths)
     assert (await again.store.get(SECRET)).value == b"value"
     await again._finish_rotation()
@@ -130,7 +132,7 @@ async def test_missing_encryption_keys_are_reported_when_encrypted_secrets_exist
     await encryption.check()
     await encryption.store.put(SECRET, b"value", expected=0)
     await encryption.store.close()
-    paths.encryption_config.unlink()
+    remove_mirrored(paths.encryption_config)
     again = open_encryption(paths)
     with pytest.raises(StoreError, match=r"is missing. Put the original .*encryption-config.json"):
         await again.check()

@@ -1,37 +1,129 @@
-"""Tests the remedy for a damaged store."""
+"""Tests that a server recovers from damaged files, and the remedy for a damaged store."""
 
 import shlex
+import shutil
+import ssl
 
 import pytest
 
-from edgekube.config.options import ServerOptions
+from edgekube.cli.main import run
+from edgekube.config import cluster_name, saved_options
+from edgekube.config.options import ServerOptions, UpOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.security import credentials
-from edgekube.security.secrets_encryption import SecretsEncryption
+from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.problems import ProblemError, Problems
+from edgekube.security import credentials, server_files
 from edgekube.snapshots.archive import Snapshots
-from edgekube.snapshots.recovery import restore_problem
-from edgekube.snapshots.restore import pre_restore_file
-from edgekube.store.memory import MemoryStore
-from tests.support.file_damage import DAMAGES
+from edgekube.snapshots.recovery import recover_files, restore_problem
+from tests.support.file_damage import DAMAGES, delete, empty, flip_bit
+from tests.support.snapshots import SECRET, put, started_server
+
+OLDER = "snapshot-9-20300101T000000Z"
+NEWER = "snapshot-10-19700101T000000Z"
+
+
+@pytest.fixture
+async def paths(tmp_path):
+    """Return a stopped server whose Secret has a different value in each snapshot and in the store."""
+    paths = ServerPaths(tmp_path / "my data")
+    async with started_server(paths) as encryption:
+        paths.snapshots.mkdir()
+        for name in (OLDER, NEWER):
+            await put(encryption.store, SECRET, name.encode())
+            (paths.snapshots / name).write_bytes(await Snapshots(encryption, paths.snapshot_key).take())
+        await put(encryption.store, SECRET, b"current")
+    return paths
+
+
+async def secret_after_start(paths):
+    async with started_server(paths) as encryption:
+        record = await encryption.store.get(SECRET)
+        return record and record.value
+
+
+def irreplaceable_files(paths):
+    files = [paths.root / name for name in server_files.FILES if (paths.root / name).exists()]
+    return {file: file.read_bytes() for file in (*files, *map(copy_of, files))}
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-async def test_remedy_names_the_newest_snapshot_that_verifies(tmp_path, damage):
-    paths = ServerPaths(tmp_path / "my data")
-    credentials.prepare(ServerOptions(), paths)
-    encryption = SecretsEncryption(
-        MemoryStore(), paths.encryption_config, pre_restore_state=pre_restore_file(paths)
-    )
-    paths.snapshots.mkdir()
-    files = [
-        paths.snapshots / name for name in ("snapshot-10-19700101T000000Z", "snapshot-9-20300101T000000Z")
-    ]
-    for file in files:
-        file.write_bytes(await Snapshots(encryption, paths.snapshot_key).take())
-    for file in files:
-        command = shlex.split(restore_problem(paths, "the store is damaged").command)
-        assert command[3:] == ["restore", str(file), "--data-dir", str(paths.root), "--restart"]
+async def test_each_damaged_key_token_or_copy_is_repaired_and_reported(paths, damage):
+    before = irreplaceable_files(paths)
+    assert len(before) == 2 * 14
+    for file, content in before.items():
+        problems = Problems()
         damage(file)
-    problem = restore_problem(paths, "the store is damaged")
-    assert "no intact snapshot" in problem.remedy
-    assert "--empty" in problem.command
+        recover_files(paths, problems)
+        assert file.read_bytes() == content
+        assert [str(file) in repair.message for repair in problems.take_repairs()] == [True]
+    assert irreplaceable_files(paths) == before
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("name", ["apiserver.crt", "apiserver.key"])
+def test_damaged_leaf_certificate_or_key_is_reissued(paths, damage, name):
+    damage(paths.tls / name)
+    damaged = (paths.tls / name).read_bytes() if damage is not delete else None
+    credentials.prepare(ServerOptions(), paths)
+    assert (paths.tls / name).read_bytes() != damaged
+    ssl.create_default_context().load_cert_chain(paths.tls / "apiserver.crt", paths.tls / "apiserver.key")
+
+
+@pytest.mark.parametrize(
+    ("name", "damage"),
+    [
+        ("tls/server-ca.crt", flip_bit),
+        ("tls/client-ca.key", flip_bit),
+        ("tls/broker-ca.key", delete),
+        ("tls/service-account.key", empty),
+        ("cluster-name", empty),
+        ("encryption-config.json", delete),
+    ],
+)
+async def test_key_that_lost_both_copies_is_taken_from_a_snapshot_and_never_generated(paths, name, damage):
+    file = paths.root / name
+    before = irreplaceable_files(paths)
+
+    def lose():
+        damage(file)
+        copy_of(file).unlink()
+
+    lose()
+    assert await secret_after_start(paths) == b"current"
+    assert irreplaceable_files(paths) == before
+    lose()
+    shutil.rmtree(paths.snapshots)
+    with pytest.raises(ProblemError, match=name) as refusal:
+        await secret_after_start(paths)
+    assert refusal.value.problem.reason == "KeyLost"
+
+
+def test_admin_token_that_lost_both_copies_is_replaced_instead_of_being_empty(paths):
+    empty(paths.admin_token)
+    empty(copy_of(paths.admin_token))
+    problems = Problems()
+    recover_files(paths, problems)
+    assert len(credentials.prepare(ServerOptions(), paths).admin_token) == 43
+    assert [repair.reason for repair in problems.take_repairs()] == ["FileLost"]
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_commands_read_the_cluster_name_and_the_saved_options_before_they_are_repaired(paths, damage):
+    saved_options.save_options(UpOptions(data_dir=paths.root.parent, port=7443))
+    damage(paths.root.parent / saved_options.FILE)
+    damage(paths.name)
+    assert saved_options.load_options(paths.root.parent).port == 7443
+    assert cluster_name.stored_name(paths) == "edgekube"
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+async def test_remedy_restores_the_newest_snapshot_that_verifies_despite_a_damaged_key(paths, damage):
+    for name in (NEWER, OLDER, None):
+        empty(paths.store)
+        damage(paths.snapshot_key)
+        problem = restore_problem(paths, "the store is damaged")
+        assert (name or "no intact snapshot") in problem.remedy
+        assert run(shlex.split(problem.command)[2:]) == 0
+        assert await secret_after_start(paths) == (name and name.encode())
+        if name:
+            damage(paths.snapshots / name)

@@ -81,7 +81,7 @@ def digests(paths):
     return {
         file.name: hashlib.sha256(file.read_bytes()).hexdigest()
         for file in paths.root.iterdir()
-        if not file.name.endswith("-lock")
+        if file.is_file() and not file.name.endswith("-lock")
     }
 
 
