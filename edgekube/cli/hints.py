@@ -87,14 +87,15 @@ def program(*, sudo: bool = False) -> list[str]:
     return [str(called.absolute())]
 
 
-def pasteable(text: str, commands: tuple[str, ...]) -> str:
+def pasteable(text: str, commands: tuple[str, ...] = ("[a-z]+",)) -> str:
     """Rewrite each `[sudo] edgekube COMMAND` in a message so that it works when pasted.
 
     `edgekube` becomes a full path if the shell would not find it, and `sudo` is removed for root.
 
     Args:
         text: The message.
-        commands: The command names to recognize after `edgekube`.
+        commands: The command names to recognize after `edgekube`. The default matches every word, which
+            suits a text that consists only of commands.
     """
     root = _is_root_shell()
 

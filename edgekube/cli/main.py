@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from edgekube.cli import kubectl
 from edgekube.cli.commands import (
@@ -23,7 +23,7 @@ from edgekube.cli.parsing import (
 )
 from edgekube.cli.terminal import escape_controls
 from edgekube.client.discovery import suggestion
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, leaf_exceptions
 
 LOCAL_SERVER = "The connection to the server 127.0.0.1:"
 LOCAL_DATA = "/var/lib/edgekube/server"
@@ -163,15 +163,6 @@ def _with_hints(message: str) -> str:
             "kubeconfig --merge"
         )
     return hints.pasteable(message, tuple(BY_NAME))
-
-
-def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
-    """Yield the individual exceptions in a possibly nested exception group."""
-    if isinstance(error, BaseExceptionGroup):
-        for each in error.exceptions:
-            yield from leaf_exceptions(each)
-    else:
-        yield error
 
 
 def format_error(error: BaseException) -> str:

@@ -5,8 +5,11 @@ together with its remedy. The process then publishes it, for example as a condit
 """
 
 import logging
+import shlex
 from collections import deque
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 from edgekube.lib.aio import Signal
 from edgekube.lib.errors import EdgekubeError
@@ -17,6 +20,8 @@ MAX_PROBLEMS = 64
 """The maximum number of problems that are kept. Further problems are only logged."""
 MAX_REPAIRS = 64
 """The maximum number of unpublished repairs. The oldest ones are dropped."""
+READ_LOG = "To find the cause, read the log:"
+"""The remedy for a problem with an unknown cause. `edgekube status` adds the command that prints the log."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +42,39 @@ class Problem:
 
     def __str__(self) -> str:
         return f"{self.message.rstrip('.')}. {self.remedy} {self.command}".rstrip()
+
+    def because(self, cause: str) -> "Problem":
+        """Return a copy of this problem whose message ends with `cause`."""
+        return replace(self, message=f"{self.message.rstrip('.')}: {cause}")
+
+
+def disk_remedy(reason: str, message: str, *, path: Path) -> Problem:
+    """Return a problem whose cause is that the disk that holds `path` is full, read-only or failing."""
+    return Problem(
+        reason=reason,
+        message=message,
+        remedy=(
+            "If the disk is full, delete files. If it is read-only or has errors, reboot, and replace the SD "
+            "card if the problem returns. Show the free space and the kernel's errors:"
+        ),
+        command=f"sudo df -h {shlex.quote(str(path))}; sudo dmesg --level=crit,err | tail",
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HealthCheck:
+    """A test of one function of a process. It runs whenever a user runs `edgekube status` on the machine.
+
+    Attributes:
+        run: Returns "" if the function works. Otherwise, it returns or raises the cause of the failure.
+        problem: The problem that a failure means. The cause is appended to its message.
+        is_periodic: Whether the check also runs in the background. It must then not write to the disk or
+            send network traffic.
+    """
+
+    run: Callable[[], Awaitable[str]]
+    problem: Problem
+    is_periodic: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +102,9 @@ class Problems:
     def __init__(self) -> None:
         self.changed = Signal()
         """Notified when a problem begins, changes or ends, and when a repair is recorded."""
+        self.is_started = False
+        """Whether the process has finished starting."""
+        self.checks: tuple[HealthCheck, ...] = ()
         self._current: dict[tuple[str, str], Problem] = {}
         self._repairs: deque[Repair] = deque(maxlen=MAX_REPAIRS)
 
@@ -71,6 +112,12 @@ class Problems:
     def current(self) -> tuple[Problem, ...]:
         """The problems that have not been cleared, oldest first."""
         return tuple(self._current.values())
+
+    def mark_started(self, *checks: HealthCheck) -> None:
+        """Record that the process has finished starting, and that `checks` should pass from now on."""
+        self.is_started = True
+        self.checks = checks
+        self.changed.notify()
 
     def report(self, problem: Problem, *, key: str = "") -> None:
         """Record and log a problem, unless it is already recorded with the same text.

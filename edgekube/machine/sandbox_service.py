@@ -11,7 +11,7 @@ from edgekube.client.errors import KubeconfigError
 from edgekube.config import saved_options
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import NODE_RUN, ServerPaths
-from edgekube.machine import sandbox, up
+from edgekube.machine import health, sandbox, up
 from edgekube.node.shutdown import MARKER
 from edgekube.provision.service_notify import ServiceNotifier
 
@@ -32,6 +32,10 @@ def run(options: UpOptions) -> int:
     up.start_supervisor(options)
     notifier.send("READY=1", f"STATUS=logs are in {options.data_dir / 'logs'}")
     while (machine := sandbox.find(options.run_dir, options.name)) and not stopping.wait(notifier.period):
+        if any(each.files.last_exit() for each in health.supervised_services(options)):
+            # The supervisor is already restarting that process. A restart of the sandbox would end all pods.
+            notifier.send("WATCHDOG=1")
+            continue
         with contextlib.suppress(KubeconfigError, up.UpError):
             up.Api(kubeconfig.load((ServerPaths(options.data_dir / "server").kubeconfig,))).call(
                 "GET", "/livez"

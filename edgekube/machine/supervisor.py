@@ -65,7 +65,12 @@ class Child:
             log: The file to which the program's output is appended.
             descriptors: The file descriptors that the program inherits.
         """
-        with log.open("ab") as output:
+        try:
+            output = log.open("ab")
+        except OSError:
+            # The program must also start on a read-only disk, so that it can report that problem.
+            output = Path(os.devnull).open("ab")  # noqa: SIM115 - closed below
+        with output:
             self.process = subprocess.Popen(  # noqa: S603 - our own program
                 self.command,
                 stdin=subprocess.DEVNULL,
@@ -221,6 +226,7 @@ def prepare_namespaces() -> None:
         "/run/runc",
         "/run/wireguard",
         "/run/edgekube-node",
+        "/run/edgekube-health",
         "/run/edgekube-ingress",
     ):
         Path(folder).mkdir(parents=True, exist_ok=True)

@@ -17,7 +17,7 @@ from edgekube.lib.filesystem.mirrored import COPIES
 from edgekube.lib.filesystem.mounts import unmount_below
 from edgekube.machine import installation, sandbox, user_kubeconfig
 from edgekube.node.shutdown import MARKER
-from edgekube.provision import fixes, systemd, units
+from edgekube.provision import fixes, health_socket, systemd, units
 from edgekube.provision.install import plan_removal
 from edgekube.provision.settings import AGENT, FOLDER, SERVER, Settings
 from edgekube.provision.steps import Action, ProvisionError, Step, output_of
@@ -85,7 +85,7 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
     started_by_up = (settings.data_dir / saved_options.FILE).exists()
     if started_by_up and not steps:
         steps += _plan_stop_without_systemd(settings.data_dir)
-    paths = [installation.FINGERPRINTS]
+    paths = [installation.FINGERPRINTS, health_socket.FOLDER]
     # Otherwise the data directory belongs to a server or an agent that the user runs by hand.
     if not keep_data and (settings.role or steps or started_by_up or (settings.data_dir / PURGED).exists()):
         server = ServerPaths(settings.data_dir / SERVER)

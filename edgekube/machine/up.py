@@ -27,7 +27,9 @@ from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.options import UpOptions, family_flags
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.lib.errors import EdgekubeError
-from edgekube.machine import host_network, rejoin, sandbox
+from edgekube.lib.problems import ProblemError
+from edgekube.machine import health, host_network, rejoin, sandbox
+from edgekube.provision.settings import BOTH, Settings
 
 ProgressReporter = Callable[[str], None]
 REQUEST_TIMEOUT_SECONDS = 10.0
@@ -217,13 +219,16 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
         supervised: True if edgekube's own supervisor runs the cluster, or False if systemd does.
 
     Raises:
+        ProblemError: The server or the agent refuses to start, or keeps exiting.
         UpError: The supervisor exited or the timeout expired. For a supervised cluster, the message includes
             the last lines of the logs.
     """
     paths = ServerPaths(options.data_dir / "server")
-    deadline = time.monotonic() + options.timeout_seconds
+    began = time.monotonic()
+    deadline = began + options.timeout_seconds
     api: Api | None = None
     api_was_ready = False
+    services: list[health.LocalService] = []
     while (poll_started_at := time.monotonic()) < deadline:
         machine = sandbox.find(options.run_dir, options.name)
         if machine is None and supervised:
@@ -231,7 +236,15 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
                 "the cluster did not start, because the supervisor exited (the process that runs "
                 f"the server and the agent)\n{log_tails(options)}"
             )
-        if paths.kubeconfig.exists():
+        services = (
+            health.supervised_services(options)
+            if supervised
+            else health.installed_services(Settings(BOTH, {"data-dir": str(options.data_dir)}))
+        )
+        if failure := health.start_failure(services, since=began):
+            raise ProblemError(failure)
+        # The supervisor accepts connections for the server, so a request would hang until the server starts.
+        if paths.kubeconfig.exists() and services and (api_was_ready or services[0].files.is_started()):
             # Until the server is ready, the kubeconfig may be from the previous start and name another port.
             if api is None or not api_was_ready:
                 api = Api(kubeconfig.load((paths.kubeconfig,)))
@@ -239,7 +252,7 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
                 if not api_was_ready:
                     report(f"API server ready at {api.access.server}")
                     api_was_ready = True
-                if api.node_ready(options.node_name):
+                if api.node_ready(options.node_name) and services[-1].files.is_started():
                     report(f"node {options.node_name} Ready")
                     return
                 # Joining creates the Node before the membership, so a membership without a Node means that
@@ -251,7 +264,8 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
         # Poll less often on a slow board, where the checks would take CPU time from the starting cluster.
         time.sleep(min(POLL_SECONDS + 3 * (time.monotonic() - poll_started_at), MAX_POLL_SECONDS))
     logs = log_tails(options) if supervised else "See why: sudo edgekube status"
-    raise UpError(f"the cluster is not ready after {options.timeout_seconds:.0f} s\n{logs}")
+    problems = "".join(f"{each}\n" for each in health.problems_of(health.check(services)))
+    raise UpError(f"the cluster is not ready after {options.timeout_seconds:.0f} s\n{problems}{logs}")
 
 
 def wait_for(condition: Callable[[], bool], what: str, *, timeout_seconds: float = 120.0) -> None:

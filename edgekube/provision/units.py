@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
+from edgekube.provision import health_socket
 from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 from edgekube.provision.steps import ProvisionError
 
@@ -139,7 +140,7 @@ def render(settings: Settings, program: Sequence[str]) -> dict[str, str]:
     Raises:
         ProvisionError: A path contains a character that a unit file cannot represent.
     """
-    writable = [str(settings.data_dir / SERVER)]
+    writable = [str(settings.data_dir / SERVER), str(health_socket.FOLDER)]
     if audit_log := settings.values.get("audit-log-path"):
         writable.append(str(Path(audit_log).parent))
     if (store := str(settings.values.get("store", ""))).startswith("sqlite:"):

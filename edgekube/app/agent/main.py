@@ -62,6 +62,7 @@ from edgekube.node.status.address import AddressPreference
 from edgekube.node.status.hardware import HardwareMonitor
 from edgekube.node.status.node_status import MAX_RUNTIME_OUTAGE_SECONDS
 from edgekube.node.time_sync import TimeSync
+from edgekube.provision.health_socket import HealthFiles, HealthPublisher
 from edgekube.provision.service_notify import ServiceNotifier
 from edgekube.proxy.dns.server import DnsServer
 from edgekube.proxy.policies.enforcer import NetworkPolicyEnforcer
@@ -92,13 +93,19 @@ FINAL_REPORT_POLLS = 50
 
 def run(options: AgentOptions) -> int:
     """Join the cluster if necessary, run the agent until SIGTERM or SIGINT, and return the exit code."""
+    problems = Problems()
+    health = HealthPublisher(HealthFiles("agent", options.data_dir), problems)
+    with health.publishing():
+        return _run(options, problems, health)
+
+
+def _run(options: AgentOptions, problems: Problems, health: HealthPublisher) -> int:
     paths = AgentPaths(options.data_dir)
     # A pod's files must be readable by any user in its containers. The private parent directory protects them
     # from other users of the machine.
     os.umask(0o022)
     create_private_directories(options.data_dir, options.run_dir)
     notifier = ServiceNotifier.from_environment()
-    problems = Problems()
     # Start even if preflight checks fail, so that the node can report the problems and run what it can.
     for failure in LinuxBoard(server=False).preflight_failures():
         log.warning("%s", failure.describe())
@@ -112,7 +119,7 @@ def run(options: AgentOptions) -> int:
     # scanning the modules each time would stall the event loop.
     gc.collect()
     gc.freeze()
-    asyncio.run(_run_until_signal(options, paths, member, notifier, problems))
+    asyncio.run(health.monitor(_run_until_signal(options, paths, member, notifier, problems)))
     leave_if_copied(options, paths)
     return 0
 
@@ -258,6 +265,7 @@ async def serve(
         group.create_task(
             keep_running(partial(network.follow_address, kubelet, transport), "address"), name="address"
         )
+        problems.mark_started()
         await network.wait_until_open()
         group.create_task(
             network.follow_nodes(kubelet, AgentParts(link=link, transport=transport, proxy=proxy)),

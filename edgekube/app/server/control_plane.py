@@ -205,6 +205,7 @@ class ControlPlane:
             group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
         if options.snapshot_schedule:
             group.create_task(self._scheduled.run(options.snapshot_schedule), name="snapshots")
+        self.problems.mark_started()
         log.info("serving %s:%d", options.advertise, options.port)
 
     async def run_broker(self) -> None:

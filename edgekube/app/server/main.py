@@ -14,6 +14,7 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths, create_private_directories
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import garbage_collection, open_files, single_heap
+from edgekube.provision.health_socket import HealthFiles, HealthPublisher
 from edgekube.provision.service_notify import ServiceNotifier, is_listening
 from edgekube.security import credentials
 from edgekube.security.credentials import Credentials
@@ -35,9 +36,10 @@ def run(options: ServerOptions) -> int:
     open_files.raise_limit()
     os.umask(0o077)
     problems = Problems()
-    create_private_directories(options.data_dir)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_run_until_signal(options, collections, problems))
+    health = HealthPublisher(HealthFiles("server", options.data_dir), problems)
+    with health.publishing(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        create_private_directories(options.data_dir)
+        runner.run(health.monitor(_run_until_signal(options, collections, problems)))
     return 0
 
 

@@ -2,11 +2,15 @@
 
 import argparse
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from edgekube.cli.machine.host import add_network
 from edgekube.cli.parsing import UsageError, dns_label, ip_address_text, node_name, port_number
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
+
+if TYPE_CHECKING:
+    from edgekube.provision.settings import Settings
 
 BOARD_MODEL_FILE = Path("/proc/device-tree/model")
 """A file that exists on boards, but not on PCs and virtual machines."""
@@ -125,6 +129,20 @@ def existing_cluster(options: argparse.Namespace) -> UpOptions:
             "different cluster, use --data-dir"
         )
     return cluster
+
+
+def local_installation(data_dir: Path | None) -> tuple[UpOptions, "Settings"]:
+    """Return the options of `edgekube up` in a data directory, and the settings of its systemd services.
+
+    None selects the default data directory. The settings are empty if systemd does not run the cluster.
+    """
+    from edgekube.provision import settings, systemd  # noqa: PLC0415 - imported on use
+
+    parser = argparse.ArgumentParser()
+    add_cluster(parser)
+    cluster = existing_cluster(parser.parse_args([f"--data-dir={data_dir}"] if data_dir else []))
+    is_default = systemd.is_booted() and cluster.data_dir == UpOptions().data_dir
+    return cluster, settings.in_effect() if is_default else settings.Settings()
 
 
 def saved_cluster(name: str) -> UpOptions:

@@ -10,8 +10,10 @@ from pathlib import Path
 
 from edgekube.board.base import PreflightFailure
 from edgekube.cli.cluster import doctor_fleet
+from edgekube.cli.hints import pasteable
 from edgekube.cli.machine import apply_steps
 from edgekube.cli.parsing import UsageError
+from edgekube.lib.problems import ProblemError
 from edgekube.provision.steps import Step
 
 ROOT = Path("/")
@@ -36,6 +38,12 @@ def add(parser: argparse.ArgumentParser) -> None:
         default="",
         help="with --fleet: check only the nodes that match this label selector",
     )
+    parser.add_argument(
+        "--data-dir",
+        type=Path,
+        metavar="DIR",
+        help="check the cluster that `edgekube up --data-dir DIR` started on this machine",
+    )
     apply_steps.add(parser)
 
 
@@ -57,7 +65,7 @@ def run(options: argparse.Namespace) -> int:
         apply_steps.apply_steps(steps, options, log=fixes.undo_log(ROOT) if options.fix else None)
     if steps and not options.dry_run:
         failures = check_machine()
-    code = report(failures, options, steps=steps)
+    code = report([*check_services(options.data_dir), *failures], options, steps=steps)
     # Succeed after applying fixes, so that `edgekube doctor --fix && reboot` reboots.
     return 0 if steps or options.undo else code
 
@@ -78,6 +86,34 @@ def check_machine(*, remember: bool = True) -> Sequence[PreflightFailure]:
 
     need_root("checking a board")
     return preflight.failures_of(settings.in_effect(), Depth.ALL, remember=remember)
+
+
+def check_services(data_dir: Path | None) -> list[PreflightFailure]:
+    """Make this machine's server and agent run their health checks, and return their problems.
+
+    Args:
+        data_dir: The data directory that was passed to `edgekube up`, or None for the default.
+    """
+    from edgekube.cli.machine.cluster_flags import local_installation  # noqa: PLC0415 - Linux only
+    from edgekube.machine import health  # noqa: PLC0415
+
+    try:
+        cluster, installed = local_installation(data_dir)
+    except ProblemError as error:
+        problems = [error.problem]
+    else:
+        services = health.services_of(cluster, installed)
+        is_stopped = data_dir is not None and not services
+        problems = [health.stopped(cluster)] if is_stopped else health.problems_of(health.check(services))
+    return [
+        PreflightFailure(
+            each.message,
+            f"{each.remedy} {pasteable(each.command)}".rstrip(),
+            fatal=True,
+            reason=each.reason,
+        )
+        for each in problems
+    ]
 
 
 def report(

@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from edgekube.api.errors import StatusError
+from edgekube.cli.commands import BY_NAME
 from edgekube.cli.hints import pasteable
 from edgekube.cli.parsing import UsageError, add_api_options
 from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
@@ -26,7 +27,7 @@ from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.rest import RestClient
 
 REQUEST_SECONDS = 15.0
-OWN_COMMANDS = ("up", "install", "doctor", "board", "status", "kubeconfig", "top", "etcd")
+OWN_COMMANDS = tuple(BY_NAME)
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -57,7 +58,12 @@ def run(options: argparse.Namespace) -> int:
         from edgekube.cli.status.machine import check_machine  # noqa: PLC0415 - Linux only
 
         admin_kubeconfig = check_machine(report, options.data_dir)
-        report.problems = [replace(each, fix=pasteable(each.fix, OWN_COMMANDS)) for each in report.problems]
+        report.problems = [
+            replace(
+                each, fix=pasteable(each.fix, OWN_COMMANDS), command=pasteable(each.command, OWN_COMMANDS)
+            )
+            for each in report.problems
+        ]
         if admin_kubeconfig is not None and admin_kubeconfig.exists() and not options.local:
             local = argparse.Namespace(**vars(options) | {"kubeconfig": str(admin_kubeconfig)})
             _check_cluster(report, local, sudo="SUDO_USER" in os.environ)

@@ -1,6 +1,5 @@
 """Check the edgekube services of this machine. This requires Linux and root."""
 
-import argparse
 import time
 from pathlib import Path
 
@@ -8,7 +7,7 @@ from edgekube import __version__
 from edgekube.board.base import PreflightFailure
 from edgekube.board.preflight import Depth
 from edgekube.cli.machine import service_flags
-from edgekube.cli.machine.cluster_flags import add_cluster, existing_cluster
+from edgekube.cli.machine.cluster_flags import local_installation
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.status.report import Problem, StatusReport
 from edgekube.config.options import UpOptions
@@ -17,12 +16,15 @@ from edgekube.joining import installed_trust
 from edgekube.joining import status as join_status
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.duration import format_age
-from edgekube.machine import installation, preflight, sandbox, supervisor
+from edgekube.lib.problems import ProblemError
+from edgekube.machine import health, installation, preflight, sandbox, supervisor
 from edgekube.provision import fixed_settings, settings, systemd, units
 from edgekube.provision.install import ObservedServices, outdated_units
 from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 
 INSTALL_COMMAND = "sudo edgekube install"
+NOT_RUNNING = frozenset({"ServiceStopped", "ServiceNotStarted", "Restarting", "NotJoined"})
+"""The reasons that already explain why a service has not started."""
 
 
 def check_machine(report: StatusReport, data_dir: Path | None) -> Path | None:
@@ -39,11 +41,14 @@ def check_machine(report: StatusReport, data_dir: Path | None) -> Path | None:
         UsageError: If the caller is not root.
     """
     need_root("status")
-    parser = argparse.ArgumentParser()
-    add_cluster(parser)
-    cluster = existing_cluster(parser.parse_args([f"--data-dir={data_dir}"] if data_dir else []))
-    is_default = systemd.is_booted() and cluster.data_dir == UpOptions().data_dir
-    installed = settings.in_effect() if is_default else Settings()
+    try:
+        cluster, installed = local_installation(data_dir)
+    except ProblemError as error:
+        report.add_reported(error.problem)
+        return None
+    results = health.check(health.services_of(cluster, installed))
+    reported = health.problems_of(results)
+    report.add_reported(*(each for each in reported if each.reason not in health.SYMPTOMS))
     if installed.role:
         _add_services(report, installed)
         failures = preflight.failures_of(installed, Depth.CLUSTER)
@@ -54,10 +59,15 @@ def check_machine(report: StatusReport, data_dir: Path | None) -> Path | None:
         _add_supervised(report, cluster)
     else:
         _add_cluster(report, installed)
-    has_server = installed.role in {"", SANDBOX} or SERVER in installed.services
-    if not has_server or any(
-        each.reason in {"Stopped", "Restarting", "ApiNotReady"} for each in report.problems
-    ):
+    is_explained = any(each.reason in NOT_RUNNING for each in report.problems)
+    report.add_reported(
+        *(
+            each
+            for each in reported
+            if each.reason in health.SYMPTOMS and not (is_explained and each.reason == health.NOT_STARTED)
+        )
+    )
+    if not any(each.service == SERVER and each.is_serving for each in results):
         return None
     return ServerPaths((installed if installed.role else cluster).data_dir / SERVER).kubeconfig
 
@@ -85,8 +95,7 @@ def _add_supervised(report: StatusReport, cluster: UpOptions) -> None:
     if crashes:
         report.fail("Restarting", "a cluster component keeps exiting", fix=f"read the logs in {logs}")
     elif not running:
-        where = "" if cluster.data_dir == UpOptions().data_dir else f" --data-dir {cluster.data_dir}"
-        report.fail("Stopped", "the cluster is not running", fix=f"sudo edgekube up{where}")
+        report.add_reported(health.stopped(cluster))
 
 
 def _add_services(report: StatusReport, installed: Settings) -> None:

@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, field
 from typing import NamedTuple
 
 from edgekube.cli.terminal import escape_controls
+from edgekube.lib.problems import Problem as ReportedProblem
 
 HEALTHY = 0
 UNHEALTHY = 3
@@ -81,6 +82,13 @@ class StatusReport:
         """
         self.problems.append(Problem(reason=reason, problem=problem, fix=fix, fatal=fatal))
 
+    def add_reported(self, *reported: ReportedProblem) -> None:
+        """Add problems that a server or an agent on this machine has reported."""
+        self.problems += [
+            Problem(reason=each.reason, problem=each.message, fix=each.remedy, command=each.command)
+            for each in reported
+        ]
+
     @property
     def exit_code(self) -> int:
         """The exit code of `edgekube status`, which is HEALTHY, UNHEALTHY or UNKNOWN.
@@ -94,7 +102,7 @@ class StatusReport:
     def as_json(self) -> str:
         """Return the status report in the form that `edgekube status -o json` prints."""
         counts = {name: count._asdict() for name, count in self.counts.items()}
-        problems = [asdict(each) for each in self.problems]
+        problems = [asdict(each) for each in self._failures_first()]
         return json.dumps(
             {"healthy": self.exit_code == HEALTHY, **counts, "rows": self.rows, "problems": problems},
             indent=2,
@@ -103,12 +111,13 @@ class StatusReport:
     def as_text(self) -> str:
         """Format the status report as text: the summary, then the failures, then the warnings."""
         summary = "\n".join(f"{label + ':':<12} {value}" for label, value in self.rows.items())
-        problems = [
-            "\n".join(each.lines()) for each in sorted(self.problems, key=lambda each: not each.fatal)
-        ]
+        problems = ["\n".join(each.lines()) for each in self._failures_first()]
         verdict = (
             "Everything is all right."
             if self.is_settled
             else "No problems found, but some pods are not ready yet."
         )
         return escape_controls("\n\n".join(filter(None, (summary, *(problems or [verdict])))))
+
+    def _failures_first(self) -> list[Problem]:
+        return sorted(self.problems, key=lambda each: not each.fatal)

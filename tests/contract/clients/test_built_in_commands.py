@@ -17,10 +17,10 @@ import yaml
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS
 from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, PODS, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key
-from edgekube.cli.main import format_error, leaf_exceptions, run
+from edgekube.cli.main import format_error, run
 from edgekube.client import kubeconfig
 from edgekube.client.rest import RestClient
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, leaf_exceptions
 from tests.support.served_api import add_node, serving
 from tests.support.streaming_node import connected, start_pod
 

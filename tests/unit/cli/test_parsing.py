@@ -10,8 +10,9 @@ import pytest
 from edgekube.cli.commands import BY_NAME, build_parser
 from edgekube.cli.hints import pasteable
 from edgekube.cli.machine import lab
-from edgekube.cli.main import format_error, leaf_exceptions, run
+from edgekube.cli.main import format_error, run
 from edgekube.cli.parsing import UsageError, split_command_name
+from edgekube.lib.errors import leaf_exceptions
 
 EDGEKUBE = Path(sys.executable).with_name("edgekube")
 

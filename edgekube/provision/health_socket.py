@@ -1,0 +1,261 @@
+"""Publishes the problems of a server or an agent to `edgekube status` on the same machine.
+
+A running process responds on a Unix socket. A process that exits with an error leaves that error in a file.
+Both are in /run, which is in memory, so this works when the data disk is read-only or full.
+"""
+
+import asyncio
+import errno
+import logging
+import socket
+import threading
+import time
+import traceback
+import zlib
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from edgekube.lib import health_checks
+from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.errors import EdgekubeError, leaf_exceptions
+from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.problems import READ_LOG, Problem, ProblemError, Problems, disk_remedy
+
+log = logging.getLogger(__name__)
+
+FOLDER = Path("/run/edgekube-health")
+RESPONSE_SECONDS = health_checks.TIMEOUT_SECONDS + 5
+STABLE_SECONDS = 300.0
+"""An exit after this much uptime is not part of a crash loop."""
+CRASH_LOOP_EXITS = 3
+"""The number of consecutive exits from which a process is considered to be in a crash loop."""
+CRASH_LOOP = "CrashLoop"
+DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO})
+
+
+class ExitRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The error with which a process exited.
+
+    Attributes:
+        problem: The error and its remedy.
+        is_refusal: Whether the error was a ProblemError, which a restart does not fix.
+        was_started: Whether the process had finished starting.
+        count: The number of consecutive exits.
+        uptime: The seconds for which the process ran.
+        time: The time of the exit on the monotonic clock, in seconds.
+    """
+
+    problem: Problem
+    is_refusal: bool
+    was_started: bool
+    count: int
+    uptime: float
+    time: float
+
+
+class HealthResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a running process."""
+
+    is_started: bool
+    problems: tuple[Problem, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class HealthFiles:
+    """The socket and the exit record of the "server" or "agent" (`service`) that uses `data_dir`."""
+
+    service: str
+    data_dir: Path
+    folder: Path = FOLDER
+
+    @property
+    def socket_file(self) -> Path:
+        """The Unix socket of the running process."""
+        return self.folder / f"{self.service}-{zlib.crc32(bytes(self.data_dir.resolve())):08x}.sock"
+
+    @property
+    def exit_file(self) -> Path:
+        """The file that holds the ExitRecord until the process has started again."""
+        return self.socket_file.with_suffix(".json")
+
+    def last_exit(self) -> ExitRecord | None:
+        """Return the error that ended the process, or None if it has started successfully since then."""
+        try:
+            return msgspec.json.decode(self.exit_file.read_bytes(), type=ExitRecord)
+        except (OSError, msgspec.DecodeError):
+            return None
+
+    def is_started(self) -> bool:
+        """Return whether the process is running and has finished starting."""
+        with suppress(TimeoutError):
+            response = self.query(run_checks=False, timeout_seconds=1.0)
+            return response is not None and response.is_started
+        return False
+
+    def query(self, *, run_checks: bool, timeout_seconds: float = RESPONSE_SECONDS) -> HealthResponse | None:
+        """Return the state of the process, or None if it is not running.
+
+        Args:
+            run_checks: Whether the process runs its health checks before it responds.
+            timeout_seconds: The time to wait for the response.
+
+        Raises:
+            TimeoutError: The process is running but does not respond.
+        """
+        try:
+            with self.connect(timeout_seconds) as connection:
+                connection.sendall(bytes([run_checks]))
+                with connection.makefile("rb") as response:
+                    return msgspec.json.decode(response.read(), type=HealthResponse)
+        except (TimeoutError, BlockingIOError) as error:
+            raise TimeoutError(f"the {self.service} does not respond") from error
+        except (OSError, msgspec.DecodeError):
+            return None
+
+    @contextmanager
+    def connect(self, timeout_seconds: float) -> Iterator[socket.socket]:
+        """Connect to the socket of the process. Raise OSError if the process is not running."""
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(timeout_seconds)
+            connection.connect(str(self.socket_file))
+            yield connection
+
+
+def problem_of(error: BaseException, files: HealthFiles) -> Problem:
+    """Return the most specific problem in the exception or exception group that ended a process."""
+    errors = list(leaf_exceptions(error))
+    for each in errors:
+        if isinstance(each, ProblemError):
+            return each.problem
+    first = errors[0]
+    is_described = isinstance(first, EdgekubeError | OSError)
+    text = str(first) if is_described else traceback.format_exception_only(first)[-1].strip()
+    message = f"The {files.service} exited with an error: {text}"
+    if any(isinstance(each, OSError) and each.errno in DISK_ERRORS for each in (first, first.__cause__)):
+        return disk_remedy("DiskNotWritable", message, path=files.data_dir)
+    return Problem(reason="Exited", message=message, remedy=READ_LOG)
+
+
+class HealthPublisher:
+    """Makes the problems of this process, and the error that ends it, available to `edgekube status`.
+
+    A thread serves the socket, so the problems are also available before the event loop starts.
+    """
+
+    def __init__(self, files: HealthFiles, problems: Problems) -> None:
+        self._files = files
+        self._problems = problems
+        self._previous = files.last_exit()
+        self._began = time.monotonic()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @contextmanager
+    def publishing(self) -> Iterator[None]:
+        """Serve the socket during a `with` block, and record the exception that ends the block."""
+        listener = self._listen()
+        if listener is None:
+            yield
+            return
+        threading.Thread(target=self._serve, args=(listener,), name="health", daemon=True).start()
+        try:
+            yield
+        except Exception as error:
+            self._record_exit(error)
+            raise
+        else:
+            self._forget_exit()
+        finally:
+            with suppress(OSError), listener:
+                self._files.socket_file.unlink(missing_ok=True)
+                listener.shutdown(socket.SHUT_RDWR)
+
+    async def monitor(self, main: Awaitable[None]) -> None:
+        """Await the main coroutine of this process, and meanwhile run the process's health checks."""
+        self._loop = asyncio.get_running_loop()
+        # A TaskGroup would wrap the error that ends the process in another exception group.
+        tasks = [
+            asyncio.create_task(self._report_previous_exit(), name="previous-exit"),
+            asyncio.create_task(health_checks.check_periodically(self._problems), name="health-checks"),
+        ]
+        try:
+            await main
+        finally:
+            self._loop = None
+            await cancel_and_wait(*tasks)
+
+    def _listen(self) -> socket.socket | None:
+        """Open the socket. Return None if that is impossible, or if another process already serves it."""
+        with suppress(OSError), self._files.connect(1.0):
+            return None
+        path = self._files.socket_file
+        listener = socket.socket(socket.AF_UNIX)
+        try:
+            path.parent.mkdir(exist_ok=True)
+            path.unlink(missing_ok=True)
+            listener.bind(str(path))
+            path.chmod(0o600)
+            listener.listen()
+        except OSError as error:
+            listener.close()
+            log.info("`edgekube status` cannot show the problems of this process: %s: %s", path, error)
+            return None
+        return listener
+
+    def _serve(self, listener: socket.socket) -> None:
+        while listener.fileno() >= 0:
+            try:
+                with listener.accept()[0] as connection:
+                    connection.settimeout(RESPONSE_SECONDS)
+                    if request := connection.recv(1):
+                        connection.sendall(msgspec.json.encode(self._response(run_checks=any(request))))
+            except Exception:  # noqa: BLE001 - the client has left, or the process is exiting
+                time.sleep(0.1)
+
+    def _response(self, *, run_checks: bool) -> HealthResponse:
+        problems = self._problems
+        if self._loop is None or not (problems.is_started and run_checks):
+            return HealthResponse(
+                is_started=problems.is_started and self._loop is not None, problems=problems.current
+            )
+        # If the event loop hangs, the client times out and reports that.
+        checked = asyncio.run_coroutine_threadsafe(health_checks.check_now(problems), self._loop)
+        return HealthResponse(is_started=True, problems=checked.result())
+
+    async def _report_previous_exit(self) -> None:
+        """Delete the previous error once this process has started, and report it if it was a crash."""
+        problems = self._problems
+        previous = self._previous
+        await problems.changed.until(lambda: problems.is_started)
+        self._forget_exit()
+        if previous is None or not previous.was_started:
+            return
+        service = self._files.service
+        if previous.count < CRASH_LOOP_EXITS:
+            problems.repaired("Restarted", f"The {service} was restarted. {previous.problem.message}")
+            return
+        message = f"The {service} keeps restarting. {previous.problem.message}"
+        problems.report(Problem(reason=CRASH_LOOP, message=message, remedy=READ_LOG))
+        await asyncio.sleep(2 * previous.uptime)
+        problems.clear(CRASH_LOOP)
+
+    def _record_exit(self, error: Exception) -> None:
+        now = time.monotonic()
+        uptime = now - self._began
+        record = ExitRecord(
+            problem=problem_of(error, self._files),
+            is_refusal=any(isinstance(each, ProblemError) for each in leaf_exceptions(error)),
+            was_started=self._problems.is_started,
+            count=self._previous.count + 1 if self._previous and uptime < STABLE_SECONDS else 1,
+            uptime=uptime,
+            time=now,
+        )
+        with suppress(OSError):
+            write_unsynced(self._files.exit_file, msgspec.json.encode(record))
+
+    def _forget_exit(self) -> None:
+        with suppress(OSError):
+            self._files.exit_file.unlink()
