@@ -51,7 +51,6 @@ class BrokerWatch:
             ping: Sends a request over the existing connection, and returns when the broker has answered.
         """
         while True:
-            self.record_received()
             await self._unanswered.wait()
             await asyncio.sleep(RESPONSE_TIMEOUT_SECONDS)
             others = [each for each in brokers() if each != current]
@@ -61,6 +60,7 @@ class BrokerWatch:
                 and (found := await race(ping(), _compare(current, others)))
             ):
                 return found
+            self.record_received()
 
 
 async def _compare(current: Address, others: Sequence[Address]) -> Address:

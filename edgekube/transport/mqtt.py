@@ -208,6 +208,7 @@ class MqttTransport:
             subscribed: set[str] = set()
             await self._subscribe(client, subscribed)
             _raise_if_cancelled()
+            self._watch.record_received()
             self._client = client
             self.last_error = ""
             self._notify_state(ConnectionState.CONNECTED)
