@@ -12,7 +12,7 @@ import shutil
 import signal
 import threading
 import time
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -348,8 +348,9 @@ async def test_broker_crash_during_a_publish_causes_no_unhandled_event_loop_erro
     async with running(transport) as (task,):
         waiting = asyncio.create_task(transport.publish(Message("ek/c/n/n1/up", b"x")))
         os.kill(mqtt_lab.broker.pid, signal.SIGKILL)
-        while Path(f"/proc/{mqtt_lab.broker.pid}").exists():
-            time.sleep(0.001)  # Block the loop, so it sees both events in one iteration.
+        # Block the loop, so it sees both events in one iteration. Python 3.11 reaps the child in a thread.
+        with suppress(ChildProcessError):
+            os.waitid(os.P_PID, mqtt_lab.broker.pid, os.WEXITED | os.WNOWAIT)
         task.cancel()
         with pytest.raises(Disconnected):
             await waiting

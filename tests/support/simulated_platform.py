@@ -18,6 +18,7 @@ import subprocess  # noqa: F401
 import sys
 import tempfile  # noqa: F401
 import threading  # noqa: F401
+import zoneinfo  # noqa: F401
 
 UNIX_ONLY = (
     "geteuid",

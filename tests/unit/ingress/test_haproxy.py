@@ -91,13 +91,15 @@ def site(host, *routes, **more):
     )
 
 
-async def get(proxy, host, path="/", *, tls=None, extra=""):
+async def get(proxy, host, path="/", *, tls=None, extra="", body=""):
     port = proxy.ports[1 if tls else 0]
     async with asyncio.timeout(10):
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", port, ssl=tls, server_hostname=host if tls else None
         )
-        writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{extra}\r\n".encode())
+        writer.write(
+            f"GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{extra}\r\n{body}".encode()
+        )
         answer = (await reader.read(-1)).decode()
         writer.close()
     return answer.split(" ", 2)[1], answer.partition("\r\n\r\n")[2]
@@ -270,7 +272,7 @@ async def test_ingress_supports_external_https_backend_and_nginx_annotations(pro
         await proxy.serve(plan(inputs))
         await proxy.serve(table := plan(replace(inputs, external_names={"nas": "127.0.0.1"})))
         assert [(await get(proxy, host))[0] for host in annotations_by_host] == ["200", "403", "503"]
-        assert (await get(proxy, "small", extra="Content-Length: 2000\r\n"))[0] == "413"
+        assert (await get(proxy, "small", extra="Content-Length: 2000\r\n", body="x" * 2000))[0] == "413"
     assert "timeout server 90s" in (tmp_path / "haproxy.cfg").read_text()
     assert [(each.ingress.name, each.reason) for each in table.problems] == [
         ("login", "BadAnnotation"),

@@ -59,7 +59,7 @@ async def fake_service(tmp_path: Path, *pieces: bytes, hang: bool = False) -> As
         service.released.set()
         server.close()
         await asyncio.gather(*service.connections)
-        service.path.unlink()
+        service.path.unlink(missing_ok=True)  # Python 3.13 removes the socket when the server closes.
 
 
 @asynccontextmanager

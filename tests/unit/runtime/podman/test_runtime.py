@@ -478,7 +478,7 @@ async def test_podman_py_client_reports_same_container_state(node):
     assert inspected[container]["Name"] == spec.name
     assert inspected[container]["State"]["Status"] == "running"
     assert inspected[container]["HostConfig"]["LogConfig"]["Type"] == "k8s-file"
-    assert inspected[container]["Config"]["StopSignal"] == 10
+    assert inspected[container]["Config"]["StopSignal"] in {10, "SIGUSR1"}  # podman 5 reports the name.
     assert "A=b" in inspected[container]["Config"]["Env"]
     assert inspected[other]["State"]["ExitCode"] == 3
     assert [tag for image in images for tag in image.tags if tag == IMAGE]
