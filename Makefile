@@ -42,12 +42,13 @@ JOBS ?= $(shell echo $$((2 * $$(nproc))))
 ONLY ?= lint unit e2e
 # The tests create namespaces and run containers, so they need root. They also start kubectl, helm and podman
 # thousands of times. Without GOGC, these programs spend half of each start collecting garbage.
-PYTEST     := tools/as-root GOGC=1000 $(BIN)/pytest --ignore tests/system --numprocesses $(JOBS)
+PYTEST     := tools/as-root GOGC=1000 $(BIN)/pytest --ignore tests/system --numprocesses $(JOBS) $(TESTS)
 UNIT_TESTS := $(PYTEST) -m "not e2e" --dist worksteal
 E2E_TESTS  := $(PYTEST) -m e2e --dist loadgroup --no-loadscope-reorder
 
 ## Run the linters and the unit, contract and end-to-end tests.
 ## ONLY=unit runs the unit and contract tests. ONLY=e2e runs the end-to-end tests.
+## TESTS="PATH ..." selects files or folders.
 test: $(VENV)/test.stamp $(filter lint,$(ONLY))
 	$(if $(filter-out lint unit e2e,$(ONLY)),$(error ONLY must be lint, unit or e2e))
 	$(if $(filter unit,$(ONLY)),$(UNIT_TESTS))

@@ -1,4 +1,4 @@
-# Run one Make target on Debian 12. The other workflows call this one.
+# Run one Make target on Debian. The other workflows call this one.
 name: Make
 
 on:
@@ -8,6 +8,10 @@ on:
         description: The arguments for make.
         type: string
         required: true
+      debian:
+        description: The major version of Debian.
+        type: number
+        default: 12
       timeout-minutes:
         type: number
         default: 60
@@ -17,11 +21,11 @@ permissions:
 
 jobs:
   make:
-    name: make ${{ inputs.target }}
+    name: make ${{ inputs.target }} (Debian ${{ inputs.debian }})
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ inputs.timeout-minutes }}
     container:
-      image: debian:12
+      image: debian:${{ inputs.debian }}
       # The tests create network namespaces, cgroups and containers.
       options: --privileged --cgroupns=host --init
       # podman's overlay storage does not work on top of the container's own overlay file system.

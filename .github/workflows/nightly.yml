@@ -19,10 +19,12 @@ jobs:
           - system-test SUITE=adapters
           - system-test SUITE=ansible
           - system-test SUITE=ansible_ha
+          - system-test SUITE=cgroup_v2
           - system-test SUITE=chaos
           - system-test SUITE=clients
           - system-test SUITE=conformance
           - system-test SUITE=dashboards
+          - system-test SUITE=debian13
           - system-test SUITE=emulated_board
           - system-test SUITE=fuzz
           - system-test SUITE=hardware

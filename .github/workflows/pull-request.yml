@@ -17,7 +17,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
+        debian: [12, 13]
         target: [test, release ARCHS=amd64]
     uses: ./.github/workflows/make.yml
     with:
+      debian: ${{ matrix.debian }}
       target: ${{ matrix.target }}

@@ -12,9 +12,11 @@ jobs:
   check:
     strategy:
       matrix:
+        debian: [12, 13]
         target: [test, system-test SUITE=release]
     uses: ./.github/workflows/make.yml
     with:
+      debian: ${{ matrix.debian }}
       target: ${{ matrix.target }}
 
   build:

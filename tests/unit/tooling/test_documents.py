@@ -93,11 +93,11 @@ def test_documentation_index_lists_every_page():
 def test_every_system_test_suite_has_a_runner_a_nightly_job_and_documentation():
     suites = long_suites()
     folders = {path.parent.name for path in REPO_ROOT.glob("tests/system/*/test_*.py")}
-    assert suites == folders | {"fuzz"}
+    assert suites == folders | {"cgroup_v2", "debian13", "fuzz"}
     nightly = (REPO_ROOT / ".github/workflows/nightly.yml").read_text()
     assert set(re.findall(r"SUITE=(\w+)", nightly)) == suites
     guide = (REPO_ROOT / "CONTRIBUTING.md").read_text()
-    assert set(re.findall(r"^\| `([a-z_]+)` \|", guide, re.MULTILINE)) == suites
+    assert set(re.findall(r"^\| `([a-z][a-z_\d]*)` \|", guide, re.MULTILINE)) == suites
 
 
 def test_unit_test_folders_mirror_the_package():
