@@ -1,4 +1,4 @@
-"""Start, supervise and stop the server's local etcd process.
+"""Start and stop the server's local etcd process.
 
 The command line works with both etcd 3.4 and 3.5.
 """
@@ -10,6 +10,7 @@ import platform
 import shutil
 from asyncio.subprocess import DEVNULL, PIPE
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
@@ -25,23 +26,19 @@ log = logging.getLogger(__name__)
 
 ERROR_LOG_LINES = 3
 """The number of etcd's last log lines to include in an error."""
-STABLE_RUN_SECONDS = 30.0
-"""If etcd ran for at least this long before it exited, it is restarted without a delay."""
-RESTART_SECONDS = 5.0
-"""The delay before restarting an etcd that keeps exiting, for example because the disk is full.
-
-It is longer than the leader lease, so that this server loses the leadership.
-"""
-WAL_BYTES = 64_000_000
-"""The disk space that etcd preallocates for its write-ahead log at each start.
-
-With less free space, etcd runs just long enough to renew a lease and then exits.
-"""
 REMOVAL_MARKERS = (b"permanently removed from the cluster", b"data-dir used by this member must be removed")
 
 
 class EtcdFailed(EdgekubeError):
     """etcd cannot run. The message explains why."""
+
+
+class EtcdExited(EtcdFailed):
+    """etcd has exited. A negative `code` is the number of the signal that killed it."""
+
+    def __init__(self, code: int, last_lines: Iterable[str]) -> None:
+        super().__init__("\n".join([f"etcd exited with code {code}:", *last_lines]))
+        self.code = code
 
 
 class MemberRemoved(EdgekubeError):
@@ -63,6 +60,8 @@ class EtcdOptions:
     "" creates a new cluster.
     """
     flags: tuple[str, ...] = ()
+    checks_corruption: bool = True
+    """Whether etcd refuses to start if its data differs from that of another member."""
 
     def client(self, *, timeout: float = TIMEOUT_SECONDS) -> EtcdClient:
         """Return an etcd client that connects only to this server's etcd member."""
@@ -111,6 +110,7 @@ def command(options: EtcdOptions) -> list[str]:
         "max-wals": 2,
         "max-snapshots": 2,
         "max-request-bytes": 4 << 20,
+        "experimental-initial-corrupt-check": str(options.checks_corruption).lower(),
         "enable-grpc-gateway": "false",
         "logger": "zap",
         "log-level": "warn",
@@ -123,7 +123,7 @@ async def run_once(options: EtcdOptions) -> NoReturn:
 
     Raises:
         MemberRemoved: etcd reported that this member was removed from the cluster.
-        EtcdFailed: etcd exited. The message contains its last log lines.
+        EtcdExited: etcd exited. The message contains its last log lines.
     """
     process = await asyncio.create_subprocess_exec(
         *command(options),
@@ -151,26 +151,6 @@ async def run_once(options: EtcdOptions) -> NoReturn:
                 '"level":"warn"' not in text or "etcdmain/" in text
             ):
                 last.append(text)
-        raise EtcdFailed("\n".join([f"etcd exited with code {await process.wait()}:", *last]))
+        raise EtcdExited(await process.wait(), last)
     finally:
         await end_process(process)
-
-
-async def supervise(options: EtcdOptions) -> None:
-    """Run etcd and restart it whenever it exits, until the task is canceled.
-
-    Raises:
-        MemberRemoved: This member was removed from the cluster.
-    """
-    now = asyncio.get_running_loop().time
-    while True:
-        started = now()
-        try:
-            await run_once(options)
-        except EtcdFailed as error:
-            log.error("%s", error)  # noqa: TRY400 - a traceback would not help
-        if (
-            now() - started < STABLE_RUN_SECONDS
-            or shutil.disk_usage(options.directory.parent).free < WAL_BYTES
-        ):
-            await asyncio.sleep(RESTART_SECONDS)

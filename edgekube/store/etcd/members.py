@@ -3,16 +3,20 @@
 A failed call raises StoreUnavailable.
 """
 
-from contextlib import closing
+import asyncio
+from collections.abc import Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from edgekube.lib.formats.protobuf import Message
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import messages
-from edgekube.store.etcd.client import EtcdClient
+from edgekube.store.etcd.client import EtcdClient, TlsFiles
 from edgekube.store.etcd.url import endpoint_of
 
 PROBE_SECONDS = 2.0
+HASH_SECONDS = 20.0
+"""The time limit for a checksum. A member reads its whole database to compute one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,6 +118,33 @@ async def probe(client: EtcdClient, member: Member) -> MemberStatus | None:
         except StoreUnavailable:
             return None
     return found if found.id == member.id else None
+
+
+async def data_hashes(endpoints: Sequence[tuple[str, int]], tls: TlsFiles) -> list[int | None]:
+    """Return the checksum of each member's data at one revision, as `etcdctl endpoint hashkv` does.
+
+    Args:
+        endpoints: The address and client port of each member.
+        tls: The client certificate.
+
+    Returns:
+        One checksum for each endpoint, or None for a member that does not respond. All entries are None if
+        the members have compacted different revisions, because their checksums then cannot be compared.
+    """
+
+    async def hash_of(endpoint: tuple[str, int], revision: int) -> messages.HashResponse | None:
+        with closing(EtcdClient([endpoint], tls, timeout=HASH_SECONDS)) as member, suppress(StoreUnavailable):
+            request = messages.HashRequest(revision)
+            return await member.call_once("Maintenance/HashKV", request, reply=messages.HashResponse)
+        return None
+
+    # etcd refuses an explicit revision that it has compacted, and an idle cluster has compacted its newest.
+    responses = await asyncio.gather(*(hash_of(each, 0) for each in endpoints))
+    revisions = {each.header.revision for each in responses if each}
+    if len(revisions) > 1:
+        responses = await asyncio.gather(*(hash_of(each, min(revisions)) for each in endpoints))
+    is_comparable = len({each.compact_revision for each in responses if each}) == 1
+    return [each.hash if each and is_comparable else None for each in responses]
 
 
 def _member(member: messages.Member) -> Member:

@@ -238,6 +238,20 @@ class StatusResponse(Message, frozen=True):
     db_size_in_use: Annotated[int, 9] = 0
 
 
+class HashRequest(Message, frozen=True):
+    """The request of etcd's HashKV call. The revision 0 selects the member's newest revision."""
+
+    revision: Annotated[int, 1] = 0
+
+
+class HashResponse(Message, frozen=True):
+    """A checksum of all keys and values that one etcd member holds, including their uncompacted history."""
+
+    header: Annotated[ResponseHeader, 1] = ResponseHeader()
+    hash: Annotated[UInt64, 2] = 0
+    compact_revision: Annotated[int, 3] = 0
+
+
 class AlarmRequest(Message, frozen=True):
     """A request to list or change etcd's alarms. The default action lists the active alarms."""
 

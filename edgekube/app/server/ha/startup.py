@@ -2,9 +2,9 @@
 
 import asyncio
 import ipaddress
-import logging
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import msgspec
 
@@ -13,6 +13,7 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.ha import etcd_process, joining, migration, split_brain_checks
 from edgekube.ha.etcd_process import MemberRemoved
+from edgekube.ha.etcd_supervisor import EtcdSupervisor, MemberDamaged
 from edgekube.ha.state import (
     MembershipError,
     MemberState,
@@ -26,12 +27,11 @@ from edgekube.ha.state import (
     set_etcd_data_aside,
 )
 from edgekube.lib.aio import cancel_and_wait, race
-from edgekube.lib.problems import Problems
+from edgekube.lib.problems import Problem, ProblemError, Problems
 from edgekube.security import credentials
+from edgekube.snapshots.recovery import restore_problem
 from edgekube.store.etcd import EtcdStore, open_store
 from edgekube.store.sqlite.database_file import locked
-
-log = logging.getLogger(__name__)
 
 THREADS = 32
 """The size of the default thread pool. paho-mqtt connects in a thread, and each unreachable broker blocks
@@ -122,32 +122,61 @@ async def _serve_member(options: ServerOptions, state: MemberState, *, problems:
     if state.phase is Phase.FOUNDING:
         state = await migration.create_etcd_cluster(paths, state, member=etcd_options(options, state))
     elif not has_etcd_data(paths) and not state.peers:
-        raise MembershipError(
-            f"the etcd directory {paths.etcd} has no data. To restore it, run: sudo edgekube "
-            "snapshot restore FILE"
-        )
+        raise ProblemError(restore_problem(paths, f"The etcd directory {paths.etcd} has no data"))
     elif not (is_new or has_etcd_data(paths)) or await joining.is_superseded(paths, state):
-        log.warning(
-            "the cluster was reset or restored, or this server has no etcd data. Rejoining the "
-            "cluster with an empty etcd"
-        )
-        state = await joining.join(options, state)
+        state = await _rejoin(options, state, problems=problems)
         secret = credentials.prepare(options, paths)
     migration.set_store_aside(paths)
     store = EtcdStore(etcd_options(options, state).client())
     replica = Replica(options, secret, state=state, durable=store, problems=problems)
+    supervisor = EtcdSupervisor(
+        etcd_options(options, state),
+        problems,
+        membership=lambda: replica.state,
+        restore_problem=partial(restore_problem, paths),
+    )
+
+    async def run_replica() -> None:
+        await supervisor.wait_verified()
+        await replica.run()
+
     # etcd stops after everything else, so that the server can still release its lease.
-    member = asyncio.create_task(etcd_process.supervise(etcd_options(options, state)), name="etcd")
+    member = asyncio.create_task(supervisor.run(), name="etcd")
     try:
-        await race(replica.run(), _until_removed(member, replica, paths=paths))
+        await race(run_replica(), _until_removed(member, replica, paths=paths))
     finally:
         await store.close()
         await cancel_and_wait(member)
 
 
+async def _rejoin(options: ServerOptions, state: MemberState, *, problems: Problems) -> MemberState:
+    """Join the other servers again with an empty etcd member, and return the new membership state."""
+    waiting = Problem(
+        reason="EtcdRejoining",
+        message="This server has no usable etcd data, and is waiting to join the other servers again",
+        remedy=(
+            f"Start the other servers ({', '.join(state.peers)}). If most of them are permanently lost, "
+            "restore a snapshot."
+        ),
+    )
+    problems.report(waiting)
+    state = await joining.join(options, state)
+    problems.clear(waiting.reason)
+    problems.repaired(
+        "EtcdMemberReplaced",
+        f"The etcd data of server {state.name} was damaged, missing or older than a restore. The server has "
+        "joined the cluster again and copies the data from the other servers.",
+    )
+    return state
+
+
 async def _until_removed(member: "asyncio.Task[None]", replica: Replica, *, paths: ServerPaths) -> None:
     try:
         await asyncio.shield(member)
+    except MemberDamaged:
+        # The service manager restarts the server, which then finds no etcd data and rejoins.
+        set_etcd_data_aside(paths)
+        raise
     except MemberRemoved as error:
         if replica.state.phase is Phase.JOINING:
             set_etcd_data_aside(paths)
