@@ -17,11 +17,6 @@ from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
 POD_UID_LABEL = "edgekube.io/pod-uid"
 """The label that is set on every container that belongs to a pod."""
-SECRETS_LABEL = "edgekube.io/secrets"
-"""The label of containers that have Secrets in their environment.
-
-When such a container is removed, the data that the runtime stored about it is overwritten.
-"""
 
 
 class ContainerRuntimeError(EdgekubeError):

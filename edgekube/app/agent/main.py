@@ -75,7 +75,7 @@ from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.proxy.services.reserved_ports import PortGuard
 from edgekube.proxy.services.usage import ServiceUsage
 from edgekube.runtime.base import ContainerRuntime, RuntimeUnavailable
-from edgekube.runtime.podman.runtime import open_runtime
+from edgekube.runtime.podman.runtime import PodmanRuntime, open_runtime
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.runtime.registry.lan import Lan
 from edgekube.security import node_certificates
@@ -186,8 +186,10 @@ async def serve(
         node_name=name,
         cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),
     )
-    service = PodmanService(ServicePaths(paths.podman, options.run_dir))
-    runtime, images = _runtime(options.runtime or service.url, options, paths, lan=network.lan(paths))
+    service = PodmanService(ServicePaths(paths.podman, options.run_dir), problems=problems)
+    runtime, images = _runtime(
+        options.runtime or service.url, options, paths, lan=network.lan(paths), problems=problems
+    )
     rules = NftablesServiceRules(
         ClusterCidrs(
             service_cidr=facts.service_cidr,
@@ -249,6 +251,8 @@ async def serve(
         )
         if not options.runtime:
             group.create_task(service.run(), name="podman")
+        if isinstance(runtime, PodmanRuntime):
+            group.create_task(keep_running(runtime.maintain, "image-store"), name="image-store")
         group.create_task(_server_search(options, transport, brokers).run(), name="server-search")
         group.create_task(warn_of_ignored_options(options, member), name="ignored-options")
         group.create_task(stop_when_refused(link.refused, paths, agent=agent_task), name="duplicate")
@@ -334,7 +338,7 @@ def _compose_kubelet(
 
 
 def _runtime(
-    url: str, options: AgentOptions, paths: AgentPaths, *, lan: Lan
+    url: str, options: AgentOptions, paths: AgentPaths, *, lan: Lan, problems: Problems
 ) -> tuple[ContainerRuntime, Path]:
     """Return the container runtime, and a directory on the disk that stores container images."""
     if url.startswith("docker:"):
@@ -343,7 +347,11 @@ def _runtime(
         return docker.open_runtime(url, state=paths.root / "docker"), docker.data_root(url)
     node = options.node
     runtime = open_runtime(
-        url, registries=node.private_registry, lan=lan, localhost_fallback=node.localhost_registry_fallback
+        url,
+        registries=node.private_registry,
+        lan=lan,
+        localhost_fallback=node.localhost_registry_fallback,
+        problems=problems,
     )
     return runtime, paths.podman
 

@@ -3,6 +3,7 @@
 The functions write a temporary file, sync it, rename it and sync the directory. See rename(2) and fsync(2).
 """
 
+import ctypes
 import os
 import stat
 import sys
@@ -155,6 +156,22 @@ def sync_folder(folder: Path) -> None:
         return
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def sync_file_system(folder: Path) -> None:
+    """Make all data on the file system of `folder` durable, including what other programs have written.
+
+    This is much faster than syncing thousands of files one by one. It works only on Linux. See syncfs(2).
+    """
+    descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
+            code = ctypes.get_errno()
+            raise OSError(code, os.strerror(code), str(folder))
+        # syncfs does not report an error for a file system that has been shut down, but fsync does.
         os.fsync(descriptor)
     finally:
         os.close(descriptor)

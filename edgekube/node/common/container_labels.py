@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 
 from edgekube.api.types import core_v1
-from edgekube.runtime.base import SECRETS_LABEL
 
 POD_UID = "edgekube.io/pod-uid"
 POD_NAME = "edgekube.io/pod-name"
@@ -31,8 +30,7 @@ def container_labels(
         boot_id: The ID of the node's current boot.
         log_path: The path of the container's log file.
     """
-    secrets = {SECRETS_LABEL: "true"} if _has_secrets(container) else {}
-    return secrets | {
+    return {
         POD_UID: pod.metadata.uid,
         POD_NAME: pod.metadata.name,
         POD_NAMESPACE: pod.metadata.namespace,
@@ -43,13 +41,6 @@ def container_labels(
         IMAGE: container.image,
         LOG_PATH: log_path,
     }
-
-
-def _has_secrets(container: core_v1.Container) -> bool:
-    """Return whether the container's environment uses Secrets, which can also expand into its command."""
-    return any(source.secret_ref for source in container.env_from) or any(
-        variable.value_from and variable.value_from.secret_key_ref for variable in container.env
-    )
 
 
 def runtime_name(pod: core_v1.Pod, container: str, *, attempt: int) -> str:

@@ -4,8 +4,8 @@
 Container requests go from `containers` through `translate` to `client`. The `exec` and `images` subpackages
 implement the other two parts of the interface.
 
-The remaining modules fill gaps in podman, such as missed OOM kills, starts that are lost in a crash, and
-Secrets that remain on disk.
+The remaining modules fill gaps in podman, such as missed OOM kills and starts that are lost in a crash. The
+`storage` subpackage protects images against power cuts and damaged SD cards.
 """
 
 from edgekube.runtime.podman.runtime import PodmanRuntime, open_runtime

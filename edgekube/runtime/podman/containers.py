@@ -33,7 +33,6 @@ from edgekube.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
 from edgekube.runtime.podman.process_users import ProcessUsers
 from edgekube.runtime.podman.processes import ContainerProcesses, has_lost_conmon
-from edgekube.runtime.podman.secret_erasure import RemovedContainers
 from edgekube.runtime.podman.translate import (
     PHASES,
     cgroup_of,
@@ -81,7 +80,6 @@ class PodmanContainers:
         self._executor = executor
         self._podman = podman
         self._image_mounts = images
-        self._removed = RemovedContainers(storage)
         self._users = ProcessUsers(storage)
         self._cgroups = cgroups
         self._processes = ContainerProcesses(cgroups)
@@ -198,26 +196,24 @@ class PodmanContainers:
         # killing the container.
         params = {"force": "true", "volumes": "true", "timeout": "0", "ignore": "true"}
         request = ApiRequest("DELETE", f"/containers/{container}", params, timeout=CHANGE_TIMEOUT_SECONDS)
-        async with self._removed.removing(container):
-            for attempts_left in reversed(range(MAX_REMOVE_ATTEMPTS)):
-                try:
-                    await self._podman.request(request)
+        for attempts_left in reversed(range(MAX_REMOVE_ATTEMPTS)):
+            try:
+                await self._podman.request(request)
+                break
+            except EngineApiError as error:
+                if error.status == 404:
                     break
-                except EngineApiError as error:
-                    if error.status == 404:
-                        break
-                    # The next attempt succeeds if podman has only failed to observe the container's exit.
-                    has_exited = error.cause == IMPROPER_STATE or CONMON_EXITED in str(error)
-                    if not has_exited or not attempts_left:
-                        raise
+                # The next attempt succeeds if podman has only failed to observe the container's exit.
+                has_exited = error.cause == IMPROPER_STATE or CONMON_EXITED in str(error)
+                if not has_exited or not attempts_left:
+                    raise
         await self._processes.kill(container, self._cgroup_paths.get(container, ""))
         self._forget(container)
 
     async def update(self, container: str, limits: ResourceLimits) -> None:
         """Change a container's cgroup limits, bypassing podman if its OCI runtime is known.
 
-        Podman 5 would replace the container's device rules with a list that lacks the CDI devices. It would
-        also write new copies of the container's environment, which may contain Secrets, to the disk.
+        Podman 5 would replace the container's device rules with a list that lacks the CDI devices.
         """
         if self._executor is None:
             await self._post(container, "update", body=update_body(limits))
@@ -333,7 +329,6 @@ class PodmanContainers:
         )
         container_id = str(response["Id"])
         self._unstarted[container_id] = cgroup_path(str(body.get("cgroup_parent", "")), container_id)
-        self._removed.note(container_id, body.get("labels") or {})
         return container_id
 
     async def _info(self, item: dict[str, Any]) -> ContainerInfo:
@@ -341,7 +336,6 @@ class PodmanContainers:
         if await self._may_be_stale(info):
             with contextlib.suppress(ContainerNotFound):
                 info = await self.inspect(info.id)
-        self._removed.note(info.id, info.labels)
         if info.phase is ContainerPhase.RUNNING and not self._ooms.watches(info.id):
             # The container was already running when the agent restarted, so start monitoring it now.
             path = await self._path(info.id)

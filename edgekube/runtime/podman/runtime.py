@@ -3,7 +3,8 @@
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from edgekube.runtime.base import RuntimeInfo
+from edgekube.lib.problems import Problems
+from edgekube.runtime.base import ContainerManager, RuntimeInfo
 from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.podman.client import PodmanClientPool
 from edgekube.runtime.podman.connection import PodmanSocket
@@ -14,6 +15,9 @@ from edgekube.runtime.podman.images.manager import PodmanImages, PullOptions
 from edgekube.runtime.podman.images.mounts import ImageMounts
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import OomWatcher
+from edgekube.runtime.podman.storage.container_records import RecordedContainers
+from edgekube.runtime.podman.storage.keeper import ImageKeeper
+from edgekube.runtime.podman.storage.paths import StoragePaths
 from edgekube.runtime.registry.lan import Lan
 
 
@@ -25,7 +29,10 @@ class PodmanRuntime:
         state: A tmpfs directory in which OOM kills are recorded.
         timeout: The time to wait for each response, in seconds.
         pulls: The settings for pulling images.
-        storage: Podman's storage directory. The Secrets of removed containers are overwritten in its files.
+        storage: Podman's root directory.
+        data: The directory on the disk to which `PodmanService` has linked `storage`. If it is set, images
+            are saved and repaired, and containers are remembered across reboots.
+        problems: Receives the repairs of images, and the errors that prevent them.
         oci_runtime: The command line of podman's crun or runc. If this and `storage` are set, probes, exec
             and resizes bypass podman.
     """
@@ -38,6 +45,8 @@ class PodmanRuntime:
         timeout: float = 30.0,
         pulls: PullOptions | None = None,
         storage: Path | None = None,
+        data: Path | None = None,
+        problems: Problems | None = None,
         oci_runtime: tuple[str, ...] = (),
     ) -> None:
         self._podman = PodmanClientPool(socket, timeout=timeout)
@@ -46,11 +55,31 @@ class PodmanRuntime:
         mounts = ImageMounts(self._podman, socket.parent / "image-files")
         starts = StartRecords(socket.parent)
         executor = OciExecutor(oci_runtime, storage) if oci_runtime and storage else None
-        self.containers = PodmanContainers(
+        self.containers: ContainerManager = PodmanContainers(
             self._podman, self._cgroups, self._ooms, mounts, starts, storage=storage, executor=executor
         )
         self.sessions = PodmanSessions(PodmanSocket(socket, timeout=timeout), executor)
-        self.images = PodmanImages(self._podman, mounts, pulls=pulls or PullOptions(), storage=storage)
+        self.keeper: ImageKeeper | None = None
+        if storage and data:
+            paths = StoragePaths(storage, data)
+            problems = problems or Problems()
+            self.keeper = ImageKeeper(
+                paths,
+                problems=problems,
+                remove_container=self.containers.remove,
+                on_discarded=mounts.forget_removed,
+            )
+            self.containers = RecordedContainers(
+                self.containers, paths.container_records, keeper=self.keeper, problems=problems
+            )
+        self.images = PodmanImages(
+            self._podman, mounts, pulls=pulls or PullOptions(), storage=storage, keeper=self.keeper
+        )
+
+    async def maintain(self) -> None:
+        """Save, verify and repair the images in the background, until canceled."""
+        if self.keeper is not None:
+            await self.keeper.run()
 
     async def info(self) -> RuntimeInfo:
         """Return podman's version, taken from the response headers of its `/_ping` endpoint.
@@ -69,23 +98,30 @@ class PodmanRuntime:
 
 
 def open_runtime(
-    url: str, *, registries: Path | None = None, lan: Lan | None = None, localhost_fallback: str = ""
+    url: str,
+    *,
+    registries: Path | None = None,
+    lan: Lan | None = None,
+    localhost_fallback: str = "",
+    problems: Problems | None = None,
 ) -> PodmanRuntime:
     """Open the podman runtime that a URL describes.
 
     Args:
-        url: `podman:///path/to/podman.sock`, with the optional query parameters `state`, `downloads` and
-            `storage` (directories), `timeout` (seconds), `insecure` (`host:port`) and `oci-runtime` (such as
-            `crun`).
+        url: `podman:///path/to/podman.sock`, with the optional query parameters `state`, `downloads`,
+            `storage` and `data` (directories), `timeout` (seconds), `insecure` (`host:port`) and
+            `oci-runtime` (such as `crun`).
         registries: The registries.yaml file, which configures mirrors and credentials.
         lan: The nodes on the same LAN with which image layers are shared.
         localhost_fallback: An IP address to try when a registry on localhost refuses the connection.
+        problems: Receives the repairs of images, and the errors that prevent them.
     """
     parts = urlsplit(url)
     query = parse_qs(parts.query)
     state = query.get("state")
     downloads = query.get("downloads")
     storage = query.get("storage")
+    data = query.get("data")
     pulls = PullOptions(
         insecure=tuple(query.get("insecure", ())),
         downloads=Path(downloads[0]) if downloads else None,
@@ -99,5 +135,7 @@ def open_runtime(
         timeout=float(query.get("timeout", ["30"])[0]),
         pulls=pulls,
         storage=Path(storage[0]) if storage else None,
+        data=Path(data[0]) if data else None,
+        problems=problems,
         oci_runtime=tuple(query.get("oci-runtime", ())),
     )

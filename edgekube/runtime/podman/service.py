@@ -17,10 +17,14 @@ from urllib.parse import urlencode
 
 from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
 from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.problems import Problem, Problems
 from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.podman.conmon import conmon_paths
 from edgekube.runtime.podman.connection import PodmanSocket
 from edgekube.runtime.podman.oci_runtime import oci_runtime_path, oci_runtime_program, write_oci_runtime
+from edgekube.runtime.podman.storage.image_store import ImageStore
+from edgekube.runtime.podman.storage.keeper import REPAIRED
+from edgekube.runtime.podman.storage.paths import StoragePaths
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +65,10 @@ MAX_STARTUP_CHECKS = 12
 
 Startup takes a long time on a slow SD card.
 """
+NOT_STARTING = "PodmanNotStarting"
+MAX_SILENT_FAILURES = 2
+"""The number of consecutive early exits of the service that are not reported as a problem."""
+MAX_ERROR_CHARACTERS = 400
 
 
 def configuration(conmon: Sequence[str]) -> str:
@@ -93,21 +101,31 @@ class ServicePaths:
     @property
     def url(self) -> str:
         """The URL of podman's API socket, from which `open_runtime` creates a runtime client."""
-        folders = {"state": self.run / "oom", "downloads": self.data / "downloads", "storage": self.storage}
+        folders = {
+            "state": self.run / "oom",
+            "downloads": self.data / "downloads",
+            "storage": self.storage,
+            "data": self.data,
+        }
         query = urlencode({name: str(path) for name, path in folders.items()}, safe="/")
         return f"podman://{self.socket}?{query}"
 
     @property
     def storage(self) -> Path:
-        """Podman's `--root` directory, which holds its images, containers and database."""
-        return self.data / "storage"
+        """Podman's `--root` directory. `StoragePaths` describes which of its contents are on the disk."""
+        return self.run / "root"
+
+    @property
+    def log(self) -> Path:
+        """The file with the output of the current or most recent podman service."""
+        return self.run / "podman.log"
 
 
 class PodmanService:
     """Keeps `podman system service` running, and kills it if it stops responding.
 
     `enter` is a prefix for the command line, such as an nsenter command. `check_interval` is the number of
-    seconds between health checks.
+    seconds between health checks. `problems` receives the reason if podman does not start.
     """
 
     def __init__(
@@ -117,8 +135,11 @@ class PodmanService:
         oci_runtime: str = "",
         enter: Sequence[str] = (),
         check_interval: float = CHECK_INTERVAL_SECONDS,
+        problems: Problems | None = None,
     ) -> None:
         self.paths = paths
+        self.store = ImageStore(StoragePaths(paths.storage, paths.data))
+        self._problems = problems or Problems()
         self.pid = 0
         """The PID of the service, or 0 if it is not running."""
         self._oci_runtime = oci_runtime
@@ -141,12 +162,23 @@ class PodmanService:
         loop = asyncio.get_running_loop()
         while True:
             started_at = loop.time()
-            code = await self._run_once()
+            reason = await self._run_once()
             if loop.time() - started_at > HEALTHY_UPTIME_SECONDS:
                 backoff.forget("")
             delay = backoff.next("")
-            log.warning("podman's service exited with code %s; restarting it in %.1f s", code, delay)
+            log.warning("podman's service stopped, restarting it in %.1f s: %s", delay, reason)
+            if backoff.failures("") > MAX_SILENT_FAILURES:
+                self._report(reason)
             await asyncio.sleep(delay)
+
+    def _report(self, reason: str) -> None:
+        problem = Problem(
+            reason=NOT_STARTING,
+            message=f"podman does not start, so the node cannot start containers: {reason}",
+            remedy="Fix the cause that the message names, for example by freeing disk space or by "
+            "reinstalling podman. If podman's database is damaged, restart the node, which rebuilds it.",
+        )
+        self._problems.report(problem)
 
     async def ready(self, *, timeout_seconds: float = MAX_STARTUP_CHECKS * CHECK_INTERVAL_SECONDS) -> None:
         """Wait until podman's API service responds.
@@ -172,6 +204,9 @@ class PodmanService:
         paths = self.paths
         return [
             *self._enter,
+            # The default is /var/tmp. This short link is used because conmon creates Unix sockets there.
+            "env",
+            f"TMPDIR={paths.storage / 'tmp'}",
             # The kernel kills the service when the agent exits for any reason (PR_SET_PDEATHSIG in prctl(2)).
             "setpriv",
             "--pdeathsig",
@@ -189,6 +224,9 @@ class PodmanService:
             str(oci_runtime_path(paths.data, self._oci_runtime)),
             "--log-level",
             "warn",
+            # Any other driver would keep its layers on the tmpfs.
+            "--storage-driver",
+            "overlay",
             # Podman reads and appends to an image's /etc/passwd, which could be a device file for the node's
             # disk.
             "--storage-opt",
@@ -207,24 +245,30 @@ class PodmanService:
         """
         paths = self.paths
         settings = paths.run / "containers.conf"
-        write_atomic(settings, configuration(conmon_paths(paths.data, paths.run)).encode(), mode=0o644)
-        write_oci_runtime(oci_runtime_path(paths.data, self._oci_runtime), self._oci_runtime, run=paths.run)
+        write_atomic(settings, configuration(self._write_scripts()).encode(), mode=0o644)
+        # Without this cached result, podman tests overlay mounts and then deletes the link to the layers.
+        write_atomic(paths.run / "storage" / "overlay" / "overlay-true", b"")
         return settings
 
-    async def _run_once(self) -> int | None:
-        """Run podman's API service until it exits.
+    def _write_scripts(self) -> list[str]:
+        """Write the wrapper scripts if they are missing or damaged, and return the paths of conmon."""
+        paths = self.paths
+        write_oci_runtime(oci_runtime_path(paths.data, self._oci_runtime), self._oci_runtime, run=paths.run)
+        return conmon_paths(paths.data, paths.run)
 
-        Return its exit code, or None if it could not be started.
-        """
+    async def _run_once(self) -> str:
+        """Run podman's API service until it exits, and return why it exited or could not be started."""
         paths = self.paths
         # conmon writes a file "oom" into the working directory when a container runs out of memory.
         work = paths.run / "work"
         try:
-            settings = self.configure()
-            for folder in (paths.data, work, paths.run / "networks"):
+            for message in await asyncio.to_thread(self.store.prepare):
+                self._problems.repaired(REPAIRED, message)
+            settings = await asyncio.to_thread(self.configure)
+            for folder in (work, paths.run / "networks"):
                 folder.mkdir(parents=True, exist_ok=True)
             paths.socket.unlink(missing_ok=True)
-            with (paths.run / "podman.log").open("wb") as output:
+            with paths.log.open("wb") as output:
                 process = await asyncio.create_subprocess_exec(
                     *self.command(),
                     stdin=asyncio.subprocess.DEVNULL,
@@ -234,13 +278,13 @@ class PodmanService:
                     env=os.environ | {"CONTAINERS_CONF": str(settings)},
                 )
         except OSError as error:
-            log.warning("podman cannot be started: %s", error)
-            return None
+            return str(error)
         self.pid = process.pid
         _reset_oom_score(process.pid)
         watch = asyncio.create_task(self._watch(process), name="podman-watch")
         try:
-            return await process.wait()
+            code = await process.wait()
+            return _last_error(paths.log) or f"it exited with code {code}"
         finally:
             self.pid = 0
             watch.cancel()
@@ -263,6 +307,9 @@ class PodmanService:
             try:
                 await service.ping()
                 failed_pings = 0
+                self._problems.clear(NOT_STARTING)
+                with contextlib.suppress(OSError):
+                    await asyncio.to_thread(self._write_scripts)
             except RuntimeUnavailable as error:
                 if self.paths.socket.exists():
                     failed_pings += 1
@@ -270,8 +317,22 @@ class PodmanService:
                     startup_checks += 1
                 log.warning("podman's service does not respond: %s", error)
         log.error("podman's service is unresponsive: killing it")
+        if startup_checks >= MAX_STARTUP_CHECKS:
+            self._report(_last_error(self.paths.log) or "it hangs before it opens its socket")
         with contextlib.suppress(ProcessLookupError):
             process.kill()
+
+
+def _last_error(output: Path) -> str:
+    """Return the fatal error in podman's output, or "" if there is none.
+
+    Podman's log lines are skipped. They contain the time, so each restart would look like a new problem.
+    """
+    try:
+        lines = output.read_text(errors="replace").splitlines()
+    except OSError:
+        return ""
+    return next((line for line in lines if line and not line.startswith("time=")), "")[:MAX_ERROR_CHARACTERS]
 
 
 def _reset_oom_score(pid: int) -> None:

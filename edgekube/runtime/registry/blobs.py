@@ -7,8 +7,9 @@ import math
 import re
 import sys
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack, aclosing
+from itertools import takewhile
 from pathlib import Path
 
 from edgekube.lib.backoff import Backoff
@@ -114,6 +115,8 @@ class BlobCache:
         self._upstreams = upstreams
         self._owner = owner
         self._blob_paths: set[Path] = set()
+        self._delivered: dict[str, Path | None] = {}
+        """The file of each blob that podman has received completely, or None for an unfinished blob."""
         self.bytes_left = math.inf
         """The number of bytes that may still be downloaded from registries.
 
@@ -146,6 +149,23 @@ class BlobCache:
             raise RegistryRefusal(f"the image blob ID {digest[:80]!r} is not a digest")
         path = self._folder / f"{self._owner}-{digest.replace(':', '-')}"
         self._blob_paths.add(path)
+        self._delivered[digest] = None
+        async with aclosing(self._read(digest, path)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+        self._delivered[digest] = path
+        await asyncio.to_thread(_unlink, self._unpackable())
+
+    def _unpackable(self) -> list[Path]:
+        """Return the files of the layers that podman can unpack without any further download.
+
+        Podman has its own copy of them, so deleting them now keeps a pull from needing space for three
+        copies. A layer above an unfinished one is kept, because podman discards its copy if the pull fails.
+        """
+        requested = (self._delivered[digest] for digest in self._tickets if digest in self._delivered)
+        return list(filter(None, takewhile(bool, requested)))
+
+    async def _read(self, digest: str, path: Path) -> AsyncGenerator[bytes]:
         file = await asyncio.to_thread(_PartialBlob, path, digest)
         async with AsyncExitStack() as stack:
             stack.callback(file.close)
@@ -249,12 +269,16 @@ class BlobCache:
 
     def remove(self) -> None:
         """Delete the cached blobs of this image pull. Call this after podman has stored the image."""
-        for path in self._blob_paths:
-            path.unlink(missing_ok=True)
+        _unlink(self._blob_paths)
 
     def expire(self) -> None:
         """Delete the partially downloaded blobs of image pulls that were abandoned."""
         remove_older_than(self._folder, EXPIRY_SECONDS)
+
+
+def _unlink(paths: Iterable[Path]) -> None:
+    for path in paths:
+        path.unlink(missing_ok=True)
 
 
 def remove_older_than(folder: Path, age: float) -> None:

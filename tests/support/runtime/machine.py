@@ -12,6 +12,7 @@ import subprocess
 import tempfile
 import time
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 
 from edgekube.runtime.image_archive import ArchiveEntry, write_archive
@@ -80,6 +81,11 @@ class PodmanMachine:
         self.cgroup = f"/ekrt-{uuid.uuid4().hex[:8]}"
         self.paths = ServicePaths(self.root / "data", self.root / "run")
         self.oci_runtime = oci_runtime
+        self.repairs: list[str] = []
+        """The repairs that preceded the most recent start of the service."""
+        self._boot()
+
+    def _boot(self) -> None:
         self._init = subprocess.Popen(
             [
                 *("unshare", "--mount", "--net", "--pid", "--uts", "--ipc", "--fork", "--kill-child=KILL"),
@@ -98,11 +104,12 @@ class PodmanMachine:
         work = self.paths.run / "work"
         work.mkdir(parents=True)
         self.enter = ("nsenter", "-t", str(self.pid1), "-m", "-n", "-p", "-u", "-i", f"--wd={work}", "--")
-        self.service = PodmanService(self.paths, oci_runtime=oci_runtime, enter=self.enter)
+        self.service = PodmanService(self.paths, oci_runtime=self.oci_runtime, enter=self.enter)
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         """Start the service, and wait until it accepts connections."""
+        self.repairs = self.service.store.prepare()
         settings = self.service.configure()
         self.paths.socket.unlink(missing_ok=True)
         with (self.root / "podman.log").open("ab") as output:
@@ -161,8 +168,20 @@ class PodmanMachine:
             [*base, *arguments], check=True, capture_output=True, text=True, env=environment
         ).stdout
 
+    def reboot(self, while_off: Callable[[], object] = lambda: None) -> None:
+        """Kill all processes, clear the runtime directory, call `while_off` and start the service again."""
+        self._halt()
+        shutil.rmtree(self.paths.run)
+        while_off()
+        self._boot()
+        self.start()
+
     def close(self) -> None:
         """Kill all processes, and remove the cgroups and files."""
+        self._halt()
+        shutil.rmtree(self.root, ignore_errors=True)
+
+    def _halt(self) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid1, signal.SIGKILL)
         self._init.wait()
@@ -172,7 +191,6 @@ class PodmanMachine:
             self._process.kill()
             self._process.wait()
         remove_cgroups(self.cgroup)
-        shutil.rmtree(self.root, ignore_errors=True)
 
 
 def service_pid(launcher: int) -> int:

@@ -8,6 +8,7 @@ import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 from edgekube.lab import Lab, LabOptions, demo
+from edgekube.lib.filesystem.checked import read_checked
 from edgekube.machine.up import UpError, wait_for
 from tests.support.e2e.harness import LabCluster
 from tests.support.ports import free_port
@@ -137,16 +138,20 @@ class Fleet:
         for each in json.loads(self.lab.run(board.name, [*PODMAN, "ps", "--all", "--format", "json"]).stdout):
             known.add(each["Id"])
             yield f"container {each['Names'][0]} of {each['Labels']['edgekube.io/pod-uid']}"
-        storage = board.disk / "agent/podman/storage"
-        records = [
-            r for file in storage.glob("overlay-containers/*.json") for r in json.loads(file.read_text())
-        ]
+        root = "/run/edgekube-node/root"
+        records, images = (
+            json.loads(self.lab.run(board.name, ["cat", f"{root}/{file}"]).stdout)
+            for file in ("overlay-containers/containers.json", "overlay-images/images.json")
+        )
+        yield from (f"storage of container {record['id']}" for record in records if record["id"] not in known)
         known |= {record["layer"] for record in records if record["id"] in known}
-        known |= {
-            image["layer"] for image in json.loads((storage / "overlay-images/images.json").read_text())
-        }
-        for pattern in ("overlay-containers", "overlay", "volumes"):
-            yield from (str(path) for path in storage.glob(f"{pattern}/{'?' * 64}") if path.name not in known)
+        known |= {image["layer"] for image in images}
+        podman = board.disk / "agent/podman"
+        for pattern in ("layers", "volumes"):
+            yield from (str(path) for path in podman.glob(f"{pattern}/{'?' * 64}") if path.name not in known)
+        for path in podman.glob(f"containers/{'?' * 64}"):
+            labels = json.loads(read_checked(path))["labels"]
+            yield f"container record {path.name} of {labels['edgekube.io/pod-uid']}"
 
 
 @contextmanager

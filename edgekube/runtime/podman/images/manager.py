@@ -2,16 +2,24 @@
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, ImageNotFound, RegistryCredentials
+from edgekube.runtime.base import (
+    ContainerRuntimeError,
+    ImageInfo,
+    ImageNotFound,
+    ImagePullError,
+    RegistryCredentials,
+)
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.images.mounts import ImageMounts
+from edgekube.runtime.podman.storage.keeper import ImageKeeper
 from edgekube.runtime.podman.translate import image as image_info
 from edgekube.runtime.registry.lan import Lan
 from edgekube.runtime.registry.reference import local_names, parse_reference
@@ -49,7 +57,8 @@ class PodmanImages:
     """Pulls, lists and removes podman's images.
 
     `storage` is podman's storage directory. The results of `inspect` are cached until podman's image index
-    file in that directory changes.
+    file in that directory changes. `keeper` makes each change durable. It is None for a podman service that
+    the agent does not run itself.
     """
 
     def __init__(
@@ -59,7 +68,9 @@ class PodmanImages:
         *,
         pulls: PullOptions,
         storage: Path | None = None,
+        keeper: ImageKeeper | None = None,
     ) -> None:
+        self._keeper = keeper
         self._pull_options = pulls
         self._storage = storage
         self._inspected: dict[str, tuple[tuple[int, ...], ImageInfo]] = {}
@@ -75,7 +86,8 @@ class PodmanImages:
         version = self._index_version()
         if version and (cached := self._inspected.get(image)) and cached[0] == version:
             return cached[1]
-        info = await self._inspect(image)
+        with self._keeper.watching() if self._keeper else nullcontext():
+            info = await self._inspect(image)
         if len(self._inspected) >= MAX_INSPECTED:
             self._inspected.clear()
         self._inspected[image] = (version, info)
@@ -116,27 +128,40 @@ class PodmanImages:
             ImagePullError: The pull failed.
         """
         puller = await asyncio.to_thread(lambda: self._puller)
-        return await puller.pull(image, credentials, max_bytes=max_bytes)
+        async with self._changing(ImagePullError):
+            return await puller.pull(image, credentials, max_bytes=max_bytes)
+
+    def _changing(
+        self, error_type: type[ContainerRuntimeError] = ContainerRuntimeError
+    ) -> AbstractAsyncContextManager[None]:
+        return self._keeper.adding(error_type) if self._keeper else nullcontext()
 
     async def list(self) -> Sequence[ImageInfo]:
         """Return all images on the node."""
-        items = await self._podman.call(lambda client: [found.attrs for found in client.images.list()])
+        with self._keeper.watching() if self._keeper else nullcontext():
+            items = await self._podman.call(lambda client: [found.attrs for found in client.images.list()])
         return [image_info(item) for item in items]
 
     async def remove(self, image: str) -> None:
         """Remove an image. Podman refuses if a container uses it."""
         try:
-            params = {"force": "false"}
-            await self._podman.request(ApiRequest("DELETE", f"/images/{quote(image, safe='')}", params))
-        except EngineApiError as error:
-            if error.status != 404:
-                raise ContainerRuntimeError(str(error)) from error
-        await self._mounts.unmount_removed()
+            image_id = (await self.inspect(image)).id
+        except ImageNotFound:
+            return
+        request = ApiRequest("DELETE", f"/images/{quote(image, safe='')}", {"force": "false"})
+        async with self._keeper.removing(image_id) if self._keeper else nullcontext():
+            try:
+                await self._podman.request(request)
+            except EngineApiError as error:
+                if error.status != 404:
+                    raise ContainerRuntimeError(str(error)) from error
+        await self._mounts.forget_removed()
 
     async def untag(self, name: str) -> None:
         """Remove the tag `name` from an image without deleting the image."""
         try:
-            await self._change_name("untag", name, name=name)
+            async with self._changing():
+                await self._change_name("untag", name, name=name)
         except EngineApiError as error:
             if error.status != 404:
                 raise ContainerRuntimeError(str(error)) from error
@@ -147,9 +172,11 @@ class PodmanImages:
         await self._podman.request(ApiRequest("POST", f"/images/{quote(image, safe='')}/{action}", query))
 
     async def remove_partial_downloads(self) -> None:
-        """Delete the partial blobs of interrupted pulls."""
+        """Delete the partial blobs and the finished layers of interrupted pulls."""
         puller = await asyncio.to_thread(lambda: self._puller)
         await puller.remove_partial_downloads()
+        if self._keeper is not None:
+            await self._keeper.remove_unused_layers()
 
     @cached_property
     def _puller(self) -> "ImagePuller":
@@ -187,10 +214,11 @@ class PodmanImages:
         if not archive.is_file():  # noqa: ASYNC240 - one stat on a local disk
             raise ContainerRuntimeError(f"cannot load the image archive {archive}: no such file")
         try:
-            result = await self._podman.call(send)
-            # For an image without a name, podman returns the ID.
-            names = [name for name in result["Names"] or () if not name.startswith("sha256:")]
-            return await self._restore_docker_hub_names(archive, names)
+            async with self._changing():
+                result = await self._podman.call(send)
+                # For an image without a name, podman returns the ID.
+                names = [name for name in result["Names"] or () if not name.startswith("sha256:")]
+                return await self._restore_docker_hub_names(archive, names)
         except (EngineApiError, ValueError) as error:
             raise ContainerRuntimeError(f"{archive}: {error}") from error
 

@@ -110,8 +110,9 @@ class ImageMounts:
         mount_overlay(self._folder / image_id, folders)
         return self._folder / image_id
 
-    async def unmount_removed(self) -> None:
-        """Unmount images that no longer exist."""
+    async def forget_removed(self) -> None:
+        """Unmount images that no longer exist, and forget the accounts that were read from them."""
+        self._accounts.clear()
         for path in self._folder.glob("*"):
             if not await self._podman.call(partial(_exists, path.name)):
                 await asyncio.to_thread(unmount, path)

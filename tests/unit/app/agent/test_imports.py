@@ -19,7 +19,7 @@ UNNEEDED_MODULES = (
     "chardet",
     "charset_normalizer",
     "rich",
-    # Imported on demand to pull an image, run a gRPC probe, erase Secrets or read manifests.
+    # Imported on demand to pull an image, run a gRPC probe or read manifests.
     "edgekube.runtime.podman.images.pull",
     "edgekube.lib.formats.protobuf",
     "grpclib",

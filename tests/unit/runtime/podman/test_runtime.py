@@ -17,7 +17,6 @@ import pytest
 from podman import PodmanClient
 
 from edgekube.runtime.base import (
-    SECRETS_LABEL,
     ContainerInfo,
     ContainerPhase,
     ImageNotFound,
@@ -52,7 +51,7 @@ async def test_image_root_file_system_is_mounted_nodev(node):
     """Podman opens an image's /etc/passwd outside the container's cgroup."""
     container, _ = await node.run(*SLEEP)
     root = node.machine.podman("inspect", "--format", "{{.GraphDriver.Data.MergedDir}}", container).strip()
-    assert os.statvfs(f"/proc/{node.machine.pid1}/root{root}").f_flag & os.ST_NODEV
+    assert os.statvfs(f"/proc/{node.machine.pid1}/root{os.path.realpath(root)}").f_flag & os.ST_NODEV
 
 
 async def test_container_limits_are_applied_to_cgroup(node):
@@ -514,24 +513,13 @@ async def test_anonymous_image_volumes_are_removed_with_their_containers(node: N
     await node.runtime.containers.remove(kept)
 
 
-async def test_secrets_of_removed_container_are_erased_from_disk(node: Node) -> None:
-    storage = node.machine.paths.storage
+async def test_container_environment_is_never_written_to_the_disk(node: Node) -> None:
+    def contains_secret(folder: Path) -> bool:
+        return any(b"top-secret" in path.read_bytes() for path in folder.rglob("*") if path.is_file())
 
-    def left(value: str) -> bool:
-        files = [path for path in storage.rglob("*") if path.is_file() and "overlay/" not in str(path)]
-        return any(value.encode() in path.read_bytes() for path in files)
-
-    other, _ = await node.run(*SLEEP, env={"PASSWORD": "kept-value"})
-    labels = {"edgekube.io/pod-uid": "uid", SECRETS_LABEL: "true"}
-    container, _ = await node.run(*SLEEP, env={"PASSWORD": "taken-back"}, labels=labels)
-    assert left("taken-back")
-    configuration = storage / "overlay-containers" / container / "userdata" / "config.json"
-    with configuration.open("rb") as blocks:
-        await node.runtime.containers.remove(container)
-        assert b"taken-back" not in blocks.read()
-    assert not left("taken-back")
-    assert other in node.machine.podman("ps", "--no-trunc", "--quiet")
-    await node.runtime.containers.remove(other)
+    await node.run(*SLEEP, env={"PASSWORD": "top-secret"})
+    assert contains_secret(node.machine.paths.run)
+    assert not contains_secret(node.machine.paths.data)
 
 
 async def test_image_inspection_is_cached_until_image_store_changes(node: Node) -> None:

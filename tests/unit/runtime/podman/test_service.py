@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from edgekube.lib.aio import race
+from edgekube.lib.problems import Problems
 from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
 
@@ -14,3 +16,13 @@ async def test_wait_for_the_podman_service_lasts_at_least_one_minute_before_it_f
     with pytest.raises(RuntimeUnavailable):
         await PodmanService(ServicePaths(tmp_path, tmp_path)).ready()
     assert asyncio.get_running_loop().time() - started_at > 60
+
+
+async def test_podman_that_does_not_start_is_reported_with_its_own_error(tmp_path):
+    problems = Problems()
+    fail = ("sh", "-c", "echo 'time=now level=warning'; echo 'Error: no such driver' >&2; exit 125", "sh")
+    service = PodmanService(ServicePaths(tmp_path / "data", tmp_path / "run"), enter=fail, problems=problems)
+    await race(service.run(), problems.changed.until(lambda: bool(problems.current)))
+    [problem] = problems.current
+    assert problem.reason == "PodmanNotStarting"
+    assert problem.message.endswith(": Error: no such driver")

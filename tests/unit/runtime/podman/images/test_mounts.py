@@ -15,7 +15,7 @@ LAYERED = "localhost/layered:1"
 
 def resolve_sub_path(node: Node, sub_path: str):
     mount = Mount(source=LAYERED, target="/x", read_only=True, image=True, sub_path=sub_path)
-    return node.runtime.containers._image_mounts.resolve(node.spec(mounts=(mount,)))
+    return node.runtime.images._mounts.resolve(node.spec(mounts=(mount,)))
 
 
 async def test_image_volume_sub_path_merges_all_layers(node):

@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import json
 import os
 import signal
 import subprocess
@@ -352,3 +353,19 @@ def test_image_pull_that_exceeds_the_size_limit_fails_before_downloading_large_l
             assert await runtime().images.pull(NAME, CREDENTIALS, max_bytes=LAYER_BYTES + MB)
 
     run_in_machine(test)
+
+
+async def test_cached_layer_is_deleted_as_soon_as_podman_can_unpack_it(tmp_path):
+    layers = {f"sha256:{hashlib.sha256(data).hexdigest()}": data for data in (b"base", b"top")}
+    files = [tmp_path / f"o-{digest.replace(':', '-')}" for digest in layers]
+    for file, data in zip(files, layers.values(), strict=True):
+        file.write_bytes(data)
+    cache = blobs.BlobCache(tmp_path, (), owner="o")
+    entries = [{"digest": digest, "size": len(data)} for digest, data in layers.items()]
+    cache.add_manifest("app", json.dumps({"layers": entries}).encode())
+    base, top = map(cache.read, layers)
+    assert await anext(base) == b"base"
+    assert [chunk async for chunk in top] == [b"top"]
+    assert all(file.exists() for file in files)
+    assert [chunk async for chunk in base] == []
+    assert not any(file.exists() for file in files)

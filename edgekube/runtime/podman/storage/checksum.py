@@ -1,0 +1,89 @@
+"""Computes a checksum of the files in an unpacked image layer.
+
+The layer's digest cannot be used instead, because it describes a tar file. Some valid tar files, such as
+those with sparse files or repeated names, cannot be rebuilt from the unpacked files. Comparing with the
+digest would therefore discard intact images.
+"""
+
+import errno
+import hashlib
+import os
+import stat
+import threading
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+
+CHUNK_BYTES = 1 << 18
+CHECKSUM_BYTES = 8
+READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NOATIME | os.O_CLOEXEC
+"""O_NOATIME avoids a write to the disk for each file that is read."""
+
+
+def layer_checksum(folder: Path, stop: threading.Event | None = None) -> str:
+    """Return a checksum of the names, types, owners, permissions and contents of all files below `folder`.
+
+    It does not depend on timestamps, inode numbers or the order of directory entries.
+
+    Raises:
+        InterruptedError: `stop` was set.
+        OSError: A file or directory cannot be read.
+    """
+    total = 0
+    linked: dict[int, int] = {}
+    root = os.open(folder, READ_FLAGS | os.O_DIRECTORY)
+    try:
+        for path, about in _entries(root):
+            content: int | str = about.st_rdev
+            if stat.S_ISLNK(about.st_mode):
+                content = os.readlink(path, dir_fd=root)
+            elif about.st_ino in linked:
+                content = linked[about.st_ino]
+            elif stat.S_ISREG(about.st_mode):
+                content = _crc32(root, path, stop=stop)
+                if about.st_nlink > 1:
+                    linked[about.st_ino] = content
+            size = about.st_size if stat.S_ISREG(about.st_mode) else 0
+            text = f"{path}\0{about.st_mode} {about.st_uid} {about.st_gid} {size} {content}"
+            total ^= int.from_bytes(hashlib.blake2b(os.fsencode(text), digest_size=CHECKSUM_BYTES).digest())
+    finally:
+        os.close(root)
+    return f"{total:x}"
+
+
+def _entries(root: int) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the relative path and the status of everything below a directory.
+
+    `walk_beneath` is not used, because it skips entries after an error. A temporary error would then look
+    like damage.
+    """
+    folders = ["."]
+    while folders:
+        folder = folders.pop()
+        descriptor = os.open(folder, READ_FLAGS | os.O_DIRECTORY, dir_fd=root)
+        try:
+            names = os.listdir(descriptor)  # noqa: PTH208 - pathlib does not take a descriptor
+        finally:
+            os.close(descriptor)
+        for name in names:
+            path = f"{folder}/{name}"
+            try:
+                about = os.lstat(path, dir_fd=root)
+            except OSError as error:
+                if error.errno == errno.ENAMETOOLONG:
+                    continue
+                raise
+            if stat.S_ISDIR(about.st_mode):
+                folders.append(path)
+            yield path, about
+
+
+def _crc32(root: int, path: str, *, stop: threading.Event | None) -> int:
+    # CRC-32 is used because a Raspberry Pi 4 computes SHA-256 more slowly than it reads from a fast disk.
+    crc = 0
+    with os.fdopen(os.open(path, READ_FLAGS, dir_fd=root), "rb", buffering=0) as file:
+        while chunk := file.read(CHUNK_BYTES):
+            if stop is not None and stop.is_set():
+                raise InterruptedError(errno.EINTR, "the verification was canceled")
+            crc = zlib.crc32(chunk, crc)
+    return crc
