@@ -110,7 +110,7 @@ class ServerOptions:
     etcd_port: int = 2379
     is_replicated: bool = False
     """Whether other servers can share the store. The server determines this at startup."""
-    snapshot_schedule_cron: str = ""
+    snapshot_schedule_cron: str = "0 */6 * * *"
     snapshot_retention: int = 5
     cluster_cidr: str = _POD_CIDRS["IPv4"]
     """The pod CIDR. A dual-stack cluster has one CIDR of each IP family, separated by a comma."""
@@ -145,8 +145,7 @@ class ServerOptions:
     @property
     def snapshot_schedule(self) -> str:
         """The cron schedule for snapshots of the cluster's data, or "" if they are disabled."""
-        schedule = self.snapshot_schedule_cron or ("0 */12 * * *" if self.is_replicated else "")
-        return "" if schedule == "off" else schedule
+        return "" if self.snapshot_schedule_cron == "off" else self.snapshot_schedule_cron
 
     @property
     def broker_urls(self) -> tuple[str, ...]:

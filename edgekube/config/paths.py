@@ -16,7 +16,7 @@ RUN = Path("/run/edgekube")
 NODE_RUN = Path("/run/edgekube-node")
 """The directory for agent files that are kept only until the next boot."""
 SNAPSHOT_PATH = "/edgekube/v1/snapshot"
-"""The API route that returns a snapshot of the cluster."""
+"""The API route that returns a snapshot of the cluster (GET), or saves one on the server (POST)."""
 SNAPSHOT_KEY_PATH = "/edgekube/v1/snapshot-key"
 """The API route that returns the key with which snapshots are encrypted."""
 SCHEDULED_SNAPSHOTS_PATH = "/edgekube/v1/scheduled-snapshots"

@@ -1,5 +1,7 @@
 """Back up and restore a cluster with encrypted snapshots.
 
-`archive` defines the file format and takes snapshots of a running server. Read it first. `scheduled` saves
-snapshots on a cron schedule, and `restore` puts a snapshot back into the data directory of a stopped server.
+`archive` defines the file format and takes snapshots of a running server. Read it first. `scheduled` saves a
+snapshot when `digest` shows that data has changed, and `folder` lists and verifies the saved ones. `restore`
+puts a snapshot back into the data directory while it holds `server_lock`. `recovery` runs before the server
+starts. It completes an interrupted restore and repairs damaged keys.
 """

@@ -16,27 +16,33 @@ import msgspec
 
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.base.user import User
+from edgekube.apiserver.cache.store_keys import ROOT
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.mirrored import read_mirrored
 from edgekube.security.secrets_encryption import SecretsEncryption, forbid_unless_admin
 from edgekube.security.server_files import read_identity_files
+from edgekube.snapshots.digest import DataDigest
 from edgekube.store.base import StoreError
-from edgekube.store.encryption import KEY_BYTES, open_file, seal_file
+from edgekube.store.encryption import KEY_BYTES, ValueCipher, open_file, seal_file
+from edgekube.store.sqlite import backup
 
 MAGIC = b"edgekube snapshot 1\n"
 PURPOSE = "snapshot"
+PAGE_SIZE = 200
 
 
 class SnapshotContent(msgspec.Struct, frozen=True):
     """The decrypted contents of a snapshot.
 
     `keys` holds the Secret encryption keys by name, with the current key first. `state` is the store's
-    database file. `files` holds the cluster's CAs, service account signing key and name.
+    database file. `files` holds the cluster's CAs, service account signing key and name. `digest`
+    changes only if lasting data changes (see `DataDigest`).
     """
 
     keys: dict[str, bytes]
     state: bytes
     files: dict[str, bytes] = {}
+    digest: bytes = b""
 
 
 def read_key(path: Path) -> bytes:
@@ -93,13 +99,30 @@ class Snapshots:
         """Take a snapshot and return it as an encrypted file.
 
         Raises:
-            StoreError: The store cannot be copied.
+            StoreError: The store is damaged or cannot be copied, or the snapshot key is lost.
         """
         async with self._lock:
             with tempfile.TemporaryDirectory() as folder:
                 path = Path(folder) / "snapshot"
+                # The key for Secrets may be rotated while the store is copied.
+                keys = dict(self._encryption.keys)
                 await self._encryption.store.snapshot(path)
-                return await asyncio.to_thread(self._encrypt, path)
+                return await asyncio.to_thread(self._encrypt, path, {**keys, **self._encryption.keys})
+
+    async def digest(self) -> bytes:
+        """Return the digest that a snapshot would have now, without writing to the disk.
+
+        Raises:
+            StoreError: The store cannot be read.
+        """
+        digest = DataDigest(await asyncio.to_thread(read_identity_files, self._root))
+        after = ""
+        while True:
+            page = await self._encryption.store.list(ROOT, limit=PAGE_SIZE, after=after)
+            await asyncio.to_thread(digest.add, page.records)
+            if not page.more:
+                return digest.result()
+            after = page.records[-1].key
 
     async def get_key(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
@@ -117,8 +140,14 @@ class Snapshots:
             f"{read_key(self._key_file).hex()}\n".encode(),
         )
 
-    def _encrypt(self, path: Path) -> bytes:
-        content = SnapshotContent(
-            dict(self._encryption.keys), path.read_bytes(), read_identity_files(self._root)
+    def _encrypt(self, path: Path, keys: dict[str, bytes]) -> bytes:
+        """Check that a copy of the store can be read and decrypted with `keys`, and return the snapshot."""
+        files = read_identity_files(self._root)
+        cipher = ValueCipher(keys)
+        digest = DataDigest(files)
+        digest.add(
+            msgspec.structs.replace(record, value=cipher.decrypt(record.key, record.value))
+            for record in backup.read_all(path).records
         )
+        content = SnapshotContent(keys, path.read_bytes(), files, digest.result())
         return MAGIC + seal_file(read_key(self._key_file), msgspec.msgpack.encode(content), PURPOSE)

@@ -1,8 +1,15 @@
-"""Take snapshots on a cron schedule, and keep the newest ones in the server's data directory."""
+"""Take snapshots automatically, verify them, and keep the newest ones in the server's data directory.
+
+The server checks whether it needs a new snapshot shortly after each start, when the cluster gets its first
+node, and on a cron schedule. It takes one only if lasting data differs from the newest intact snapshot. No
+decision depends on the time of an earlier snapshot, so a wrong clock or a server that is often off cannot
+prevent snapshots.
+"""
 
 import asyncio
 import logging
-import re
+import math
+import shlex
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
@@ -12,76 +19,233 @@ from typing import Annotated
 import msgspec
 
 from edgekube.api import cron
-from edgekube.api.errors import BadRequest
+from edgekube.api.errors import BadRequest, ServiceUnavailable
 from edgekube.apiserver.base.user import User
-from edgekube.lib.clock import format_time
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.config.paths import ServerPaths
+from edgekube.lib.aio import race
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.clock import Clock
+from edgekube.lib.filesystem.files import sync_folder, write_atomic
 from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.problems import Problem, Problems
 from edgekube.security.secrets_encryption import forbid_unless_admin
+from edgekube.snapshots.archive import Snapshots, read_key
+from edgekube.snapshots.folder import read_verified, saved_snapshots
 from edgekube.store.base import StoreError
 
 log = logging.getLogger(__name__)
 
-CHECK_SECONDS = 60.0
-"""The maximum time to sleep, because the clock can be changed at any time.
+SETTLE_SECONDS = 15.0
+"""The time between a start, or the arrival of the first node, and the check for changes."""
+CLOCK_CHECK_SECONDS = 60.0
+"""The maximum time to sleep, because the clock can be changed at any time."""
+FIRST_RETRY_SECONDS = 10.0
+MAX_RETRY_SECONDS = 900.0
+FAILED = "SnapshotFailed"
+DAMAGED = "SnapshotDamaged"
 
-This is also the delay after a failure.
-"""
-NAME = re.compile(r"snapshot-(\d+)-\d{8}T\d{6}Z")
-"""Matches the name of a snapshot file.
-
-Files are ordered by the sequence number, so that a wrong clock cannot cause the newest one to be deleted
-first.
-"""
+Digests = dict[Path, bytes | None]
+"""The digest of the data in each snapshot file, oldest first. None means that the file is damaged."""
 
 
 class _PruneRequest(msgspec.Struct):
     retention: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
+def plan_pruning(digests: Digests, retention: int) -> list[Path]:
+    """Return the snapshots that are older than the newest `retention` intact ones.
+
+    Damaged snapshots do not count toward the retention, and the newest intact snapshot is always kept.
+    """
+    intact = [path for path, digest in digests.items() if digest is not None]
+    count = max(retention, 1)
+    paths = list(digests)
+    return paths[: paths.index(intact[-count])] if len(intact) >= count else []
+
+
 class ScheduledSnapshots:
-    """Takes scheduled snapshots and deletes the oldest ones.
+    """Takes a snapshot when data has changed, and deletes the oldest ones.
 
     Args:
-        take: A function that returns a new snapshot.
-        folder: The directory in which snapshots are saved.
-        retention: The number of snapshots to keep.
+        snapshots: The source of new snapshots.
+        paths: The paths of the server's files.
+        retention: The number of intact snapshots to keep.
+        problems: Receives failures and damaged snapshots.
+        clock: Returns the Unix time in seconds.
     """
 
-    def __init__(self, take: Callable[[], Awaitable[bytes]], folder: Path, *, retention: int) -> None:
-        self._take = take
-        self._folder = folder
+    def __init__(
+        self,
+        snapshots: Snapshots,
+        paths: ServerPaths,
+        *,
+        retention: int,
+        problems: Problems,
+        clock: Clock = time.time,
+    ) -> None:
+        self._snapshots = snapshots
+        self._paths = paths
         self._retention = retention
+        self._problems = problems
+        self._clock = clock
+        self._lock = asyncio.Lock()
+        self._retry_now = asyncio.Event()
 
-    async def run(self, schedule: str) -> None:
-        """Take snapshots on a cron schedule until canceled.
+    async def run(self, schedule: str, *, has_node: Callable[[], bool]) -> None:
+        """Take snapshots until canceled.
 
-        If a scheduled time passed while the server was off, a snapshot is taken immediately.
+        Args:
+            schedule: The cron schedule in UTC.
+            has_node: Returns whether the cluster has a node. A snapshot without nodes is of little use.
         """
-        times = cron.parse(schedule)
-        last = max((file.stat().st_mtime for file in self._files().values()), default=time.time())
-        while (due := times.next(last := min(last, now := time.time()))) is not None:
-            if due > now:
-                await asyncio.sleep(min(due - now, CHECK_SECONDS))
-                continue
-            try:
-                await self.save(datetime.fromtimestamp(now, UTC))
-                last = now
-            except (StoreError, OSError) as error:
-                log.warning("the scheduled snapshot failed: %s", error)
-                await asyncio.sleep(CHECK_SECONDS)
+        await self._repeat_until_success(self._verify)
+        await asyncio.sleep(SETTLE_SECONDS)
+        while True:
+            had_node = has_node()
+            await self._repeat_until_success(self.save_if_changed)
+            if had_node:
+                await self._wait_until_due(schedule)
+            else:
+                await race(self._wait_until_due(schedule), _settle_after(has_node))
 
-    async def save(self, now: datetime) -> None:
-        """Save a new snapshot, and then delete the oldest ones beyond the retention limit.
+    async def _wait_until_due(self, schedule: str) -> None:
+        """Wait for the next scheduled time. A clock that is set back does not extend the wait."""
+        monotonic = asyncio.get_running_loop().time
+        now = self._clock()
+        due = cron.parse(schedule).next(now) or math.inf
+        deadline = monotonic() + due - now
+        while (remaining := min(due - self._clock(), deadline - monotonic())) > 0:  # noqa: ASYNC110 - polls the clock
+            await asyncio.sleep(min(remaining, CLOCK_CHECK_SECONDS))
+
+    async def _repeat_until_success(self, work: Callable[[], Awaitable[object]]) -> None:
+        backoff = Backoff[str](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
+        while True:
+            try:
+                await work()
+            except (StoreError, OSError) as error:
+                self._retry_now.clear()
+                self._problems.report(await asyncio.to_thread(self._failure, error))
+                await race(asyncio.sleep(backoff.next(FAILED), result=True), self._retry_now.wait())
+            else:
+                return
+
+    def _failure(self, error: Exception) -> Problem:
+        paths = self._paths
+        message = f"the server cannot take a snapshot: {error}"
+        try:
+            read_key(paths.snapshot_key)
+        except StoreError:
+            root = str(paths.root.absolute())
+            return Problem(
+                reason=FAILED,
+                message=message,
+                remedy=(
+                    f"If you saved the output of `edgekube snapshot key`, write it to {paths.snapshot_key}. "
+                    "Otherwise, the existing snapshots are lost. To create a new key, run:"
+                ),
+                command=f"{shlex.join(('sudo', 'edgekube', 'snapshot', 'new-key', '--data-dir', root))} "
+                f"&& {self._command('save')}",
+            )
+        return Problem(
+            reason=FAILED,
+            message=message,
+            remedy=(
+                "The existing snapshots are kept. Fix any other problem of the store, and make sure that "
+                f"{paths.snapshots} is writable and has free space. To try again now, run:"
+            ),
+            command=self._command("save"),
+        )
+
+    def _command(self, action: str) -> str:
+        kubeconfig = str(self._paths.kubeconfig.absolute())
+        return shlex.join(("sudo", "edgekube", "snapshot", action, "--kubeconfig", kubeconfig))
+
+    async def save_if_changed(self) -> Path:
+        """Save a snapshot unless the newest intact one has the current data, and return the newest one.
 
         Raises:
-            StoreError: The snapshot cannot be taken.
+            StoreError: The snapshot cannot be taken, or it was damaged when it was read back.
             OSError: The snapshot cannot be written.
         """
-        file = self._folder / f"snapshot-{max(self._files(), default=0) + 1}-{now:%Y%m%dT%H%M%SZ}"
-        await asyncio.to_thread(write_atomic, file, await self._take())
-        log.info("saved %s", file)
-        self._prune(self._retention)
+        async with self._lock:
+            digests = await self._verify()
+            newest = next((path for path in reversed(digests) if digests[path] is not None), None)
+            if newest is None or digests[newest] != await self._snapshots.digest():
+                newest, digest = await asyncio.to_thread(self._write, await self._snapshots.take())
+                log.info("saved %s", newest)
+                digests[newest] = digest
+                await self._delete(digests, plan_pruning(digests, self._retention))
+            self._problems.clear(FAILED)
+            self._retry_now.set()
+            return newest
+
+    def _write(self, data: bytes) -> tuple[Path, bytes]:
+        """Write a new snapshot file and read it back. Return its path and the digest of its data."""
+        folder = self._paths.snapshots
+        for unfinished in folder.glob(".snapshot-*"):
+            unfinished.unlink()
+        number = max((each.number for each in saved_snapshots(folder)), default=0) + 1
+        path = folder / f"snapshot-{number}-{datetime.fromtimestamp(self._clock(), UTC):%Y%m%dT%H%M%SZ}"
+        write_atomic(path, data)
+        sync_folder(self._paths.root)
+        content = read_verified(path, read_key(self._paths.snapshot_key))
+        if content is None:
+            path.unlink()
+            raise StoreError(f"a new snapshot in {folder} was damaged when it was read back from the disk")
+        return path, content.digest
+
+    async def _verify(self) -> Digests:
+        """Read all snapshots from the disk, and report the damaged ones."""
+        digests = await asyncio.to_thread(self._read_digests)
+        self._report_damage(digests)
+        return digests
+
+    def _read_digests(self) -> Digests:
+        key = read_key(self._paths.snapshot_key)
+        return {
+            each.path: content.digest if (content := read_verified(each.path, key)) else None
+            for each in saved_snapshots(self._paths.snapshots)
+        }
+
+    def _report_damage(self, digests: Digests) -> None:
+        if damaged := [path.name for path, digest in digests.items() if digest is None]:
+            self._problems.report(
+                Problem(
+                    reason=DAMAGED,
+                    message=(
+                        f"these snapshots in {self._paths.snapshots} are damaged or have another key: "
+                        f"{', '.join(damaged)}"
+                    ),
+                    remedy=(
+                        "The SD card may be failing, so also save a snapshot on another disk. To take a "
+                        "new snapshot if one is needed and delete the damaged ones, run:"
+                    ),
+                    command=f"{self._command('save')} && {self._command('prune')}",
+                )
+            )
+        else:
+            self._problems.clear(DAMAGED)
+
+    async def _delete(self, digests: Digests, surplus: list[Path]) -> None:
+        for path in surplus:
+            await asyncio.to_thread(path.unlink)
+        self._report_damage({path: digest for path, digest in digests.items() if path not in surplus})
+
+    async def handle_save(
+        self, _body: bytes, _headers: Mapping[str, str], user: User | None
+    ) -> tuple[int, str, bytes]:
+        """Handle an administrator's request to bring the server's snapshots up to date now.
+
+        Args:
+            user: The authenticated user, or None for an anonymous request.
+        """
+        if refused := forbid_unless_admin(user):
+            return refused
+        try:
+            newest = await self.save_if_changed()
+        except (StoreError, OSError) as error:
+            raise ServiceUnavailable(str(error)) from error
+        return 200, "application/json", msgspec.json.encode({"location": str(newest)})
 
     async def handle_list(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None
@@ -95,19 +259,19 @@ class ScheduledSnapshots:
             return refused
         entries = [
             {
-                "name": file.name,
-                "location": str(file),
-                "size": file.stat().st_size,
-                "created": format_time(datetime.fromisoformat(file.name.rpartition("-")[2])),
+                "name": each.path.name,
+                "location": str(each.path),
+                "size": each.path.stat().st_size,
+                "created": each.created,
             }
-            for file in self._files().values()
+            for each in saved_snapshots(self._paths.snapshots)
         ]
         return 200, "application/json", msgspec.json.encode({"snapshots": entries})
 
     async def handle_prune(
         self, body: bytes, _headers: Mapping[str, str], user: User | None
     ) -> tuple[int, str, bytes]:
-        """Handle an administrator's request to delete the oldest scheduled snapshots.
+        """Handle an administrator's request to delete the damaged and the oldest scheduled snapshots.
 
         Args:
             body: A JSON object whose optional `retention` field is the number of snapshots to keep. Without
@@ -123,20 +287,19 @@ class ScheduledSnapshots:
             retention = decode_json(body, _PruneRequest).retention
         except MalformedData as error:
             raise BadRequest(str(error)) from error
-        deleted = self._prune(self._retention if retention is None else retention)
-        return 200, "application/json", msgspec.json.encode({"deleted": deleted})
+        async with self._lock:
+            try:
+                digests = await self._verify()
+            except StoreError as error:
+                raise ServiceUnavailable(str(error)) from error
+            old = plan_pruning(digests, self._retention if retention is None else retention)
+            surplus = [path for path, digest in digests.items() if digest is None or path in old]
+            await self._delete(digests, surplus)
+        return 200, "application/json", msgspec.json.encode({"deleted": [path.name for path in surplus]})
 
-    def _prune(self, retention: int) -> list[str]:
-        surplus = list(reversed(self._files().values()))[retention:]
-        for file in surplus:
-            file.unlink()
-        return [file.name for file in surplus]
 
-    def _files(self) -> dict[int, Path]:
-        return dict(
-            sorted(
-                (int(match[1]), file)
-                for file in self._folder.glob("*")
-                if (match := NAME.fullmatch(file.name))
-            )
-        )
+async def _settle_after(condition: Callable[[], bool]) -> None:
+    """Wait until `condition` is true, and then for at least SETTLE_SECONDS more."""
+    while not condition():  # noqa: ASYNC110 - this happens only until the first node joins
+        await asyncio.sleep(SETTLE_SECONDS / 3)
+    await asyncio.sleep(SETTLE_SECONDS)

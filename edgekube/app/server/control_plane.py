@@ -4,10 +4,11 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from edgekube.api.edge.board_annotations import JOIN_USER
 from edgekube.api.errors import NotFound
-from edgekube.api.kinds.core_v1 import NAMESPACES, SECRETS
+from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.bootstrap import advertise, bootstrap
@@ -44,6 +45,7 @@ from edgekube.control.informer import Informers
 from edgekube.controllers.certificates.signers import JOIN_TOKEN
 from edgekube.joining.server.discovery import serve_discovery
 from edgekube.joining.server.handler import JoinHandler
+from edgekube.lib.aio import keep_running
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
 from edgekube.network.netlink.host_addresses import LinuxHostAddresses
@@ -109,8 +111,9 @@ class ControlPlane:
         )
         """Keyed by `METHOD /path`. `start` adds the routes whose handlers are clients of the API."""
         self._scheduled = ScheduledSnapshots(
-            self.snapshots.take, paths.snapshots, retention=options.snapshot_retention
+            self.snapshots, paths, retention=options.snapshot_retention, problems=problems
         )
+        self._routes[f"POST {SNAPSHOT_PATH}"] = self._scheduled.handle_save
         self._routes[f"GET {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.handle_list
         self._routes[f"POST {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.handle_prune
         monitoring = Monitoring(
@@ -204,7 +207,11 @@ class ControlPlane:
         if not options.is_advertise_fixed:
             group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
         if options.snapshot_schedule:
-            group.create_task(self._scheduled.run(options.snapshot_schedule), name="snapshots")
+            nodes = self.informers.of(NODES)
+            scheduled = partial(
+                self._scheduled.run, options.snapshot_schedule, has_node=lambda: len(nodes) > 0
+            )
+            group.create_task(keep_running(scheduled, "snapshots"), name="snapshots")
         self.problems.mark_started()
         log.info("serving %s:%d", options.advertise, options.port)
 

@@ -85,16 +85,19 @@ def add(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("snapshots")
     group.add_argument(
         "--snapshot-schedule-cron",
-        default="",
+        default=default.snapshot_schedule_cron,
         metavar="SCHEDULE",
-        help="a cron schedule in UTC, or `off` (default: every 12 hours with etcd, otherwise off)",
+        help=(
+            "when to take a snapshot if data has changed, as a cron schedule in UTC or `off` (default: every "
+            "6 hours). The server also checks for changes after each start"
+        ),
     )
     group.add_argument(
         "--snapshot-retention",
         type=int,
         default=default.snapshot_retention,
         metavar="NUMBER",
-        help="the number of scheduled snapshots to keep",
+        help="the number of intact scheduled snapshots to keep",
     )
 
 

@@ -21,10 +21,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         "action",
         choices=("save", "restore", "undo", "key", "new-key", "ls", "prune"),
         help=(
-            "'save' writes a snapshot to a file. 'restore' replaces the cluster's state with a snapshot. "
-            "'undo' reverts the last restore. 'key' prints the snapshot encryption key, and 'new-key' "
-            "replaces a lost key. 'ls' and 'prune' list and delete the scheduled snapshots of the server "
-            "that you are connected to"
+            "'save' writes a snapshot to a file, or without a file adds it to the server's scheduled "
+            "snapshots. 'restore' replaces the cluster's state with a snapshot, and 'undo' reverts the last "
+            "restore. 'key' prints the snapshot encryption key, and 'new-key' replaces a lost key. 'ls' "
+            "lists the scheduled snapshots of the server that you are connected to, and 'prune' deletes "
+            "the old and damaged ones"
         ),
     )
     parser.add_argument(
@@ -95,7 +96,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--snapshot-retention",
         type=int,
         metavar="NUMBER",
-        help="with prune: the number of snapshots to keep (default: the server's setting)",
+        help="with prune: the number of snapshots to keep, at least 1 (default: the server's setting)",
     )
 
 
@@ -105,7 +106,7 @@ def run(options: argparse.Namespace) -> int:
         with open_server_session(options) as session:
             print(session.client.request("GET", SNAPSHOT_KEY_PATH).decode(), end="")
         return 0
-    if options.action in {"ls", "prune"}:
+    if options.action in {"ls", "prune"} or (options.action == "save" and options.file is None):
         return _scheduled(options)
     if options.action == "undo":
         return _undo(options)
@@ -120,6 +121,10 @@ def run(options: argparse.Namespace) -> int:
 
 def _scheduled(options: argparse.Namespace) -> int:
     with open_server_session(options) as session:
+        if options.action == "save":
+            location = session.client.send("POST", SNAPSHOT_PATH, {})["location"]
+            print(f"the cluster's current data is saved on the server in {location}")
+            return 0
         if options.action == "prune":
             for name in session.client.send(
                 "POST", SCHEDULED_SNAPSHOTS_PATH, {"retention": options.snapshot_retention}

@@ -341,9 +341,8 @@ def test_migration_from_etcd_to_sqlite_and_back_keeps_data_and_containers(contro
             lambda: "snapshot-" in control_plane.edgekube("server2", "snapshot", "ls").stdout,
             "a snapshot is taken",
         )
-        assert "deleted" in checked_stdout(
-            control_plane.edgekube("server2", "snapshot", "prune", "--snapshot-retention", "0")
-        )
+        checked_stdout(control_plane.edgekube("server2", "snapshot", "prune", "--snapshot-retention", "0"))
+        assert "snapshot-" in control_plane.edgekube("server2", "snapshot", "ls").stdout
         lab.power("server2", "off")
         control_plane.offline("server2", "store", "migrate", "--to", "etcd")
     assert revisions == sorted(set(revisions))

@@ -3,14 +3,12 @@
 tests/system/high_availability tests complete clusters.
 """
 
-import json
 from datetime import UTC, datetime
 
 import pytest
 
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import SECRETS
-from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.bootstrap import endpoint_slice
 from edgekube.app.agent.broker_list import SERVERS_SLICE, BrokerList
 from edgekube.config.options import ServerOptions
@@ -20,7 +18,6 @@ from edgekube.ha.server_tokens import ServerTokenRequest, ServerTokens
 from edgekube.ha.state import MembershipError, MemberState, Phase, effective_options
 from edgekube.lib import pki
 from edgekube.security.join_tokens import JoinToken, build_token_secret
-from edgekube.snapshots.scheduled import ScheduledSnapshots
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
 
@@ -64,19 +61,3 @@ def test_agent_discovers_the_mqtt_brokers_of_servers_that_are_added_to_the_clust
     )
     assert transport._addresses == [("mqtts", "10.0.0.2", 8883), ("mqtts", "10.0.0.3", 8883)]
     assert 2 * transport.keep_alive_seconds < ControllerOptions().node_monitor_grace_seconds
-
-
-async def test_snapshot_retention_keeps_the_latest_snapshots_even_if_the_clock_went_back(tmp_path):
-    async def take():
-        return b"state"
-
-    snapshots = ScheduledSnapshots(take, tmp_path, retention=2)
-    admin = User("admin", (MASTERS,))
-    (tmp_path / "by-hand").touch()
-    for year in (2030, 2031, 1970):
-        await snapshots.save(datetime(year, 1, 1, tzinfo=UTC))
-    listed = json.loads((await snapshots.handle_list(b"", {}, admin))[2])["snapshots"]
-    assert [each["created"][:4] for each in listed] == ["2031", "1970"]
-    assert (await snapshots.handle_prune(b'{"retention": 0}', {}, User("other")))[0] == 403
-    await snapshots.handle_prune(b'{"retention": 1}', {}, admin)
-    assert sorted(file.name for file in tmp_path.iterdir()) == ["by-hand", "snapshot-3-19700101T000000Z"]
