@@ -620,7 +620,7 @@ class Kubelet:
     def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
             worker = self._workers.get(old.metadata.uid)
-            if worker is not None and worker.finished:
+            if worker is not None and worker.has_exited:
                 del self._workers[old.metadata.uid]
             elif worker is not None:
                 worker.remove()
@@ -629,7 +629,7 @@ class Kubelet:
         worker = self._workers.get(new.metadata.uid)
         if worker is not None:
             worker.update(new)
-        elif self._group is not None:
+        if (worker is None or (worker.has_exited and worker.state.removed)) and self._group is not None:
             worker = self._workers[new.metadata.uid] = self._new_worker(new)
             if self._fence and stops_when_offline(new) and new is not self._static.get(key_of(new)):
                 self._fence.add(worker)
@@ -641,12 +641,17 @@ class Kubelet:
             await self._admission.admit_late(worker)
         await worker.run()
         meta = worker.pod.metadata
-        # Keep a finished worker while its pod is still in the cache, so that the pod does not start again.
+        if worker.outcome is not None:
+            self._status_checkpoint.remember_outcome(meta.uid, worker.outcome)
+        # Keep a finished worker while its pod is still being deleted, so that the pod does not start again.
         current = next((pod for pod in self._cache.pods if pod.metadata.uid == meta.uid), None)
-        if current is None:
+        if current is None or worker.state.removed:
             self._workers.pop(meta.uid, None)
         self._reporter.forget(meta.uid)
         self._admission.forget(meta.uid)
+        if current is not None and worker.state.removed:
+            # The pod has returned during its cleanup, for example because a snapshot was restored.
+            self._bound_changed(None, current)
         self._static.request_scan()
         self._orphans.request_scan()
 

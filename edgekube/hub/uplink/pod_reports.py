@@ -48,7 +48,8 @@ class PodKey(NamedTuple):
 
 @dataclass(slots=True)
 class _PendingReport:
-    body: PodStatusReport | PodTerminated
+    status: PodStatusReport | None = None
+    is_terminated: bool = False
     seqs: list[int] = field(default_factory=list)
 
 
@@ -86,9 +87,11 @@ class PodReportWriter:
         if pending is None:
             if not self._pending_limit.take(node):
                 return
-            pending = self._pending[key] = _PendingReport(body)
-        if not isinstance(pending.body, PodTerminated):
-            pending.body = body
+            pending = self._pending[key] = _PendingReport()
+        if isinstance(body, PodTerminated):
+            pending.is_terminated = True
+        else:
+            pending.status = body
         pending.seqs.append(seq)
         self.controller.queue.add(key)
 
@@ -97,25 +100,35 @@ class PodReportWriter:
         pending = self._pending.get(key)
         if pending is None:
             return None
-        body = pending.body
         seqs = tuple(pending.seqs)
         pod = self._pods.get(Key(key.namespace, key.name))
+        if pod is not None and pod.metadata.uid != key.uid:
+            pod = None
         # A node may report only its own pods. Reports about other nodes' pods and about deleted pods are
         # ignored, and the next update for the node removes those pods from it.
-        if pod is not None and pod.metadata.uid == key.uid and pod.spec.node_name == key.node:
+        if pod is not None and pod.spec.node_name == key.node:
             try:
-                if isinstance(body, PodTerminated):
-                    await _delete_pod(self._writer(key.node), pod)
-                else:
-                    await self._write_status(pod, body)
+                await self._write(pod, pending)
             except PERMANENT_ERRORS as error:
                 self._rejections.add(key.node, error)
-        self._mark_written(key.node, seqs)
-        if pending.body is body:
+        # After a restore, a pod that already runs may be waiting for the scheduler again. Without a
+        # confirmation, its node repeats the report.
+        if pod is None or pod.spec.node_name:
+            self._mark_written(key.node, seqs)
+        del pending.seqs[: len(seqs)]
+        if not pending.seqs:
             self._forget(key)
-        else:
-            del pending.seqs[: len(seqs)]
         return None
+
+    async def _write(self, pod: core_v1.Pod, pending: _PendingReport) -> None:
+        meta = pod.metadata
+        # Only the node knows whether a static pod exists, so its mirror pod is deleted whenever the node
+        # requests it.
+        deletes = pending.is_terminated and (meta.deletion_timestamp or MIRROR_ANNOTATION in meta.annotations)
+        if pending.status is not None and (meta.finalizers or not deletes):
+            await self._write_status(pod, pending.status)
+        if deletes:
+            await self._writer(pod.spec.node_name).delete(pod, grace=0)
 
     def _writer(self, node: str) -> ObjectWriter[core_v1.Pod]:
         return ObjectWriter(self._clients(node), self._pods)
@@ -138,13 +151,6 @@ class PodReportWriter:
     def _forget(self, key: PodKey) -> None:
         del self._pending[key]
         self._pending_limit.free(key.node)
-
-
-async def _delete_pod(writer: ObjectWriter[core_v1.Pod], pod: core_v1.Pod) -> None:
-    # Only the node knows whether a static pod exists, so its mirror pod is deleted whenever the node requests
-    # it.
-    if pod.metadata.deletion_timestamp or MIRROR_ANNOTATION in pod.metadata.annotations:
-        await writer.delete(pod, grace=0)
 
 
 def status_patch(current: core_v1.PodStatus, report: core_v1.PodStatus) -> dict[str, Any]:

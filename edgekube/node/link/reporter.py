@@ -39,6 +39,9 @@ class NodeReporter:
 
     The reporting methods return immediately and do not need a connection. Each message stays queued until the
     server confirms it. Metrics are an exception, because the server does not confirm them.
+
+    A confirmed report is kept for as long as its pod, volume or node is in the cache. It is sent again when
+    the server restarts, because the server may have been restored to an earlier state.
     """
 
     def __init__(
@@ -61,6 +64,7 @@ class NodeReporter:
         self._tokens = Tokens(requests.request, clock)
         self._readiness = LocalReadiness(cache, node)
         cache.pods.subscribe(self._pod_changed)
+        cache.volumes.subscribe(self._volume_changed)
 
     @property
     def reported_node(self) -> bytes:
@@ -89,13 +93,19 @@ class NodeReporter:
 
     def pod_gone(self, key: Key, uid: str) -> None:
         """Report that a terminating pod has stopped and that its resources have been removed."""
-        self._outbox.drop([("pod", uid)])
+        pod = self._cache.pods.get(key)
+        is_cached = pod is not None and pod.metadata.uid == uid
+        # A pod with finalizers outlives this report, so it still needs its final status.
+        if not (pod is not None and is_cached and pod.metadata.finalizers):
+            self._outbox.drop([("pod", uid)])
         report = PodTerminated(key.namespace, key.name, uid)
-        self._sender.send(("gone", uid), MessageKind.POD_TERMINATED, body=report)
+        self._sender.send(("gone", uid), MessageKind.POD_TERMINATED, body=report, retain=is_cached)
 
     def volume_gone(self, name: str, uid: str) -> None:
         """Report that the data of a deleted volume has been removed."""
-        self._sender.send(("volume", uid), MessageKind.VOLUME_DELETED, body=VolumeDeleted(name, uid))
+        is_cached = self._cache.volumes.get(Key("", name)) is not None
+        report = VolumeDeleted(name, uid)
+        self._sender.send(("volume", uid), MessageKind.VOLUME_DELETED, body=report, retain=is_cached)
 
     def mirror_pod(self, pod: core_v1.Pod) -> None:
         """Request a mirror pod for a static pod. This has no effect if the mirror pod exists."""
@@ -152,6 +162,15 @@ class NodeReporter:
             self._outbox.drop([("pod", uid), ("gone", uid)])
             self._tokens.forget(uid)
             self._readiness.forget(uid)
+        elif old and new and old.metadata.deletion_timestamp and not new.metadata.deletion_timestamp:
+            # A restore has undone the deletion, so the pod may run again.
+            self._outbox.drop([("gone", new.metadata.uid)])
+
+    def _volume_changed(
+        self, old: core_v1.PersistentVolume | None, new: core_v1.PersistentVolume | None
+    ) -> None:
+        if old is not None and (new is None or not new.metadata.deletion_timestamp):
+            self._outbox.drop([("volume", old.metadata.uid)])
 
 
 class UsedServicesReporter:

@@ -327,8 +327,10 @@ def _plan_deletion(draft: _Draft) -> Plan:
         draft.steps.append(stop_step)
         return draft.finish(pod_status(snapshot))
     final_status = snapshot.worker_state.status if snapshot.worker_state.final else None
-    if final_status is None and not snapshot.observed.containers and snapshot.worker_state.status is None:
-        # The pod never ran on this node, or is already cleaned up. There is no new status to report.
+    is_unknown = not snapshot.observed.containers and snapshot.worker_state.status is None
+    if final_status is None and is_unknown and snapshot.pod.status.phase != "Running":
+        # The pod never ran on this node, or is already cleaned up. There is no new status to report, unless a
+        # restored snapshot shows the pod as running.
         final_status = snapshot.pod.status
     status = final_status or pod_status(snapshot, outcome=_final_outcome(snapshot))
     draft.steps += [RemoveContainer(info.id) for info in snapshot.observed.containers]

@@ -34,6 +34,10 @@ class StatusReports:
         """Delete the saved status of a pod that is gone."""
         self._checkpoint.forget(self._uid)
 
+    def forget_last_report(self) -> None:
+        """Make the next status be reported even if it is unchanged, because the server may lack it."""
+        self._newest = None
+
     def report_unless_replaced(self, status: core_v1.PodStatus) -> None:
         """Report a pod status after a short delay, unless a newer status replaces it first.
 

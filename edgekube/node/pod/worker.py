@@ -72,6 +72,11 @@ class PodWorker:
     ) -> None:
         self.pod = pod
         self.finished = False
+        self.has_exited = False
+        """Whether `run` has returned, which happens shortly after the pod's cleanup has finished."""
+        self.outcome: core_v1.PodStatus | None = None
+        """The final status that still applies if the pod returns after its deletion."""
+        self._is_cleaning_up = False
         self.state = state
         self.suspensions: dict[str, float] = {}
         """The grace period in seconds of each active suspension, by the name of its holder."""
@@ -114,11 +119,10 @@ class PodWorker:
         """Replace the pod with a newer version and wake the worker."""
         previous = self.pod
         self.pod = pod
-        if self.state.removed and not self.finished:
-            # The pod was missing only briefly, for example while the cache was reloaded.
-            self.state.removed = False
-            if not pod.metadata.deletion_timestamp:
-                self._terminating.clear()
+        if self.state.removed or (
+            previous.metadata.deletion_timestamp and not pod.metadata.deletion_timestamp
+        ):
+            self._handle_return(pod)
         if previous.spec != pod.spec:
             self.state.failures.clear()
             self.state.resize = None
@@ -132,6 +136,20 @@ class PodWorker:
                 self._executor.grace_shortened.set()
             self._terminating.set()
         self.wake()
+
+    def _handle_return(self, pod: core_v1.Pod) -> None:
+        """Handle a pod that is back after it was removed or marked for deletion, usually after a restore.
+
+        If the cleanup has begun, the worker completes it as for a removed pod. The kubelet then replaces the
+        worker. Otherwise, the pod simply continues.
+        """
+        state = self.state
+        state.removed = self._is_cleaning_up
+        if state.removed:
+            return
+        self._reports.forget_last_report()
+        if not (pod.metadata.deletion_timestamp or state.termination or self.suspensions):
+            self._terminating.clear()
 
     def remove(self) -> None:
         """Terminate the pod because it has already been removed from the API server."""
@@ -244,6 +262,7 @@ class PodWorker:
         self._reports.delete_checkpoint()
         self._allocations.forget(self.pod.metadata.uid)
         self._schedule_wakeup(None)
+        self.has_exited = True
 
     async def _reconcile_with_backoff(self) -> float | None:
         try:
@@ -309,6 +328,7 @@ class PodWorker:
             self._events.pod_event(
                 self.pod, "ResizeCompleted", f"Pod resize completed: {resize_message(self.pod)}"
             )
+        self._record_outcome(next_plan)
         self.state.status = next_plan.status
         self.state.final = self.state.final or next_plan.final
         if next_plan.status is self.pod.status or self.state.removed:
@@ -325,6 +345,17 @@ class PodWorker:
                 self._events.pod_event(
                     self.pod, event.reason, event.message, warning=warning, container=event.container
                 )
+
+    def _record_outcome(self, next_plan: Plan) -> None:
+        """Remember the final status of a pod, unless only its deletion has terminated it.
+
+        The result of a deleted pod with finalizers is remembered too, because its controller counts it.
+        """
+        meta = self.pod.metadata
+        is_deleting = self.state.removed or bool(meta.deletion_timestamp)
+        self._is_cleaning_up = self._is_cleaning_up or (next_plan.final and is_deleting)
+        if next_plan.final and not self.state.removed and (meta.finalizers or not is_deleting):
+            self.outcome = next_plan.status
 
     # Probes.
 
