@@ -4,13 +4,16 @@ The file holds the node's name, the URLs of the MQTT brokers and the cluster's n
 file, the agent can start without contacting the server.
 """
 
+import shlex
 from pathlib import Path
 
 import msgspec
 
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
+from edgekube.lib.filesystem.mirrored import copy_of
 
 JOIN_PATH = "/edgekube/v1/join"
 AUTHORITY_PATH = "/edgekube/v1/ca"
@@ -58,27 +61,34 @@ class Membership(msgspec.Struct, frozen=True, rename="camel"):
     facts: ClusterFacts
     server: str = ""
     """The URL of the API server that responded most recently."""
+    authority: str = ""
+    """The hash of the cluster's CA. It verifies the server if the node has lost its CA certificate."""
 
 
 class NotJoined(EdgekubeError):
-    """The node's membership file is missing or cannot be decoded."""
+    """The node's membership file and its copy are missing or damaged."""
 
 
 def load(path: Path) -> Membership:
     """Read the file with the settings that the node saved when it joined its cluster.
 
     Raises:
-        NotJoined: The file is missing or cannot be decoded.
+        NotJoined: The file and its copy are missing or damaged.
     """
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Membership)
-    except (FileNotFoundError, msgspec.DecodeError) as error:
+        return msgspec.json.decode(read_checked_mirror(path), type=Membership)
+    except (FileNotFoundError, DamagedFile, msgspec.DecodeError) as error:
         raise NotJoined(f"{path}: {error}") from error
 
 
 def save(path: Path, membership: Membership) -> None:
     """Atomically write the file that holds the node's name and its cluster's settings."""
-    write_atomic(path, msgspec.json.encode(membership))
+    write_checked_mirror(path, msgspec.json.encode(membership))
+
+
+def forget_command(path: Path) -> str:
+    """Return the shell command that deletes the membership file, so that the agent joins again."""
+    return shlex.join(["sudo", "rm", "-f", str(path), str(copy_of(path))])
 
 
 def is_copied(paths: AgentPaths, serial: str) -> bool:
@@ -91,8 +101,8 @@ def is_copied(paths: AgentPaths, serial: str) -> bool:
         serial: The serial number of this board, or "" if it has none.
     """
     try:
-        key_serial = paths.key_serial.read_text(errors="replace")
-    except FileNotFoundError:
+        key_serial = read_checked_mirror(paths.key_serial).decode()
+    except (FileNotFoundError, DamagedFile):
         return False
     # A missing serial number is not a mismatch, because a firmware update can start or stop reporting one.
     return key_serial == ANOTHER_BOARD or bool(key_serial and serial and key_serial != serial)
@@ -100,4 +110,4 @@ def is_copied(paths: AgentPaths, serial: str) -> bool:
 
 def mark_copied(paths: AgentPaths) -> None:
     """Record on disk that the node's private key was copied from a different machine."""
-    write_atomic(paths.key_serial, ANOTHER_BOARD.encode())
+    write_checked_mirror(paths.key_serial, ANOTHER_BOARD.encode())

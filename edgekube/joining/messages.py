@@ -25,7 +25,8 @@ class JoinRequest(msgspec.Struct, frozen=True, rename="camel", omit_defaults=Tru
     certificate_end: float | None = None
     """The expiration time of the certificate of a node that has already joined, in Unix seconds.
 
-    The server decides whether it has expired, because a node that was powered off may have a wrong clock.
+    It is 0 if the certificate is lost. The server decides whether it has expired, because a node that
+    was powered off may have a wrong clock.
     """
 
 

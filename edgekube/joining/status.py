@@ -70,6 +70,14 @@ def read(paths: AgentPaths) -> str:
         return ""
 
 
+def read_codes(paths: AgentPaths) -> list[str]:
+    """Return the verification codes of the node's join requests that are waiting for approval."""
+    try:
+        return list(json.loads(paths.join_status.read_bytes())["codes"])
+    except (OSError, ValueError, KeyError):
+        return []
+
+
 def clear(paths: AgentPaths, root: Path | None = Path("/")) -> None:
     """Remove the message that explains why this node has not joined a cluster yet.
 

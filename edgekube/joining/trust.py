@@ -9,18 +9,28 @@ the mismatch is reported. Otherwise the machine would silently stay in its old c
 The running agent imports this module, so it must not import `cryptography`, which costs 19 MB of memory.
 """
 
+import contextlib
 import hashlib
+import operator
 import socket
 import ssl
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from edgekube.board.base import PreflightFailure
+from edgekube.config import membership
 from edgekube.config.options import API_PORT
-from edgekube.lib.net.tls import ignore_dates, verifying_context
+from edgekube.config.paths import AgentPaths
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
+from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.net.tls import certificate_der, ignore_dates, verifying_context
+from edgekube.lib.problems import Problem, ProblemError
 from edgekube.security.join_tokens import JoinToken
 
 PROBE_TIMEOUT_SECONDS = 3.0
+MAX_DAMAGED_DIGITS = 4
+"""A token whose CA hash differs in at most this many of its 64 digits is damaged, not of another cluster."""
 TOKEN_REQUIRED = (
     "a node needs a join token to verify its server. "  # noqa: S105 - This is a message, not a secret.
     "Create one on the server with `sudo edgekube token create`, and pass it with --token-file FILE. "
@@ -32,9 +42,44 @@ TOKEN_REQUIRED = (
 def stored_ca_hash(certificate: Path) -> str:
     """Return the hash of a PEM certificate file as used in join tokens, or "" if it is unreadable."""
     try:
-        return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate.read_text())).hexdigest()
+        return hashlib.sha256(certificate_der(certificate.read_bytes())).hexdigest()
     except (OSError, ValueError):
         return ""
+
+
+def known_authority(paths: AgentPaths) -> str:
+    """Return the CA hash of the cluster that a node has joined, or "" if no intact file records it."""
+    with contextlib.suppress(FileNotFoundError, DamagedFile):
+        return hashlib.sha256(certificate_der(read_checked_mirror(paths.api_authority))).hexdigest()
+    with contextlib.suppress(membership.NotJoined):
+        return membership.load(paths.membership).authority
+    return ""
+
+
+def required_authority(paths: AgentPaths) -> str:
+    """Return the CA hash with which a node without a token verifies servers, or "" if it has never joined.
+
+    Raises:
+        ProblemError: The node has joined, but has lost the hash. It must not trust whichever server responds,
+            even if it first joined with `--insecure-join`.
+    """
+    authority = known_authority(paths)
+    files = (paths.api_authority, paths.key, paths.membership)
+    if authority or not any(each.exists() for file in files for each in (file, copy_of(file))):
+        return authority
+    raise ProblemError(
+        Problem(
+            reason="ClusterIdentityLost",
+            message=(
+                f"This node cannot verify its server, because {paths.api_authority}, {paths.membership} "
+                "and their copies are damaged or missing"
+            ),
+            remedy=(
+                "Create a join token on the server with `sudo edgekube token create`, and pass it to "
+                "`edgekube install` or `edgekube agent` with --token-file FILE."
+            ),
+        )
+    )
 
 
 def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
@@ -48,8 +93,12 @@ def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> Pr
     Returns:
         A fatal error if the token is for a different cluster, or else None.
     """
-    stored = stored_ca_hash(certificate)
-    if stored in {"", token.authority}:
+    return hash_mismatch(token, stored_ca_hash(certificate), data_dir=data_dir)
+
+
+def hash_mismatch(token: JoinToken, stored: str, *, data_dir: Path) -> PreflightFailure | None:
+    """Check a join token like `token_mismatch`, given the CA hash of the machine's cluster, or ""."""
+    if not stored or sum(map(operator.ne, stored, token.authority)) <= MAX_DAMAGED_DIGITS:
         return None
     return PreflightFailure(
         f"the join token is for the cluster with the CA hash {token.authority[:12]}, "

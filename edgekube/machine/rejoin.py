@@ -6,6 +6,7 @@ import signal
 from pathlib import Path
 
 from edgekube.config.paths import AgentPaths
+from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.machine.sandbox import MachineRef
 from edgekube.provision.systemd import RestartUnit
 from edgekube.provision.units import unit_name
@@ -26,10 +27,9 @@ def forget_membership(paths: AgentPaths, machine: MachineRef | None) -> bool:
     Returns:
         True if the record existed.
     """
-    try:
-        paths.membership.unlink()
-    except FileNotFoundError:
+    if not paths.membership.exists():
         return False
+    remove_mirrored(paths.membership)
     if machine is None:
         RestartUnit(unit_name("agent")).apply()
         return True

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from edgekube.lib import pki
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.checked import write_checked
 
 NOT_BEFORE = datetime(1970, 1, 1, tzinfo=UTC)
 NOT_AFTER = datetime(2200, 1, 1, tzinfo=UTC)
@@ -25,7 +25,7 @@ def create_credentials(file: Path) -> None:
     """
     authority = pki.new_authority("edgekube-local-ca", NOT_AFTER, begin=NOT_BEFORE)
     pair = pki.issue(authority, pki.Subject(name="root", hosts=("127.0.0.1",), is_peer=True), NOT_AFTER)
-    write_atomic(file, pair.certificate + authority.certificate + pair.key)
+    write_checked(file, pair.certificate + authority.certificate + pair.key)
 
 
 if __name__ == "__main__":

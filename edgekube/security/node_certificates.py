@@ -7,13 +7,14 @@ of the agent, the agent runs this module as a separate program to create the req
 import asyncio
 import logging
 import re
-import ssl
 import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from edgekube.config.paths import AgentPaths
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
+from edgekube.lib.net.tls import certificate_der
 from edgekube.lib.process.programs import run_program
 from edgekube.node.link import NodeLink
 from edgekube.node.link.requests import Requests
@@ -41,20 +42,28 @@ async def keep_renewed(link: NodeLink, paths: AgentPaths) -> None:
     A renewal is attempted only while the node is connected to the server.
     """
     while True:
-        is_due = is_renewal_due(paths.broker_certificate.read_bytes(), datetime.now(UTC))
+        is_due = await asyncio.to_thread(_needs_renewal, paths)
         if is_due and link.connected:
             try:
                 await renew(link.requests, paths)
                 # If the clock is wrong, the new certificate also seems due. Do not retry immediately.
                 is_due = False
-            except Disconnected as error:
+            except (Disconnected, OSError) as error:
                 log.warning("the node's certificate was not renewed, will retry: %s", error)
         await asyncio.sleep(RETRY_INTERVAL_SECONDS if is_due else CHECK_INTERVAL_SECONDS)
 
 
+def _needs_renewal(paths: AgentPaths) -> bool:
+    try:
+        read_checked_mirror(paths.api_certificate)
+        return is_renewal_due(read_checked_mirror(paths.broker_certificate), datetime.now(UTC))
+    except (FileNotFoundError, DamagedFile):
+        return True
+
+
 def is_renewal_due(certificate: bytes, now: datetime) -> bool:
     """Return True if a PEM certificate expires within RENEW_BEFORE or is not valid yet."""
-    found = VALIDITY.search(ssl.PEM_cert_to_DER_cert(certificate.decode()))
+    found = VALIDITY.search(certificate_der(certificate))
     assert found is not None, "the cluster's CA always encodes the validity period as UTCTime"
     start, end = (datetime.strptime(f"{text.decode()}+0000", "%y%m%d%H%M%S%z") for text in found.groups())
     # Every certificate has the same start date as its CA, so only the end date shows its age.
@@ -68,12 +77,13 @@ async def renew(requests: Requests, paths: AgentPaths) -> None:
 
     Raises:
         Disconnected: The certificate signing request could not be created, or the server did not respond.
+        OSError: The certificates cannot be written.
     """
     program = (sys.executable, "-m", __name__, str(paths.key))
     exit_code, request, _ = await run_program(*program, capture_stderr=False)
     if exit_code:
         raise Disconnected("could not create a certificate signing request to renew the node's certificates")
-    save_certificates(await requests.certificate(request), paths)
+    await asyncio.to_thread(save_certificates, await requests.certificate(request), paths)
     log.info("renewed the node's certificates")
 
 
@@ -87,8 +97,8 @@ def save_certificates(certificates: bytes, paths: AgentPaths) -> None:
         paths: The paths of the agent's files.
     """
     api, broker = (PEM_HEADER + part for part in certificates.split(PEM_HEADER)[1:])
-    write_atomic(paths.api_certificate, api, mode=0o644)
-    write_atomic(paths.broker_certificate, broker, mode=0o644)
+    write_checked_mirror(paths.api_certificate, api, mode=0o644)
+    write_checked_mirror(paths.broker_certificate, broker, mode=0o644)
 
 
 def main() -> int:
@@ -98,7 +108,7 @@ def main() -> int:
     """
     from edgekube.lib import pki  # noqa: PLC0415 - see the module docstring
 
-    key = Path(sys.argv[1]).read_bytes()
+    key = read_checked_mirror(Path(sys.argv[1]))
     sys.stdout.write(pki.request(key, pki.Subject(name="node")).decode())
     return 0
 

@@ -9,6 +9,7 @@ import json
 import pytest
 
 from edgekube.config.paths import AgentPaths
+from edgekube.lib.filesystem.mirrored import remove_mirrored
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE
 from tests.support.e2e.traffic_sources import TrafficSource
@@ -94,7 +95,7 @@ def test_unresponsive_upstream_dns_does_not_delay_cluster_names(cluster):
 def rejoin(lab, node):
     """Rejoin a node whose Node object was deleted, as its owner would."""
     lab.cut_power(node)
-    AgentPaths(lab.options.directory / node / "agent").membership.unlink()
+    remove_mirrored(AgentPaths(lab.options.directory / node / "agent").membership)
     lab.start([node])
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from edgekube.config.paths import AgentPaths
+from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.machine import sandbox
 from edgekube.machine.up import down, up
 from edgekube.security.join_tokens import JoinToken
@@ -94,7 +95,7 @@ def test_deleted_node_loses_api_and_broker_access_until_it_joins_again(cluster):
     eventually(lambda: broker_connections(cluster) == [], "the agent's connection is closed")
     # The broker's TLS alert may be lost when it resets the connection. The agent then checks with the server
     # instead.
-    advice = (f"rm {agent_paths(cluster).membership}", "To join again, delete membership.json")
+    advice = (f"rm -f {agent_paths(cluster).membership}", "To join again, delete membership.json")
     eventually(
         lambda: any(each in cluster.logs() for each in advice), "the agent's log explains how to join again"
     )
@@ -114,7 +115,7 @@ def test_deleted_node_loses_api_and_broker_access_until_it_joins_again(cluster):
     assert json.loads(cluster.kubectl("get", "nodes", "-o", "json"))["items"] == []
     assert JoinToken.parse(cluster.paths.node_token.read_text()) != token
     assert token.key.name not in cluster.kubectl("-n", token.key.namespace, "get", "secrets")
-    agent_paths(cluster).membership.unlink()
+    remove_mirrored(agent_paths(cluster).membership)
     cluster.kill("edgekube.cli.main agent")
     eventually(lambda: cluster.api.node_ready("edge1"), "the node has joined again")
 

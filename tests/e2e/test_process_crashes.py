@@ -14,6 +14,7 @@ import pytest
 from edgekube.api.edge.board_annotations import board_identity
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
+from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
 from edgekube.machine.up import UpError
 from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import WEB
@@ -137,10 +138,10 @@ def test_agent_renews_certificate_that_is_close_to_expiry(crash_cluster):
         pki.Subject(name=identity),
         long_ago,
     )
-    node.broker_certificate.write_bytes(old)
+    write_checked_mirror(node.broker_certificate, old)
     # A running agent checks its certificate only once an hour, so restart it.
     crash_cluster.kill("edgekube.cli.main agent")
-    eventually(lambda: node.broker_certificate.read_bytes() != old, "the certificate is renewed")
+    eventually(lambda: not node.broker_certificate.read_bytes().startswith(old), "the certificate is renewed")
     assert pki.not_after(node.broker_certificate.read_bytes()) - datetime.now(UTC) > pki.LEAF_LIFETIME * 0.9
     eventually(lambda: crash_cluster.api.node_ready("edge1"), "the node is Ready again")
 

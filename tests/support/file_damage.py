@@ -13,9 +13,10 @@ def delete(path):
     path.unlink()
 
 
-def flip_bit(path):
+def flip_bit(path, offset=None):
+    """Flip one bit of the byte at `offset`, which is the middle of the file by default."""
     data = bytearray(path.read_bytes())
-    data[len(data) // 2] ^= 1
+    data[len(data) // 2 if offset is None else offset] ^= 1
     path.write_bytes(data)
 
 

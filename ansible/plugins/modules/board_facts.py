@@ -67,7 +67,7 @@ def search(pattern, text):
 
 def fingerprint(path):
     """Return the hash of a CA certificate as a join token contains it, or "" if the file is missing."""
-    text = read(path).strip()
+    text = read(path).partition("# crc32:")[0].strip()
     return text and hashlib.sha256(ssl.PEM_cert_to_DER_cert(text)).hexdigest()
 
 
@@ -80,7 +80,8 @@ def main():
         module.fail_json(msg="edgekube needs Raspberry Pi OS, Debian or Ubuntu, booted with systemd")
     config = read("/etc/edgekube/config.yaml")
     data = Path(search(r"^data-dir: (.+)", config) or module.params["data_dir"])
-    membership = json.loads(read(data / "agent/membership.json") or "{}")
+    # The file's second line is a checksum.
+    membership = json.loads(read(data / "agent/membership.json").partition("\n")[0] or "{}")
     join_status = json.loads(read(data / "agent/join-status.json") or "{}")
     _, package, _ = module.run_command(["dpkg-query", "--status", "edgekube"])
     facts = {

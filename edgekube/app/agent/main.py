@@ -30,6 +30,7 @@ from edgekube.board.system_files import SystemFiles
 from edgekube.config.membership import ClusterFacts, Membership
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, create_private_directories
+from edgekube.joining.node.credential_repair import CredentialRepair, repair_credentials, report_repairs
 from edgekube.joining.node.enroll_process import (
     ServerSearch,
     ensure_member,
@@ -38,6 +39,8 @@ from edgekube.joining.node.enroll_process import (
     warn_of_ignored_options,
 )
 from edgekube.lib.aio import keep_running
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
@@ -109,6 +112,7 @@ def _run(options: AgentOptions, problems: Problems, health: HealthPublisher) -> 
     # Start even if preflight checks fail, so that the node can report the problems and run what it can.
     for failure in LinuxBoard(server=False).preflight_failures():
         log.warning("%s", failure.describe())
+    report_repairs(repair_credentials(paths), problems)
     with notifier.waiting("waiting to join a cluster"):
         member = ensure_member(options, paths)
     logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
@@ -176,7 +180,7 @@ async def serve(
     facts = member.facts
     name = member.node_name
     transport = open_transport(_transport_options(options, facts, name, paths))
-    link = NodeLink(transport, facts.cluster, name, paths.desired_state)
+    link = NodeLink(transport, facts.cluster, name, paths.desired_state, problems=problems)
     brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
     network = await _node_network(options, paths, member=member, link=link, problems=problems)
     policies = NetworkPolicyEnforcer(
@@ -253,7 +257,12 @@ async def serve(
             group.create_task(service.run(), name="podman")
         if isinstance(runtime, PodmanRuntime):
             group.create_task(keep_running(runtime.maintain, "image-store"), name="image-store")
-        group.create_task(_server_search(options, transport, brokers).run(), name="server-search")
+        group.create_task(
+            _keep_credentials(
+                options, member, transport=transport, brokers=brokers, agent=agent_task, problems=problems
+            ),
+            name="credentials",
+        )
         group.create_task(warn_of_ignored_options(options, member), name="ignored-options")
         group.create_task(stop_when_refused(link.refused, paths, agent=agent_task), name="duplicate")
         group.create_task(
@@ -356,8 +365,30 @@ def _runtime(
     return runtime, paths.podman
 
 
-def _server_search(options: AgentOptions, transport: MqttTransport, brokers: BrokerList) -> ServerSearch:
-    return ServerSearch(options, transport, found=lambda now: brokers.set_joined(_brokers(options, now)))
+async def _keep_credentials(
+    options: AgentOptions,
+    member: Membership,
+    *,
+    transport: MqttTransport,
+    brokers: BrokerList,
+    agent: "asyncio.Task[None]",
+    problems: Problems,
+) -> None:
+    """Find the server again when it has moved, and repair damaged credentials, until canceled."""
+
+    def found(current: Membership) -> None:
+        brokers.set_joined(_brokers(options, current.facts))
+        if current.node_name != member.node_name:
+            log.warning("this node's new key was approved as node %s, restarting", current.node_name)
+            agent.cancel()
+
+    search = ServerSearch(options, member, transport=transport, found=found)
+    repair = CredentialRepair(
+        AgentPaths(options.data_dir), member.node_name, request=search.refresh, problems=problems
+    )
+    async with asyncio.TaskGroup() as group:
+        group.create_task(search.run(), name="server-search")
+        group.create_task(repair.run(), name="credential-repair")
 
 
 async def _watch_hardware(options: AgentOptions, kubelet: Kubelet, board_devices: BoardDevices) -> None:
@@ -439,12 +470,22 @@ async def _node_network(
     options: AgentOptions, paths: AgentPaths, *, member: Membership, link: NodeLink, problems: Problems
 ) -> NodeNetwork:
     node = AddressPreference(options.node_ip, options.node_interface)
-    probe_key = hmac.digest(paths.key.read_bytes(), b"neighbour probes", "sha256")[:16].hex()
-    settings = NetworkOptions(directory=paths.network, mode=options.network, node=node, probe_key=probe_key)
+    settings = NetworkOptions(
+        directory=paths.network, mode=options.network, node=node, probe_key=_probe_key(paths)
+    )
     node_ips = await current_node_ips(node, member.facts)
     return NodeNetwork(
         settings, member.facts, link.cache, member.node_name, node_ips=node_ips, problems=problems
     )
+
+
+def _probe_key(paths: AgentPaths) -> str:
+    """Return the key for reachability probes. It derives from the node's key, so it stays the same."""
+    try:
+        seed = read_checked_mirror(paths.key)
+    except (FileNotFoundError, DamagedFile):
+        seed = os.urandom(32)
+    return hmac.digest(seed, b"neighbour probes", "sha256")[:16].hex()
 
 
 async def _serve_kubelet_api(config: KubeletConfig) -> None:

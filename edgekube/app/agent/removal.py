@@ -6,6 +6,8 @@ Otherwise, the only sign would be the MQTT broker's TLS alert about a revoked ce
 import logging
 from pathlib import Path
 
+from edgekube.config.membership import forget_command
+
 ALERT = "CERTIFICATE_REVOKED"
 
 
@@ -16,7 +18,8 @@ class RemovalNotice(logging.Filter):
         super().__init__()
         self._text = (
             "the MQTT broker refuses this board because its Node object was deleted or now "
-            f"belongs to another board. To join again: rm {membership}, and restart the agent"
+            f"belongs to another board. To join again, run `{forget_command(membership)}` and "
+            "restart the agent"
         )
 
     def filter(self, record: logging.LogRecord) -> bool:

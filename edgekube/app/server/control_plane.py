@@ -28,6 +28,7 @@ from edgekube.app.server.config import (
 )
 from edgekube.app.server.dashboards.page import DashboardPage
 from edgekube.app.server.leader import Leader
+from edgekube.app.server.signing import board_renewer
 from edgekube.broker.mosquitto import Broker, limit_connections
 from edgekube.client.typed import Client
 from edgekube.config.listeners import listening_sockets
@@ -101,6 +102,7 @@ class ControlPlane:
             client_for=lambda token: Client(self.api.audited(_joining_user(token))),
             facts=cluster_facts(options),
             authority=secret.authorities.server.certificate,
+            renew=board_renewer(secret.authorities),
             needs_token=not options.discovery,
             broker_authority=secret.authorities.broker.certificate,
             admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - created below

@@ -10,6 +10,7 @@ from edgekube.cli.machine import service_flags
 from edgekube.cli.machine.cluster_flags import local_installation
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.status.report import Problem, StatusReport
+from edgekube.config.membership import forget_command
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.joining import installed_trust
@@ -165,7 +166,7 @@ def _add_cluster(report: StatusReport, installed: Settings) -> None:
         join_problem = join_status.read(AgentPaths(installed.data_dir / AGENT))
         if member is not None and join_problem:
             file = AgentPaths(installed.data_dir / AGENT).membership
-            rejoin_command = f"sudo rm {file} && sudo systemctl restart {units.unit_name(AGENT)}"
+            rejoin_command = f"{forget_command(file)} && sudo systemctl restart {units.unit_name(AGENT)}"
             report.fail(
                 "NotAdmitted",
                 join_problem,

@@ -9,6 +9,7 @@ import http.client
 import socket
 import ssl
 import threading
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
@@ -66,13 +67,16 @@ def fetch_authority(server: str, expected: str) -> bytes:
     return authority
 
 
-def send_request(server: str, authority: bytes, *, request: JoinRequest) -> JoinAnswer | JoinPending:
+def send_request(
+    server: str, authority: bytes, *, request: JoinRequest, client: tuple[Path, Path] | None = None
+) -> JoinAnswer | JoinPending:
     """Send a join request to a server and return its response.
 
     Args:
         server: The URL of the server.
         authority: The PEM CA certificate against which the server is verified.
         request: The join request.
+        client: The files of a client certificate and its key, or None to send no certificate.
 
     Raises:
         JoinRefused: The server rejected the request, or its CA certificate or response is invalid.
@@ -82,6 +86,11 @@ def send_request(server: str, authority: bytes, *, request: JoinRequest) -> Join
         context = ignore_dates(verifying_context(cadata=authority.decode()))
     except ssl.SSLError as error:
         raise JoinRefused(f"the server's CA certificate is invalid: {error}") from error
+    if client is not None:
+        try:
+            context.load_cert_chain(*client)
+        except OSError as error:
+            raise JoinRefused(f"cannot load the client certificate {client[0]}: {error}") from error
     return decode_response(*_call(server, JOIN_PATH, context=context, body=msgspec.json.encode(request)))
 
 

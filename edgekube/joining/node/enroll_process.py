@@ -18,11 +18,13 @@ from urllib.parse import urlsplit
 from edgekube.board.facts import serial_number
 from edgekube.board.system_files import SystemFiles
 from edgekube.config import membership
-from edgekube.config.membership import ClusterFacts, Membership, NotJoined
+from edgekube.config.membership import Membership, NotJoined
 from edgekube.config.options import AUTO, AgentOptions
 from edgekube.config.paths import AgentPaths
 from edgekube.joining import trust
 from edgekube.lib.aio import run_until_event
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
 from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.process.children import die_with_parent
 from edgekube.security.join_tokens import InvalidToken, JoinToken
@@ -44,6 +46,7 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
     Raises:
         NotJoined: The node has no way to verify a server, its join token is for a different cluster than the
             one that it has joined, or joining failed.
+        ProblemError: The node has no join token, and has lost the CA hash of its cluster.
     """
     try:
         member = membership.load(paths.membership)
@@ -55,9 +58,8 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
             return member
         servers = _known_servers(options, member)
     command = _command(paths, options.node_name, servers)
-    knows_cluster = paths.api_authority.exists()
     if options.token_file is None:
-        if not (knows_cluster or options.insecure_join):
+        if not (trust.required_authority(paths) or options.insecure_join):
             raise NotJoined(trust.TOKEN_REQUIRED)
     elif options.token_file.exists() or not paths.membership.exists():
         command += ["--token-file", str(options.token_file)]
@@ -71,16 +73,20 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
 
 
 def _refuse_token_of_another_cluster(options: AgentOptions, paths: AgentPaths) -> None:
+    token = _read_token(options)
+    if token and (failure := trust.hash_mismatch(token, trust.known_authority(paths), data_dir=paths.root)):
+        raise NotJoined(f"{failure.problem}. {failure.fix}")
+
+
+def _read_token(options: AgentOptions) -> JoinToken | None:
     if options.token_file is None or not options.token_file.exists():
-        return
+        return None
     try:
-        token = JoinToken.read(options.token_file)
+        return JoinToken.read(options.token_file)
     except InvalidToken as error:
         # A node that has joined does not need its token, so a damaged file must not stop it.
         log.warning("ignoring the join token: %s", error)
-        return
-    if failure := trust.token_mismatch(token, paths.api_authority, data_dir=paths.root):
-        raise NotJoined(f"{failure.problem}. {failure.fix}")
+        return None
 
 
 async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> None:
@@ -138,22 +144,30 @@ def leave_if_copied(options: AgentOptions, paths: AgentPaths) -> None:
 class ServerSearch:
     """Reconnects a node whose server has a new address or whose certificates have expired.
 
-    Pods keep running during the search. No join token is sent, so a node that was removed from the cluster
-    cannot rejoin this way.
+    Pods keep running during the search. No join token is sent unless the node has lost its key, so a node
+    that was removed from the cluster cannot rejoin this way.
 
     Args:
         options: The agent's options.
+        member: The membership with which the agent started.
         transport: The MQTT transport to monitor and reconnect.
-        found: A function that is called with the current cluster settings when the server is found.
+        found: A function that is called with the current membership when the server is found.
     """
 
     def __init__(
-        self, options: AgentOptions, transport: Transport, *, found: Callable[[ClusterFacts], None]
+        self,
+        options: AgentOptions,
+        member: Membership,
+        *,
+        transport: Transport,
+        found: Callable[[Membership], None],
     ) -> None:
         self._options = options
         self._paths = AgentPaths(options.data_dir)
         self._transport = transport
         self._found = found
+        self._member = member
+        self._enrolling = asyncio.Lock()
         self._connected = asyncio.Event()
         self._disconnected = asyncio.Event()
         transport.on_connection_change(self._connection_changed)
@@ -182,15 +196,40 @@ class ServerSearch:
             # Add jitter, because all nodes lose their server at the same time.
             await asyncio.sleep(pause * random.uniform(1, 1.5))  # noqa: S311
             pause = min(2 * pause, MAX_SEARCH_SECONDS)
+            await self.refresh()
+
+    async def refresh(self) -> None:
+        """Send a join request, save the settings and certificates in the response, and reconnect.
+
+        If the request needs approval, this waits for it. Failures are logged.
+        """
+        async with self._enrolling:
             try:
-                if await self._enroll(membership.load(self._paths.membership)):
-                    self._found(membership.load(self._paths.membership).facts)
+                if await self._enroll():
+                    self._member = membership.load(self._paths.membership)
+                    self._found(self._member)
                     self._transport.reconnect()
             except (NotJoined, OSError) as error:
                 log.warning("cannot search for the server: %s", error)
 
-    async def _enroll(self, member: Membership) -> bool:
-        command = _command(self._paths, member.node_name, _known_servers(self._options, member))
+    def _prepare_command(self) -> list[str]:
+        """Return the command line of the subprocess. Raise NotJoined if the membership was deleted."""
+        if not self._paths.membership.exists():
+            raise NotJoined(f"{self._paths.membership} was deleted. Restart the agent to join again")
+        # The running agent still knows its membership, even if both files were damaged since it started.
+        membership.save(self._paths.membership, self._member)
+        command = _command(self._paths, self._member.node_name, _known_servers(self._options, self._member))
+        try:
+            read_checked_mirror(self._paths.key)
+        except (FileNotFoundError, DamagedFile):
+            # A server may accept the request of a new key only with a token.
+            token = _read_token(self._options)
+            if token is not None and token.authority == self._member.authority:
+                command += ["--token-file", str(self._options.token_file)]
+        return command
+
+    async def _enroll(self) -> bool:
+        command = await asyncio.to_thread(self._prepare_command)
         process = await asyncio.create_subprocess_exec(*command, preexec_fn=die_with_parent(os.getpid()))
         try:
             return await process.wait() == 0

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from edgekube.api.edge.join_codes import pin_of, pin_proof, printable, short_code
+from edgekube.joining import trust
 from edgekube.joining.messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.joining.node.client import (
     JoinRefused,
@@ -26,7 +27,7 @@ from edgekube.joining.node.client import (
     fetch_authority,
     send_request,
 )
-from edgekube.joining.node.identity import Applicant
+from edgekube.joining.node.identity import Applicant, read_credential
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
 from edgekube.security.join_tokens import JoinToken
@@ -110,9 +111,10 @@ class Enrollment:
             waiting.
 
         Raises:
+            ProblemError: There is no token, and the node has lost the CA hash of its cluster.
             OSError: The node's files cannot be read or written.
         """
-        pinned = token.authority if token else self._known_authority()
+        pinned = token.authority if token else trust.required_authority(self._applicant.paths)
         servers = [Candidate(url, pinned) for url in self._urls]
         if self._searches:
             servers += [each for each in self._search(pinned) if each.url not in self._urls]
@@ -138,24 +140,13 @@ class Enrollment:
         if len(self._clusters) < 2:
             self._clusters.add(authority)
 
-    def _known_authority(self) -> str:
-        """Return the hash of the CA certificate that this node stored when it joined a cluster.
-
-        Return "" if the node has never joined. The stored CA applies even if the node's membership file is
-        lost.
-        """
-        certificate = self._applicant.paths.api_authority
-        if self._applicant.member is None and not certificate.exists():
-            return ""
-        return pki.fingerprint(certificate.read_bytes())
-
     def _request(self, token: JoinToken | None, *, needs_pin: bool) -> JoinRequest:
         board = self._applicant
-        end = (
-            pki.not_after(board.paths.broker_certificate.read_bytes()).timestamp()
-            if board.is_member
-            else None
-        )
+        end = None
+        if board.is_member:
+            # A lost certificate counts as expired.
+            certificate = read_credential(board.paths.broker_certificate)
+            end = pki.not_after(certificate).timestamp() if certificate else 0.0
         return JoinRequest(board.csr, board.model, token.bearer if token else "", needs_pin, end)
 
     def _search(self, pinned: str) -> list[Candidate]:
@@ -186,13 +177,27 @@ class Enrollment:
         certificate = b""
         try:
             certificate = known or fetch_authority(server.url, server.authority)
-            answer = send_request(server.url, certificate, request=request)
+            answer = self._send(server.url, certificate, request=request)
         except ServerUnavailable as error:
             return replace(reply, problem=str(error))
         except JoinRefused as error:
             return ServerReply(server=server, certificate=certificate, problem=str(error))
         verified = server._replace(authority=pki.fingerprint(certificate))
         return ServerReply(server=verified, certificate=certificate, answer=answer)
+
+    def _send(self, url: str, authority: bytes, *, request: JoinRequest) -> JoinAnswer | JoinPending:
+        """Send the join request. If the broker certificate is lost, authenticate with the API certificate.
+
+        The server then replaces the lost certificate without approval. If the API certificate is lost or has
+        expired too, an administrator must approve the request.
+        """
+        paths = self._applicant.paths
+        if request.certificate_end == 0 and read_credential(paths.api_certificate):
+            with contextlib.suppress(ServerUnavailable, JoinRefused):
+                return send_request(
+                    url, authority, request=request, client=(paths.api_certificate, paths.key)
+                )
+        return send_request(url, authority, request=request)
 
     def _is_trusted(self, server: Candidate, answer: JoinAnswer) -> bool:
         """Decide whether to accept a server's approval of this node's join request.
@@ -209,16 +214,7 @@ class Enrollment:
         """Build the message that explains to the user why this node is still waiting to join."""
         board = self._applicant
         codes = []
-        lines = [
-            f"{board.name} cannot connect to its cluster"
-            if board.is_member
-            else f"{board.name} has not joined a cluster"
-        ]
-        if board.member is not None and not board.is_member:
-            lines.append(
-                f"this SD card was moved or copied from the board {board.member.node_name}, so "
-                "this board joins with a new key"
-            )
+        lines = _introduction(board)
         pin = f" --pin {pin_of(board.key)}" if request.needs_pin else ""
         if pin:
             lines.append(
@@ -257,6 +253,21 @@ class Enrollment:
             )
             lines.append(f"no server answers on this LAN (CoAP, UDP port 5683){others}")
         return WaitingStatus("\n".join(lines), tuple(codes), has_verified_response=bool(verified))
+
+
+def _introduction(board: Applicant) -> list[str]:
+    """Return the first lines of the waiting message, which explain why the node sends join requests."""
+    if board.is_member:
+        return [f"{board.name} cannot connect to its cluster"]
+    lines = [f"{board.name} has not joined a cluster"]
+    if board.member is not None:
+        lines.append(
+            f"this SD card was moved or copied from the board {board.member.node_name}, so "
+            "this board joins with a new key"
+            if board.is_copied
+            else f"{board.paths.key} is damaged or missing, so this node joins with a new key"
+        )
+    return lines
 
 
 def _request_over_coap(host: str, request: JoinRequest) -> JoinPending | None:

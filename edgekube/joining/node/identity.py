@@ -11,10 +11,13 @@ from edgekube.board.system_files import SystemFiles
 from edgekube.config import membership
 from edgekube.config.membership import Membership, NotJoined
 from edgekube.config.paths import AgentPaths
+from edgekube.joining import trust
 from edgekube.joining.messages import JoinAnswer
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.checked import DamagedFile, write_checked
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
+from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.security.node_certificates import save_certificates
 
 NODES = "system:nodes"
@@ -23,7 +26,15 @@ MAX_NAME_LENGTH = 64 - len(USER_PREFIX)
 
 
 class InvalidApplicant(EdgekubeError):
-    """The node's name or key cannot be used to create a certificate signing request."""
+    """The node's name cannot be used to create a certificate signing request."""
+
+
+def read_credential(path: Path) -> bytes | None:
+    """Return a key or certificate of the node, or None if it and its copy are missing or damaged."""
+    try:
+        return read_checked_mirror(path)
+    except (FileNotFoundError, DamagedFile):
+        return None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +53,8 @@ class Applicant:
     key: bytes
     csr: str
     member: Membership | None
+    is_copied: bool
+    """Whether the stored key belongs to another board."""
 
     @classmethod
     def load(cls, paths: AgentPaths, name: str, *, files: SystemFiles) -> "Applicant":
@@ -53,8 +66,8 @@ class Applicant:
             files: The system files from which the board's serial number and model are read.
 
         Raises:
-            InvalidApplicant: The name is too long, or the key file is damaged.
-            OSError: The key file cannot be read or written.
+            InvalidApplicant: The name is too long.
+            OSError: A new key cannot be written.
         """
         if len(name) > MAX_NAME_LENGTH:
             raise InvalidApplicant(
@@ -62,20 +75,18 @@ class Applicant:
                 f"{MAX_NAME_LENGTH} characters"
             )
         serial = serial_number(files)
+        is_copied = membership.is_copied(paths, serial)
         key_file = paths.key
-        if not key_file.exists() or membership.is_copied(paths, serial):
+        key = None if is_copied else read_credential(key_file)
+        if key is None:
             # Create a separate key for each board that this SD card, or a copy of it, is used in. The old key
             # is kept until the new one is approved, so that the card still works in its original board.
             key_file = key_file.with_name(f"applicant-{hashlib.sha256(serial.encode()).hexdigest()[:16]}.key")
-        if not key_file.exists():
-            write_atomic(key_file, pki.new_key())
-        key = key_file.read_bytes()
-        try:
-            csr = pki.request(
-                key, pki.Subject(name=USER_PREFIX + name, organizations=(NODES,), serial=serial)
-            )
-        except ValueError as error:
-            raise InvalidApplicant(f"{key_file} is damaged; delete it to join with a new key") from error
+            key = read_credential(key_file)
+        if key is None:
+            key = pki.new_key()
+            write_checked(key_file, key)
+        csr = pki.request(key, pki.Subject(name=USER_PREFIX + name, organizations=(NODES,), serial=serial))
         try:
             member = membership.load(paths.membership)
         except NotJoined:
@@ -89,6 +100,7 @@ class Applicant:
             key=key,
             csr=csr.decode(),
             member=member,
+            is_copied=is_copied,
         )
 
     @property
@@ -110,22 +122,28 @@ class Applicant:
             server: The URL of the server that responded.
         """
         paths = self.paths
-        if not self.is_member:
-            paths.membership.unlink(missing_ok=True)
-            if paths.api_authority.exists() and paths.api_authority.read_bytes() != authority:
-                # The pods of the previous cluster must not start again.
-                shutil.rmtree(paths.desired_state, ignore_errors=True)
-            write_atomic(paths.api_authority, authority, mode=0o644)
-            write_atomic(paths.broker_authority, answer.broker_authority.encode(), mode=0o644)
-        if self.key_file != paths.key:
-            # The pods on a copied SD card belong to another node. They must not start before this node has
-            # received its own desired state.
+        joined = Membership(answer.node_name, answer.facts, server, pki.fingerprint(authority))
+        if not self._keeps_pods(joined):
             shutil.rmtree(paths.desired_state, ignore_errors=True)
-            write_atomic(paths.key, self.key)
-            write_atomic(paths.key_serial, self.serial.encode())
+        if not self.is_member:
+            remove_mirrored(paths.membership)
+        write_checked_mirror(paths.api_authority, authority, mode=0o644)
+        write_checked_mirror(paths.broker_authority, answer.broker_authority.encode(), mode=0o644)
+        if self.key_file != paths.key:
+            write_checked_mirror(paths.key, self.key)
+            write_checked_mirror(paths.key_serial, self.serial.encode())
             self.key_file.unlink()
         if answer.certificates:
             save_certificates(answer.certificates.encode(), paths)
-        joined = Membership(answer.node_name, answer.facts, server)
-        if not self.is_member or joined != self.member:
-            membership.save(paths.membership, joined)
+        membership.save(paths.membership, joined)
+
+    def _keeps_pods(self, joined: Membership) -> bool:
+        """Return whether the desired state on the disk belongs to the node that has just joined.
+
+        The pods of another cluster, or of another node whose SD card was copied, must not start.
+        """
+        if self.is_copied or trust.known_authority(self.paths) not in {"", joined.authority}:
+            return False
+        if self.member is None:
+            return self.key_file == self.paths.key
+        return self.member.node_name == joined.node_name

@@ -37,8 +37,9 @@ from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import certificates_v1 as certificates
-from edgekube.api.types import meta_v1
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.authn.tokens import BOOTSTRAP_TOKEN
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.serving.server import PEER_HEADER
 from edgekube.client.typed import Client
 from edgekube.config.membership import ClusterFacts
@@ -96,6 +97,8 @@ class JoinHandler:
     """The current cluster settings. They are replaced when the server's address changes."""
     admitted: Callable[[str], Awaitable[None]]
     """Waits until the MQTT broker accepts connections from the named node."""
+    renew: Callable[[core_v1.Node, bytes], bytes]
+    """Issues new certificates for a Node, given a PEM certificate signing request for the node's key."""
     needs_token: bool = False
     """Whether to reject new nodes that have no token, instead of listing them for approval."""
     clock: Callable[[], float] = time.time
@@ -103,15 +106,18 @@ class JoinHandler:
     _unauthenticated_limit: SourceRateLimit = field(default_factory=_unauthenticated_rate_limit)
     _log_lines: TokenBucket = field(default_factory=lambda: TokenBucket(1 / 60, 10))
 
-    async def route(self, body: bytes, headers: Mapping[str, str], _user: object) -> tuple[int, str, bytes]:
+    async def route(
+        self, body: bytes, headers: Mapping[str, str], user: User | None
+    ) -> tuple[int, str, bytes]:
         """Handle a POST to the join route, and return the status code, content type and body.
 
         Args:
             body: The JSON-encoded JoinRequest.
             headers: The request headers. The API server adds the client's IP address under `PEER_HEADER`.
+            user: The client as the API server has authenticated it. Most joining nodes are anonymous.
         """
         try:
-            answer = await self.join(body, headers[PEER_HEADER])
+            answer = await self.join(body, headers[PEER_HEADER], user_name=user.name if user else "")
         except StatusError as error:
             return error.code, "application/json", msgspec.json.encode(error.tree())
         return (
@@ -120,12 +126,13 @@ class JoinHandler:
             msgspec.json.encode(answer),
         )
 
-    async def join(self, body: bytes, address: str) -> JoinAnswer | JoinPending:
+    async def join(self, body: bytes, address: str, *, user_name: str = "") -> JoinAnswer | JoinPending:
         """Process one join request.
 
         Args:
             body: The JSON-encoded JoinRequest.
             address: The IP address of the sender.
+            user_name: The authenticated name of the sender, if it has one.
 
         Returns:
             A JoinAnswer if the node is admitted, or a JoinPending while it waits for approval.
@@ -139,11 +146,16 @@ class JoinHandler:
             if not await _is_member(client, attempt.name, attempt.csr_info.key):
                 raise Forbidden(
                     "this board was removed from the cluster and is no longer the node "
-                    f"{attempt.name}. To join again, delete membership.json in the agent's "
-                    "data directory and restart the agent"
+                    f"{attempt.name}. To join again, delete membership.json and copies/membership.json in "
+                    "the agent's data directory and restart the agent"
                 )
             if end > self.clock():
                 return JoinAnswer(attempt.name, "", self.broker_authority.decode(), self.facts)
+            if user_name == signers.NODE + attempt.name:
+                # The node has lost its broker certificate, but has shown a valid certificate for the API.
+                node = await client.get(NODES, Key("", attempt.name))
+                issued = await asyncio.to_thread(self.renew, node, attempt.message.csr.encode())
+                return JoinAnswer(attempt.name, issued.decode(), self.broker_authority.decode(), self.facts)
         request = await self._find(client, attempt) or await self._create(client, attempt)
         self._quota.touch(request.metadata.name)
         if (

@@ -102,8 +102,16 @@ def write_changed(path: Path, data: bytes, *, mode: int = 0o600) -> None:
         path: The file to write. Missing parent directories are created.
         mode: The permissions of the file, if it is written.
     """
-    if not path.exists() or path.read_bytes() != data:
+    if not has_content(path, data):
         write_atomic(path, data, mode=mode)
+
+
+def has_content(path: Path, data: bytes) -> bool:
+    """Return whether a file exists, is readable and contains exactly `data`."""
+    try:
+        return path.read_bytes() == data
+    except OSError:
+        return False
 
 
 def write_erasing(path: Path, data: bytes, *, mode: int = 0o600) -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked, with_checksum
-from edgekube.lib.filesystem.files import sync_folder, write_atomic, write_erasing
+from edgekube.lib.filesystem.files import has_content, sync_folder, write_atomic, write_erasing
 
 COPIES = "copies"
 Validator = Callable[[bytes], object]
@@ -63,7 +63,7 @@ def write_mirrored(path: Path, data: bytes, *, mode: int = 0o600, erase: bool = 
         copy.parent.mkdir(parents=True, exist_ok=True)
         sync_folder(path.parent)
     contents = {copy: with_checksum(data), path: data}
-    outdated = [file for file, content in contents.items() if not _holds(file, content)]
+    outdated = [file for file, content in contents.items() if not has_content(file, content)]
     for file in outdated:
         (write_erasing if erase else write_atomic)(file, contents[file], mode=mode)
     return outdated
@@ -75,10 +75,3 @@ def remove_mirrored(path: Path) -> None:
         with suppress(FileNotFoundError):
             file.unlink()
             sync_folder(file.parent)
-
-
-def _holds(path: Path, data: bytes) -> bool:
-    try:
-        return path.read_bytes() == data
-    except OSError:
-        return False

@@ -33,3 +33,13 @@ def ignore_dates(context: ssl.SSLContext) -> ssl.SSLContext:
     """
     context.verify_flags |= X509_V_FLAG_NO_CHECK_TIME
     return context
+
+
+def certificate_der(pem: bytes) -> bytes:
+    """Return the DER form of the first certificate in a PEM file. Text that follows it is ignored.
+
+    Raises:
+        ValueError: The file does not start with a certificate.
+    """
+    body, footer, _ = pem.decode().partition(ssl.PEM_FOOTER)
+    return ssl.PEM_cert_to_DER_cert(body + footer)

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from edgekube.lib.aio import Signal, abort
+from edgekube.lib.net.tls import certificate_der
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +101,7 @@ class LayerServer:
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
         self._tls.load_cert_chain(certificate, key)
-        self._certificate = ssl.PEM_cert_to_DER_cert(certificate.read_text())
+        self._certificate = certificate_der(certificate.read_bytes())
         self._offers: dict[bytes, Offer] = {}
         self._connections: Counter[str] = Counter()
         self._server: asyncio.Server | None = None

@@ -23,6 +23,7 @@ from edgekube.joining import status as join_status
 from edgekube.joining.server.quota import MAX_WAITING
 from edgekube.lab import Lab, LabOptions, demo
 from edgekube.lib import pki
+from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
 from edgekube.security.join_tokens import JoinToken
 from tests.support.e2e.harness import free_port
 from tests.support.waiting import eventually
@@ -274,10 +275,11 @@ def test_node_with_expired_certificate_is_refused_until_approved_again(site, rec
     request = pki.request(key, pki.Subject(name=pki.key_fingerprint(key)[:32]))
     authority = pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key")
     long_ago = datetime.now(UTC) - timedelta(days=400)
-    card.broker_certificate.write_bytes(
+    write_checked_mirror(
+        card.broker_certificate,
         pki.sign_as_requested(
             authority, base64.b64encode(request).decode(), usages=["client auth"], now=long_ago, seconds=600
-        )
+        ),
     )
     site.kubectl("delete", "csr", "--all")
     site.lab.power("node1", "on")

@@ -24,7 +24,7 @@ from edgekube.apiserver.audit.policy import DEFAULT_POLICY
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.server import ApiServer
 from edgekube.apiserver.serving.listener import listen_context
-from edgekube.app.server.signing import board_signer
+from edgekube.app.server.signing import board_renewer, board_signer
 from edgekube.board.system_files import SystemFiles
 from edgekube.cli import main
 from edgekube.cli.parsing import UsageError
@@ -38,12 +38,16 @@ from edgekube.controllers.certificates import join_requests as signer
 from edgekube.controllers.context import ControllerContext, ControllerOptions
 from edgekube.joining import status as join_status
 from edgekube.joining.messages import JoinRequest
+from edgekube.joining.node.credential_repair import repair_credentials
 from edgekube.joining.node.enrollment import Enrollment
 from edgekube.joining.node.identity import Applicant
 from edgekube.joining.server.handler import JoinHandler
 from edgekube.joining.server.quota import MAX_WAITING_PER_ADDRESS
 from edgekube.lib import pki
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
+from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
+from edgekube.lib.problems import ProblemError
 from edgekube.security import credentials
 from edgekube.security.join_tokens import JoinToken, build_token_secret
 from tests.support.controllers.certificates import CLIENT, SignerHarness, request
@@ -139,6 +143,7 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
         authority=authorities.server.certificate,
         broker_authority=b"CA",
         facts=FACTS,
+        renew=board_renewer(authorities),
         admitted=lambda _node: asyncio.sleep(0),
     )
     routes = {f"POST {membership.JOIN_PATH}": handler.route, f"GET {membership.AUTHORITY_PATH}": authority}
@@ -244,7 +249,7 @@ async def test_join_token_enforces_its_use_count_serial_number_and_node_name(fle
     assert "a different name" in (await fleet.board("barn", "bb").try_join(token)).text
     board = fleet.board("shed", "bb")
     assert await board.try_join(token) is None
-    board.paths.membership.unlink()
+    remove_mirrored(board.paths.membership)
     assert await board.try_join(token) is None, (
         "repeating a join after a power cut should not consume another use of the token"
     )
@@ -339,13 +344,63 @@ async def test_renewing_an_expired_node_certificate_requires_approval_and_keeps_
     long_ago = datetime.now(UTC) - timedelta(days=400)
     csr = base64.b64encode(board.applicant.csr.encode()).decode()
     expired = pki.sign_as_requested(fleet.authorities.broker, csr, usages=(), now=long_ago, seconds=600)
-    board.paths.broker_certificate.write_bytes(expired)
+    write_checked_mirror(board.paths.broker_certificate, expired)
     await fleet.client.delete_collection(REQUESTS)  # The CSR cleaner would have deleted them by now.
     assert "has the key of node drawer" in (await board.try_join()).text
     await fleet.run_cli("board approve drawer")
     assert await board.try_join() is None
     assert pki.not_after(board.paths.broker_certificate.read_bytes()) > datetime.now(UTC)
     assert await fleet.keys() == keys
+
+
+def empty_both_copies(*paths):
+    for path in paths:
+        path.write_bytes(b"")
+        copy_of(path).write_bytes(b"")
+
+
+async def test_node_requests_lost_certificates_and_cas_again_without_approval(fleet):
+    board = await fleet.joined_board("shed", "aa")
+    paths = board.paths
+    await fleet.client.delete_collection(REQUESTS)
+    lost = (paths.api_authority, paths.broker_authority, paths.broker_certificate)
+    empty_both_copies(*lost)
+    assert repair_credentials(paths).lost == lost
+    assert await board.try_join() is None
+    assert repair_credentials(paths).lost == ()
+    assert read_checked_mirror(paths.api_authority) == fleet.authorities.server.certificate
+
+
+async def test_node_that_has_lost_both_certificates_needs_approval(fleet):
+    board = await fleet.joined_board("shed", "aa")
+    await fleet.client.delete_collection(REQUESTS)
+    empty_both_copies(board.paths.api_certificate, board.paths.broker_certificate)
+    (code,) = (await board.try_join()).codes
+    await fleet.run_cli(f"board approve shed --code {code}")
+    assert await board.try_join() is None
+    assert repair_credentials(board.paths).lost == ()
+
+
+async def test_node_that_has_lost_every_record_of_its_ca_trusts_no_server_without_a_token(fleet):
+    board = await fleet.joined_board("shed", "aa")
+    remove_mirrored(board.paths.api_authority)
+    remove_mirrored(board.paths.membership)
+    with pytest.raises(ProblemError, match="cannot verify its server"):
+        await board.try_join()
+    assert await board.try_join(await fleet.token()) is None
+
+
+@pytest.mark.parametrize("serial", ["aa", ""])
+async def test_node_that_has_lost_its_key_keeps_its_name_and_pods_after_approval(fleet, serial):
+    board = await fleet.joined_board("shed", serial)
+    board.paths.desired_state.mkdir()
+    empty_both_copies(board.paths.key)
+    waiting = await board.try_join()
+    assert "node.key is damaged or missing" in waiting.text
+    await fleet.run_cli(f"board approve shed --code {waiting.codes[0]} --replace")
+    assert await board.try_join() is None
+    assert await fleet.keys() == {"shed": pki.key_fingerprint(read_checked_mirror(board.paths.key))}
+    assert board.paths.desired_state.exists()
 
 
 async def test_csr_annotated_to_imitate_a_join_request_cannot_replace_an_existing_node(fleet):

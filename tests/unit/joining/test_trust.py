@@ -24,7 +24,9 @@ from edgekube.joining.node.enrollment import Enrollment
 from edgekube.joining.node.identity import Applicant
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
 from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
 from edgekube.provision import settings
 from edgekube.provision.settings import Settings
 from edgekube.security.join_tokens import JoinToken
@@ -52,7 +54,7 @@ def token_file(folder, authority, encoding="utf-8"):
 def joined(data_dir):
     """Store a membership in the cluster whose CA is `OWN`."""
     paths = AgentPaths(data_dir)
-    write_atomic(paths.api_authority, OWN.certificate)
+    write_checked_mirror(paths.api_authority, OWN.certificate)
     membership.save(paths.membership, MEMBER)
     return paths
 
@@ -120,6 +122,9 @@ def test_agent_refuses_to_start_with_a_join_token_of_another_cluster(tmp_path):
     assert ensure_member(options, paths) == MEMBER
     options.token_file.write_bytes(b"\xff damaged")
     assert ensure_member(options, paths) == MEMBER
+    own = pki.fingerprint(OWN.certificate)
+    options.token_file.write_text(str(JoinToken.new(f"{int(own, 16) ^ 1:064x}")))
+    assert ensure_member(options, paths) == MEMBER, "a flipped bit in the token should not stop the agent"
 
 
 @pytest.mark.parametrize(("authority", "is_reported"), [(OWN, False), (OTHER, True)], ids=["own", "other"])
@@ -140,7 +145,8 @@ def test_node_with_a_damaged_membership_file_still_refuses_to_join_another_clust
     tmp_path, authority, is_refused
 ):
     paths = joined(tmp_path)
-    paths.membership.write_text("damaged")
+    for file in (paths.membership, copy_of(paths.membership)):
+        file.write_text("damaged")
     applicant = Applicant.load(paths, "pi", files=SystemFiles(tmp_path))
     with server_of(authority, tmp_path) as url, pytest.MonkeyPatch.context() as patch:
         # The server accepts only the request for its CA, so the join request that follows times out.
@@ -154,9 +160,9 @@ def test_node_that_joins_another_cluster_discards_the_pods_saved_from_its_previo
     tmp_path, authority, are_kept
 ):
     paths = joined(tmp_path)
-    write_atomic(paths.key, pki.new_key())
+    write_checked_mirror(paths.key, pki.new_key())
     paths.desired_state.mkdir()
-    paths.membership.unlink()
+    remove_mirrored(paths.membership)
     applicant = Applicant.load(paths, "pi", files=SystemFiles(tmp_path))
     applicant.save(JoinAnswer("pi", "", "", FACTS), authority.certificate, server="")
     assert paths.desired_state.exists() == are_kept

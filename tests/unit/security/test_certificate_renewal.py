@@ -10,6 +10,7 @@ from edgekube.broker.mosquitto import Broker, BrokerOptions
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.lib import pki
+from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
 from edgekube.security import credentials, node_certificates
 from edgekube.security.certificate_renewal import CertificateRenewal, load_server_certificate
 from tests.support.ports import free_port
@@ -181,7 +182,9 @@ def test_node_certificate_needs_renewal_after_half_of_its_lifetime():
 async def test_node_certificate_renewal_keeps_the_existing_key(tmp_path):
     authority = pki.new_authority("ca", NOW)
     paths = AgentPaths(tmp_path)
-    pki.issue(authority, SUBJECT, NOW).save(paths.broker_certificate, paths.key)
+    pair = pki.issue(authority, SUBJECT, NOW)
+    write_checked_mirror(paths.broker_certificate, pair.certificate)
+    write_checked_mirror(paths.key, pair.key)
     before = paths.broker_certificate.read_bytes()
     key = paths.key.read_bytes()
 

@@ -8,6 +8,7 @@ from edgekube.config.membership import Membership, NotJoined, load, save
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
+from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.security import credentials
 from edgekube.security.join_tokens import InvalidToken, JoinToken, build_token_secret
 from tests.support.joining import FACTS
@@ -49,6 +50,8 @@ def test_cluster_membership_file_round_trips_and_a_damaged_file_raises_not_joine
     save(tmp_path / "m.json", Membership("pi", FACTS))
     assert load(tmp_path / "m.json") == Membership("pi", FACTS)
     (tmp_path / "m.json").write_text("{")
+    assert load(tmp_path / "m.json") == Membership("pi", FACTS)
+    copy_of(tmp_path / "m.json").write_text("{")
     with pytest.raises(NotJoined):
         load(tmp_path / "m.json")
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from edgekube.lib.aio import race
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.lib.process.children import die_with_parent, end_process
 from edgekube.transport.base import StreamHandler
@@ -56,14 +57,15 @@ async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Pat
     Args:
         node: The name of the node.
         handler: Serves the streams that the process opens to the agent, such as logs and exec.
-        credentials: The PEM file with the local API's key and certificates. It is created if it is missing.
+        credentials: The PEM file with the local API's key and certificates. A missing or damaged file is
+            replaced.
         run_dir: The directory to which the local API's kubeconfig is written.
 
     Raises:
         EdgekubeError: A child process failed.
         OSError: A socket or file cannot be created.
     """
-    if not await asyncio.to_thread(credentials.exists):
+    if not await asyncio.to_thread(_is_intact, credentials):
         await _wait_for_success(await _spawn("edgekube.security.local_api_credentials", credentials))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         write_unsynced(run_dir / KUBECONFIG, kubeconfig(listener.getsockname()[1], credentials))
@@ -81,6 +83,14 @@ async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Pat
                 await _wait_for_success(process)
             finally:
                 await end_process(process)
+
+
+def _is_intact(credentials: Path) -> bool:
+    try:
+        read_checked(credentials)
+    except (OSError, DamagedFile):
+        return False
+    return True
 
 
 async def _until_readable(sock: socket.socket) -> None:

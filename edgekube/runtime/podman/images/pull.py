@@ -59,7 +59,7 @@ class ImagePuller:
     ) -> None:
         self._localhost_fallback = localhost_fallback
         self._lan = lan
-        self._exchange = LayerExchange(lan, downloads) if lan and downloads else None
+        self._exchange = _open_exchange(lan, downloads) if lan and downloads else None
         self._registries = registries
         """The path of registries.yaml, which is read again for each pull."""
         self._podman = podman
@@ -274,3 +274,12 @@ def _auth_header(credentials: RegistryCredentials | None) -> dict[str, str]:
         return {}
     auth = {"username": credentials.username, "password": credentials.password}
     return {"X-Registry-Auth": base64.urlsafe_b64encode(msgspec.json.encode(auth)).decode()}
+
+
+def _open_exchange(lan: Lan, downloads: Path) -> LayerExchange | None:
+    """Return the exchange of layers with the LAN, or None if the node's key or certificate is damaged."""
+    try:
+        return LayerExchange(lan, downloads)
+    except (OSError, ValueError) as error:
+        log.warning("image layers are not shared with other nodes until the agent restarts: %s", error)
+        return None
