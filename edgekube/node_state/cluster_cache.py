@@ -10,9 +10,15 @@ from dataclasses import dataclass, field
 from edgekube.api.edge.endpoints_on_demand import EndpointSample, EndpointSubscription
 from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.helpers.trust_bundles import TrustBundle
+from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1, storage_v1
 from edgekube.control.object_cache import ObjectCache
+from edgekube.lib.errors import EdgekubeError
 from edgekube.node_state.network_policy import PeerSlice
+
+
+class NotLoaded(EdgekubeError):
+    """An object is not in the node's cache, but it may exist."""
 
 
 @dataclass(slots=True)
@@ -48,3 +54,15 @@ class ClusterCache:
     """
     peer_slices: ObjectCache[PeerSlice] = field(default_factory=ObjectCache)
     """The addresses of the pods that the peer selectors of the policies match."""
+
+    def find_secret(self, key: Key) -> core_v1.Secret | None:
+        """Return a Secret, or None if it does not exist.
+
+        Raises:
+            NotLoaded: The node has lost stored Secrets, and this may be one of them. A pod must not start
+                without it, even if its reference is optional.
+        """
+        secret = self.secrets.get(key)
+        if secret is None and not self.secrets.synced.is_set():
+            raise NotLoaded(f'secret "{key.name}" is not on the node. Waiting for the server to send it')
+        return secret

@@ -105,10 +105,11 @@ class DesiredState:
             if key not in digest and bucket_of(key) not in omitted_buckets
         )
 
-    def mark_synced(self) -> None:
+    def mark_synced(self, *, except_secrets: bool = False) -> None:
         """Signal that the agent's object cache now contains all objects that this node needs."""
         for attribute, _ in KINDS.values():
-            self._cache_for(attribute).synced.set()
+            if not (except_secrets and attribute == "secrets"):
+                self._cache_for(attribute).synced.set()
 
     def _is_change(self, delta: ObjectDelta) -> bool:
         known = self.digest.get(delta.key)

@@ -4,17 +4,16 @@ Each change is acknowledged to the server once it is stored.
 """
 
 import asyncio
-import logging
 from collections.abc import Callable
 
+from edgekube.lib.problems import Problem, Problems
 from edgekube.node.link.desired_state_file import DesiredStateFile, Record
 from edgekube.node.link.hub_sequences import HubSequences
 from edgekube.transport.wire import Ack
 
-log = logging.getLogger(__name__)
-
 RETRY_SECONDS = 30.0
 """The time until a failed write is repeated."""
+NOT_SAVED = "DesiredStateNotSaved"
 
 
 class DesiredStateWriter:
@@ -27,6 +26,7 @@ class DesiredStateWriter:
         sequences: The source of the message sequence numbers to acknowledge.
         is_complete: Whether the file already contains all objects that this node needs.
         send_ack: Queues an acknowledgment for the server.
+        problems: Receives failures to write.
     """
 
     def __init__(
@@ -36,11 +36,13 @@ class DesiredStateWriter:
         *,
         is_complete: bool,
         send_ack: Callable[[Ack], None],
+        problems: Problems,
     ) -> None:
         self._file = file
         self._sequences = sequences
         self._is_complete = is_complete
         self._send_ack = send_ack
+        self._problems = problems
         self._unsaved: list[Record] = []
         self._is_ack_due = False
         self._wakeup = asyncio.Event()
@@ -72,21 +74,36 @@ class DesiredStateWriter:
             # The ACK must not cover messages that arrive during the write.
             ack = self._sequences.acknowledgment() if self._is_ack_due else None
             self._is_ack_due = False
-            batch = self._unsaved
+            batch = _combine(self._unsaved) if self._unsaved else None
             self._unsaved = []
-            if batch and not await self._write(batch):
-                self._unsaved = batch + self._unsaved
+            if batch is not None and not await self._write(batch):
+                self._unsaved.insert(0, batch)
                 self.write_soon(acknowledge=ack is not None)
                 await asyncio.sleep(RETRY_SECONDS)
             elif ack is not None:
                 self._send_ack(ack)
 
-    async def _write(self, batch: list[Record]) -> bool:
-        deltas = tuple(delta for record in batch for delta in record.deltas)
-        complete = next((record.complete for record in reversed(batch) if record.complete is not None), None)
+    async def _write(self, record: Record) -> bool:
         try:
-            await asyncio.to_thread(self._file.append, Record(deltas, complete))
+            await asyncio.to_thread(self._file.append, record)
         except OSError as error:
-            log.error("cannot write the desired state to disk, retrying: %s", error)  # noqa: TRY400
+            self._problems.report(
+                Problem(
+                    reason=NOT_SAVED,
+                    message=(
+                        f"The agent cannot save the desired state: {error.strerror}. "
+                        "After a reboot without the server, this node would run outdated pods"
+                    ),
+                    remedy="Free disk space. If the disk is read-only, reboot the node or replace its card.",
+                )
+            )
             return False
+        self._problems.clear(NOT_SAVED)
         return True
+
+
+def _combine(records: list[Record]) -> Record:
+    """Keep only the last change of each object, which also bounds the memory while the disk is unwritable."""
+    deltas = {delta.key: delta for record in records for delta in record.deltas}
+    complete = next((record.complete for record in reversed(records) if record.complete is not None), None)
+    return Record(tuple(deltas.values()), complete)

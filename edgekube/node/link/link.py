@@ -11,6 +11,7 @@ from pathlib import Path
 
 from edgekube.api.resource import Key
 from edgekube.lib.clock import Clock
+from edgekube.lib.problems import Problem, Problems
 from edgekube.node.link.connection import HubConnection
 from edgekube.node.link.desired_state import DesiredState
 from edgekube.node.link.desired_state_file import DesiredStateFile
@@ -39,6 +40,7 @@ from edgekube.transport.wire import (
     Written,
 )
 
+DESIRED_STATE_LOST = "DesiredStateLost"
 DUPLICATE_AGENT_MESSAGE = (
     "A second board connected with a copy of this node's key and was refused. See: edgekube board list"
 )
@@ -55,6 +57,7 @@ class NodeLink:
         directory: The directory that stores the objects received from the hub. The constructor loads them
             into `cache`.
         clock: Returns the Unix time in seconds.
+        problems: Receives the damage to the stored objects, and failures to store them.
 
     Attributes:
         cache: The objects that the hub has sent to this node.
@@ -76,10 +79,12 @@ class NodeLink:
         directory: Path,
         *,
         clock: Clock = time.time,
+        problems: Problems | None = None,
     ) -> None:
         self._transport = transport
         self._topics = Topics(cluster)
         self._node = node
+        self._problems = problems or Problems()
         self.refused = asyncio.Event()
 
         file = DesiredStateFile(directory)
@@ -87,7 +92,11 @@ class NodeLink:
         desired = DesiredState()
         desired.apply(stored.deltas)
         if stored.complete:
-            desired.mark_synced()
+            desired.mark_synced(except_secrets=not stored.has_all_secrets)
+        for path in stored.restored:
+            self._problems.repaired("FileRepaired", f"Restored the damaged file {path} from its other copy")
+        if stored.is_damaged:
+            self._problems.report(_loss_problem(directory, complete=stored.complete))
         self.cache = desired.cache
 
         self._connection = HubConnection(transport, self._topics.from_node(node), epoch=secrets.token_hex(6))
@@ -111,7 +120,11 @@ class NodeLink:
             self._connection, desired, sequences=self._sequences, used_services=self.service_usage
         )
         self._writer = DesiredStateWriter(
-            file, self._sequences, is_complete=stored.complete, send_ack=self._sender.send_ack
+            file,
+            self._sequences,
+            is_complete=stored.complete and stored.has_all_secrets,
+            send_ack=self._sender.send_ack,
+            problems=self._problems,
         )
         self.dispatcher = MessageDispatcher()
         self._register_handlers()
@@ -163,12 +176,17 @@ class NodeLink:
                 group.create_task(self._writer.run(), name="link-disk")
                 group.create_task(self._sender.run(), name="link-reports")
                 group.create_task(self._resync.run(), name="link-resync")
+                group.create_task(self._clear_loss_when_synced(), name="link-loss")
                 if streams is not None:
                     group.create_task(streams.run(), name="link-streams")
         finally:
             await self._connection.announce_shutdown()
             transport_task.cancel()
             await asyncio.wait((transport_task,))
+
+    async def _clear_loss_when_synced(self) -> None:
+        await self.cache.secrets.synced.wait()
+        self._problems.clear(DESIRED_STATE_LOST)
 
     def _register_handlers(self) -> None:
         register = self.dispatcher.register
@@ -202,6 +220,18 @@ class NodeLink:
         # The other agent has sent reports and digests in this node's name, so the hub's view of it is wrong.
         self._sender.repeat_all()
         self._resync.handle(ResyncEvent.RESYNC_NEEDED)
+
+
+def _loss_problem(directory: Path, *, complete: bool) -> Problem:
+    """Describe the loss of stored objects. `complete` means that only Secrets are lost."""
+    effect = (
+        "The pods that use a lost Secret cannot start" if complete else "The agent starts and stops no pods"
+    )
+    return Problem(
+        reason=DESIRED_STATE_LOST,
+        message=f"Both copies of some objects in {directory} are damaged. {effect}",
+        remedy="Make sure that this node can reach the server, which sends the objects again.",
+    )
 
 
 async def _propagate_failure(task: "asyncio.Task[None]") -> None:

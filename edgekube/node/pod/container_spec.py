@@ -26,7 +26,7 @@ from edgekube.node.status.network_state import NetworkState
 from edgekube.node.volumes.base import VolumeError
 from edgekube.node.volumes.etc import pod_fqdn, pod_hostname
 from edgekube.node.volumes.manager import VolumeManager
-from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.node_state.cluster_cache import ClusterCache, NotLoaded
 from edgekube.runtime.base import ImageInfo
 from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.spec import ContainerSpec
@@ -110,7 +110,7 @@ class ContainerSpecBuilder:
             args = expand_all(container.args, env)
             mounts = await self._volumes.mounts(pod, container, env, attempt=attempt)
             devices = self._volumes.devices(pod, container)
-        except (UnknownField, VolumeError, TooLong) as error:
+        except (UnknownField, VolumeError, TooLong, NotLoaded) as error:
             raise ConfigError(str(error)) from error
         allocated, dra_devices = await self._devices.allocate(pod, container)
         devices = (*devices, *dra_devices)
@@ -165,7 +165,7 @@ class ContainerSpecBuilder:
         services = tuple(self._cache.services)
         return Sources(
             config_map=self._cache.config_maps.get,
-            secret=self._cache.secrets.get,
+            secret=self._cache.find_secret,
             services=service_environment(services, pod.metadata.namespace, links=links),
             place=self._network.placement(
                 pod, worker_state.attachment, allocatable=self._resources.allocatable()

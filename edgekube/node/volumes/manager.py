@@ -30,7 +30,7 @@ from edgekube.node.volumes.base import TokenSource, VolumeContext, VolumeError, 
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.sub_path import SubPath, SubPathMounts
 from edgekube.node.volumes.volume_types import KINDS, READ_ONLY, kind_of
-from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.node_state.cluster_cache import ClusterCache, NotLoaded
 from edgekube.runtime.spec import Device, Mount
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ class VolumeManager:
             folder=folder.root,
             cache=self._cache,
             config_map=self._cache.config_maps.get,
-            secret=self._cache.secrets.get,
+            secret=self._cache.find_secret,
             place=place,
             token=token,
             now=self._clock(),
@@ -127,7 +127,7 @@ class VolumeManager:
                     mounted = await (await self._mounts(folder)).set_up(context, remote)
                 else:
                     mounted = await KINDS[kind_of(volume)](context, volume, folder.volume(volume.name))
-            except VolumeError as error:
+            except (VolumeError, NotLoaded) as error:
                 raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}" : {error}') from error
             refresh_at = min(refresh_at, mounted.refresh_at)
         self._write_etc(pod, folder, place.pod_ips or place.pod_ip)

@@ -14,6 +14,7 @@ import pytest
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
+from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.testing.transport import MemoryBroker
 from edgekube.transport.sequence import decode
 from edgekube.transport.wire import MessageKind, Objects
@@ -78,7 +79,7 @@ async def test_node_reconnecting_after_one_day_syncs_only_changes_and_restarts_n
     assert [key for key in keys if "/feed-" not in key] == ["v1/configmaps/default/settings"]
     assert known >= 285
     await barn.stop()
-    (barn.folder / "desired/objects.log").unlink()
+    remove_mirrored(barn.folder / "desired/objects.log")
     barn.start()
     up, down, keys = await traffic(cluster, barn, 60)
     print(f"full resend:       {up} bytes up, {down} down, {len(keys)} objects")

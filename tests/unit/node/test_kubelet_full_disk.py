@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from edgekube.node.images.pull_records import PulledImages
-from edgekube.node.link.desired_state_file import HEADER, DesiredStateFile, Record
+from edgekube.node.link.desired_state_file import DesiredStateFile, Record
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 from edgekube.runtime.base import ContainerPhase
 from edgekube.transport.wire import ObjectDelta
+from tests.support.file_damage import flip_bit
 from tests.support.node.kubelet_harness import KubeletHarness, make_pod
 
 pytestmark = pytest.mark.root
@@ -75,23 +76,23 @@ def test_agent_state_file_stays_intact_when_an_update_does_not_fit_on_disk(disk)
     assert DesiredStateFile(folder).load().complete
 
 
-def test_agent_loads_the_readable_objects_from_a_damaged_state_file_when_the_disk_is_full(disk):
+@pytest.mark.parametrize("is_read_only", [False, True], ids=["full", "read-only"])
+def test_agent_loads_its_objects_from_the_copy_when_it_cannot_repair_the_state_file(disk, is_read_only):
     folder = disk.folder / "desired-state"
     DesiredStateFile(folder).append(Record((delta("a", 20_000),), complete=True))
     DesiredStateFile(folder).append(Record((delta("b"),)))
-    path = folder / "objects.log"
-    data = bytearray(path.read_bytes())
-    data[-50:-40] = b"damaged!!!"
-    path.write_bytes(bytes(data) + bytes(data[len(HEADER) :]))
+    flip_bit(folder / "objects.log")
     disk.fill()
+    subprocess.run(["mount", "-o", f"remount,{'ro' if is_read_only else 'rw'}", str(disk.folder)], check=True)
     state_file = DesiredStateFile(folder)
     found = state_file.load()
-    assert ({d.name for d in found.deltas}, found.complete) == ({"a"}, False)
-    with pytest.raises(OSError, match="No space left"):
-        state_file.append(Record((delta("c"),), complete=True))
+    assert ({d.name for d in found.deltas}, found.complete) == ({"a", "b"}, True)
+    with pytest.raises(OSError, match="Read-only" if is_read_only else "No space left"):
+        state_file.append(Record((delta("c"),)))
+    subprocess.run(["mount", "-o", "remount,rw", str(disk.folder)], check=True)
     disk.free()
-    state_file.append(Record((delta("c"),), complete=True))
-    assert names(folder) == {"a", "c"}
+    state_file.append(Record((delta("c"),)))
+    assert names(folder) == {"a", "b", "c"}
 
 
 async def test_full_disk_does_not_corrupt_pulled_images_or_status_checkpoint(disk):

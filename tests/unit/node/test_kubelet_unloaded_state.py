@@ -106,3 +106,22 @@ async def test_unreadable_manifest_neither_removes_its_pod_nor_delays_other_stat
     await harness.until(lambda: len(harness.containers()) == 2)
     await asyncio.sleep(30)
     assert [info.phase for info in harness.containers()] == [ContainerPhase.RUNNING] * 2
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        {"volumes": [{"name": "login", "secret": {"secretName": "login", "optional": True}}]},
+        {"containers": [{"name": "main", "envFrom": [{"secretRef": {"name": "login", "optional": True}}]}]},
+    ],
+    ids=["volume", "environment"],
+)
+async def test_optional_secret_that_may_be_lost_delays_only_the_pod_that_uses_it(harness, spec):
+    harness.cache.secrets.synced.clear()
+    harness.put(make_pod(spec))
+    harness.put(make_pod(name="other", uid="uid-other"))
+    harness.start()
+    await asyncio.sleep(30)
+    assert [harness.reporter.last(uid).phase for uid in ("uid-web", "uid-other")] == ["Pending", "Running"]
+    harness.cache.secrets.synced.set()
+    await harness.until(lambda: harness.reporter.last().phase == "Running", 120)

@@ -8,6 +8,8 @@ import pytest
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.problems import Problems
 from edgekube.node.link import NodeLink
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import Disconnected, Message
@@ -91,9 +93,11 @@ async def hub():
 
 @pytest.fixture
 def make_link(hub, tmp_path):
-    def factory():
+    def factory(problems=None):
         transport = MemoryTransport(hub.broker, client_id="n1", will=Message(TOPICS.node_will("n1"), b""))
-        return NodeLink(transport, "c", "n1", tmp_path / "desired-state", clock=lambda: 1000.0)
+        return NodeLink(
+            transport, "c", "n1", tmp_path / "desired-state", clock=lambda: 1000.0, problems=problems
+        )
 
     return factory
 
@@ -138,12 +142,16 @@ async def test_agent_rebuilds_a_damaged_state_file_by_resyncing_with_the_server(
     async with running(make_link()):
         await send_snapshot(hub, delta())
     path = tmp_path / "desired-state" / "objects.log"
-    path.write_bytes(b"junk" + path.read_bytes())
-    link = make_link()
+    for each in (path, copy_of(path)):
+        each.write_bytes(b"junk" + each.read_bytes())
+    problems = Problems()
+    link = make_link(problems)
+    assert [problem.reason for problem in problems.current] == ["DesiredStateLost"]
     assert not link.cache.pods.synced.is_set()
     async with running(link):
         await send_snapshot(hub, delta())
         assert link.cache.pods.synced.is_set()
+        assert problems.current == ()
 
 
 async def test_node_resync_without_changes_writes_nothing_to_disk(hub, make_link, tmp_path):

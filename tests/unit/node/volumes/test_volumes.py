@@ -52,6 +52,7 @@ def manager(config):
         config_maps=ObjectCache([msgspec.convert(CONFIG, core_v1.ConfigMap)]),
         secrets=ObjectCache([msgspec.convert(SECRET, core_v1.Secret)]),
     )
+    cache.secrets.synced.set()
     return VolumeManager(config, cache, clock=lambda: NOW, tmpfs=False, certificates=PodCertificates(None))
 
 
