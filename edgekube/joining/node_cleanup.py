@@ -17,7 +17,6 @@ import msgspec
 from edgekube.config import membership
 from edgekube.config.membership import ClusterFacts, NotJoined
 from edgekube.config.paths import NODE_RUN, AgentPaths
-from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.filesystem.mounts import unmount_below
 from edgekube.network.config import NodeNetworkConfig
 from edgekube.network.nftables.policy_rules import NftablesPolicyRules
@@ -25,7 +24,7 @@ from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
 from edgekube.network.pods.linux import LinuxPodNetwork
 from edgekube.node.common.config import MOUNT_RECORDS
-from edgekube.node.volumes.network.mounts import read_records
+from edgekube.node.volumes.network.mounts import read_records, record_file
 from edgekube.runtime.cgroups import slice_of
 
 TERMINATION_TIMEOUT_SECONDS = 10.0
@@ -38,7 +37,7 @@ def clear_node(paths: AgentPaths, cgroup: str) -> None:
     kill_pods(lambda: _processes(paths.podman, cgroup))
     for file, record in read_records(paths.root / MOUNT_RECORDS).items():
         # Clear the boot ID, so that the next agent mounts the volume again even without a reboot.
-        write_atomic(file, msgspec.json.encode(msgspec.structs.replace(record, boot_id="")))
+        record_file(file).save(msgspec.structs.replace(record, boot_id=""))
         for path in filter(None, (record.target, record.staging)):
             unmount_below(Path(path).parent)
     for folder in (paths.root, NODE_RUN):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from edgekube.board.clock import SystemClock
 from edgekube.lib.clock import format_time
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node.link import NodeLink
 from edgekube.transport.base import Disconnected
 from edgekube.transport.wire import ServerTime
@@ -58,11 +58,8 @@ class TimeSync:
         self._marker = marker
         self._clock = clock
         self._link = link
-        self._file = file
-        try:
-            self._known = int(file.read_text())
-        except (OSError, ValueError):
-            self._known = 0
+        self._file = StateFile(file, int)
+        self._known = self._file.load() or 0
 
     async def run(self) -> None:
         """Advance the clock to the last known good time, then sync it with the server until canceled."""
@@ -121,6 +118,6 @@ class TimeSync:
             return
         self._known = int(true_time)
         try:
-            await asyncio.to_thread(write_atomic, self._file, b"%d\n" % self._known)
+            await asyncio.to_thread(self._file.save, self._known)
         except OSError as error:
-            log.warning("cannot save the time in %s: %s", self._file, error.strerror)
+            log.warning("cannot save the time in %s: %s", self._file.path, error.strerror)

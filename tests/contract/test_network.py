@@ -371,7 +371,8 @@ class TestLinuxPodNetwork:
         await second.prepare()
         assert list(await second.list()) == pods
         # If the state file is corrupted, the attachments are recovered from the kernel.
-        (tmp_path / "addresses.json").write_text("{ damaged")
+        for file in tmp_path.rglob("addresses.json"):
+            file.write_text("{ damaged")
         third = linux(namespace, tmp_path)
         await third.prepare()
         assert sorted(await third.list(), key=lambda pod: pod.uid) == pods

@@ -4,7 +4,8 @@ An address is recorded before its interface is created, and released after the i
 can therefore leave a record without an interface, but never an interface without a record.
 
 The records survive a reboot, so pods get the same addresses again. While the server is unreachable, the
-endpoints, DNS records and policies that nodes have cached on disk cannot be updated with new addresses.
+endpoints, DNS records and policies that nodes have cached on disk cannot be updated with new addresses. For
+that reason, the file has a checksum and a second copy.
 """
 
 import contextlib
@@ -15,7 +16,10 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.lib.filesystem.checked import with_checksum
 from edgekube.lib.filesystem.files import sync_folder, write_unsynced
+from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.network.base import AddressesExhausted
 
 
@@ -39,7 +43,14 @@ class PodAddressAllocator:
         self._path = path
         self._reserved = reserved
         _remove_temporary_files(path)
-        self._file = _read(path)
+        _remove_temporary_files(copy_of(path))
+        original = _read(path)
+        copy = _read(copy_of(path))
+        # If both files are lost, `adopt` restores the records of running pods from the kernel.
+        self._file = original or copy or _File()
+        if original != copy:
+            with contextlib.suppress(OSError):
+                self._write(self._file)
 
     def get(self, uid: str) -> str | None:
         """Return the pod's address, or None if it has none."""
@@ -97,8 +108,11 @@ class PodAddressAllocator:
 
     def _write(self, file: _File) -> None:
         # Update the in-memory copy only after the write, so that a failed write changes nothing.
-        write_unsynced(self._path, msgspec.json.encode(file))
+        content = with_checksum(msgspec.json.encode(file))
+        write_unsynced(self._path, content)
         self._file = file
+        with contextlib.suppress(OSError):
+            write_unsynced(copy_of(self._path), content)
 
 
 def next_free_address(network: IPv4Network, taken: Collection[str], last: str) -> str:
@@ -122,15 +136,12 @@ def next_free_address(network: IPv4Network, taken: Collection[str], last: str) -
     raise AddressesExhausted(f"no free address in the pod CIDR {network}: {len(taken)} addresses are in use")
 
 
-def _read(path: Path) -> _File:
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=_File)
-    except (FileNotFoundError, msgspec.DecodeError):
-        # Treat a damaged file as empty. `adopt` restores the records from the kernel.
-        return _File()
+def _read(path: Path) -> _File | None:
+    return StateFile(path, _File).load()
 
 
 def _remove_temporary_files(path: Path) -> None:
     """Remove the temporary files that interrupted writes left behind."""
     for stray in path.parent.glob(f".{path.name}.*"):
-        stray.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):
+            stray.unlink()

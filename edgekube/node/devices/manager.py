@@ -11,12 +11,10 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import msgspec
-
 from edgekube.api import quantity
 from edgekube.api.edge.resource_claims import KIND_OF_RESOURCE
 from edgekube.api.types import core_v1
-from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.common.pod_spec import is_sidecar
@@ -100,12 +98,10 @@ class DeviceManager:
         self._pods = config.pods_dir
         self._changed = changed
         self._offers: dict[str, DeviceOffer] = {}
-        self._file = config.data_dir / "device-resources"
+        self._file = StateFile(config.data_dir / "device-resources", set[str], is_mirrored=True)
         # Remember the resource names. After a reboot, pods are known before the plugins register, and they
         # must not start without their devices.
-        self._resources = (
-            set(self._file.read_text(errors="replace").split()) if self._file.exists() else set()
-        )
+        self._resources = self._file.load() or set()
         self._lock = asyncio.Lock()
         self._prepare_claimed = prepare_claimed
 
@@ -116,7 +112,7 @@ class DeviceManager:
         if resource not in self._resources:
             self._resources.add(resource)
             try:
-                write_changed(self._file, "\n".join(sorted(self._resources)).encode())
+                self._file.save(self._resources)
             except OSError as error:
                 log.warning("cannot save the name of device resource %s to disk: %s", resource, error)
         if old is None or (old.healthy, old.unhealthy) != (offer.healthy, offer.unhealthy):
@@ -232,12 +228,9 @@ class DeviceManager:
                 f"requested number of devices unavailable for {resource}. "
                 f"Requested: {count}, Available: {len(by_container[container])}"
             )
-        write_changed(file, msgspec.json.encode(assigned, order="sorted"))
+        StateFile(file, Assignments).save(assigned)
         return by_container[container]
 
 
 def _read(file: Path) -> Assignments:
-    try:
-        return msgspec.json.decode(file.read_bytes(), type=Assignments)
-    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
-        return {}
+    return StateFile(file, Assignments).load() or {}

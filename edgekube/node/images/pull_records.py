@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from edgekube.lib.clock import Clock
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.runtime.base import ImageInfo, RegistryCredentials
 from edgekube.runtime.registry.reference import parse_reference
 
@@ -77,22 +77,25 @@ class _Records(msgspec.Struct):
     """
     preloaded: dict[str, str] = {}
     """The IDs of the preloaded public images that these names referred to before their first pull."""
+    is_incomplete: bool = False
+    """Whether earlier records were lost, so that an image without a record may be private."""
 
 
 class PulledImages:
     """Records which images this node has pulled, and with which credentials.
 
-    If the file with these records is unreadable, access to every image is verified with its registry again.
+    If both copies of these records are damaged, access to every image is verified with its registry again.
     """
 
     def __init__(self, path: Path, clock: Clock) -> None:
-        self._path = path
+        self._file = StateFile(path, _Records, is_mirrored=True)
         self._clock = clock
         self._writing = asyncio.Lock()
         self._pulling: set[str] = set()
         self._hashes: dict[RegistryCredentials, str] = {}
-        self._damaged = False
-        self._records = self._load()
+        self._records = self._file.load() or _Records(
+            secrets.token_hex(16), is_incomplete=self._file.was_damaged
+        )
 
     def __contains__(self, image: str) -> bool:
         return image in self._records.images
@@ -115,7 +118,7 @@ class PulledImages:
         if self._records.preloaded.get(reference.exact) == identity:
             return True
         if record is None:
-            return not self._damaged and reference.exact not in self._records.names
+            return not self._records.is_incomplete and reference.exact not in self._records.names
         access = record.access.get(reference.repository)
         if access is None:
             return False
@@ -220,27 +223,12 @@ class PulledImages:
                 del self._hashes[next(iter(self._hashes))]
         return digest
 
-    def _load(self) -> _Records:
-        try:
-            return msgspec.json.decode(self._path.read_bytes(), type=_Records)
-        except FileNotFoundError:
-            pass
-        except (OSError, msgspec.DecodeError) as error:
-            log.error(  # noqa: TRY400 - expected
-                "cannot read %s: %s; access to all images will be verified with their registries again",
-                self._path,
-                error,
-            )
-            self._damaged = True
-        return _Records(secrets.token_hex(16))
-
     async def _try_write(self) -> None:
         try:
             await self._write()
         except OSError as error:
-            log.warning("%s: %s", self._path, error.strerror)
+            log.warning("%s: %s", self._file.path, error.strerror)
 
     async def _write(self) -> None:
         async with self._writing:
-            data = msgspec.json.encode(self._records, order="deterministic")
-            await asyncio.to_thread(write_atomic, self._path, data)
+            await asyncio.to_thread(self._file.write, self._file.encode(self._records))

@@ -12,6 +12,7 @@ from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts
 from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import Clock
+from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
@@ -40,7 +41,8 @@ class Autonomy:
             link, file=config.data_dir / "backlog", facts=facts, events=self._events, clock=clock
         )
         self._runs_file = config.data_dir / "cron-jobs.json"
-        self._runs = self._load_runs() if self._runs_file.exists() else None
+        has_runs = self._runs_file.exists() or copy_of(self._runs_file).exists()
+        self._runs = self._load_runs() if has_runs else None
 
     def offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
         """Return the pod that this node created offline for the same CronJob run as `pod`.

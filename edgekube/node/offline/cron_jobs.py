@@ -20,7 +20,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.clock import Clock
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.cron_plan import (
@@ -68,22 +68,19 @@ class OfflineRuns:
     def __init__(
         self, file: Path, *, pods: ObjectCache[core_v1.Pod], templates: ObjectCache[core_v1.Pod], clock: Clock
     ) -> None:
-        self._file = file
+        self._file = StateFile(file, dict[str, CronRecord], is_mirrored=True)
         self._pods = pods
         self._templates = templates
         self._clock = clock
-        try:
-            self.records = msgspec.json.decode(file.read_bytes(), type=dict[str, CronRecord])
-        except (OSError, msgspec.DecodeError):
-            self.records = {}
-        self._saved = msgspec.json.encode(self.records)
+        self.records = self._file.load() or {}
+        self._saved = self._file.encode(self.records)
         self.update_cache()
         pods.subscribe(self._pod_changed)
 
     async def save(self) -> None:
         """Write the CronJob run records to disk if they have changed. Raise OSError on failure."""
-        if (state := msgspec.json.encode(self.records)) != self._saved:
-            await asyncio.to_thread(write_atomic, self._file, state)
+        if (state := self._file.encode(self.records)) != self._saved:
+            await asyncio.to_thread(self._file.write, state)
             self._saved = state
 
     def _runs(self) -> Iterator[OfflineRun]:

@@ -16,7 +16,7 @@ import msgspec
 from edgekube.api.edge.devices import GONE_DRIVERS_ANNOTATION
 from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node.devices.manager import DeviceError, cdi_device
 from edgekube.runtime.spec import Device
 
@@ -54,12 +54,10 @@ class DraManager:
     """
 
     def __init__(self, file: Path, changed: Callable[[], None]) -> None:
-        self._file = file
+        self._file = StateFile(file, dict[str, dict[str, PreparedClaim]], is_mirrored=True)
         self._changed = changed
-        self._claims: dict[str, dict[str, PreparedClaim]] = {}
+        self._claims = self._file.load() or {}
         """The claims by driver name and claim UID. Drivers that are no longer running keep their entry."""
-        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-            self._claims = msgspec.json.decode(file.read_bytes(), type=dict[str, dict[str, PreparedClaim]])
         self._clients: dict[Path, DraClient] = {}
         """The clients by registration socket. A driver has two during a rolling update."""
         self._last_seen: dict[str, float] = {}
@@ -230,8 +228,6 @@ class DraManager:
     async def _save(self) -> None:
         try:
             async with self._saving:
-                await asyncio.to_thread(
-                    write_changed, self._file, msgspec.json.encode(self._claims, order="sorted")
-                )
+                await asyncio.to_thread(self._file.write, self._file.encode(self._claims))
         except OSError as error:
             raise DeviceError(f"cannot save the list of prepared ResourceClaims to disk: {error}") from error

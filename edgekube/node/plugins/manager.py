@@ -11,8 +11,8 @@ import msgspec
 
 from edgekube.api.helpers.csi import DRIVERS_ANNOTATION, NODE_ID_ANNOTATION, RegisteredDriver
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.filesystem.mounts import is_shared, make_rshared
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.devices.manager import DeviceError, DeviceManager
 from edgekube.node.plugins.dra_manager import DraManager
@@ -35,15 +35,13 @@ class PluginManager:
         self._root = config.root_dir
         self._devices = devices
         self._changed = changed
-        self._file = config.data_dir / "csi-drivers.json"
-        self.drivers: dict[str, RegisteredDriver] = {}
+        self._file = StateFile(config.data_dir / "csi-drivers.json", dict[str, RegisteredDriver])
+        self.drivers = self._file.load() or {}
         """The CSI drivers by name.
 
         They are stored on disk, so that the Node keeps their labels across an agent restart. A driver that is
         no longer running has no endpoint.
         """
-        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-            self.drivers = msgspec.json.decode(self._file.read_bytes(), type=dict[str, RegisteredDriver])
         self.dra = DraManager(config.data_dir / "dra-claims.json", changed)
         self._followers: dict[str, asyncio.Task[None]] = {}
         self._group = asyncio.TaskGroup()
@@ -143,7 +141,7 @@ class PluginManager:
         log.info("CSI driver %s %s", name, "registered" if driver.endpoint else "unregistered")
         self.drivers[name] = driver
         try:
-            write_changed(self._file, msgspec.json.encode(self.drivers, order="sorted"))
+            self._file.save(self.drivers)
         except OSError as error:
             log.warning("cannot save the registration of CSI driver %s to disk: %s", name, error)
         self._changed()

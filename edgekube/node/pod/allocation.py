@@ -17,7 +17,9 @@ from edgekube.api import quantity
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.pod_resources import of_pod
 from edgekube.api.types import core_v1
+from edgekube.lib.filesystem.checked import with_checksum
 from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node.common import container_labels
 from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.common.pod_spec import qos_class
@@ -136,7 +138,7 @@ class Allocations:
         Raises:
             OSError: The file cannot be written.
         """
-        write_unsynced(self._path(pod), msgspec.json.encode(grant))
+        write_unsynced(self._path(pod), with_checksum(msgspec.json.encode(grant)))
         self._known[pod.metadata.uid] = grant
 
     def forget(self, uid: str) -> None:
@@ -195,10 +197,7 @@ class Allocations:
         return queue[: queue.index(uid)] if uid in queue else []
 
     def _read_saved(self, pod: core_v1.Pod) -> GrantedResources:
-        try:
-            return msgspec.json.decode(self._path(pod).read_bytes(), type=GrantedResources)
-        except (OSError, msgspec.DecodeError):
-            return {}
+        return StateFile(self._path(pod), GrantedResources).load() or {}
 
     def _path(self, pod: core_v1.Pod) -> Path:
         return PodFolder.of(self._pods_dir, pod).grant

@@ -27,7 +27,7 @@ from edgekube.api.types import core_v1
 from edgekube.board.base import BoardStats
 from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.clock import Clock
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node.common.config import KubeletConfig
 
 log = logging.getLogger(__name__)
@@ -159,11 +159,8 @@ class BudgetMeter:
         self._changed = changed
         self._beyond_lan = beyond_lan
         self.status = BudgetStatus()
-        self._file = config.data_dir / "spending.json"
-        try:
-            self.spent = msgspec.json.decode(self._file.read_bytes(), type=Spending)
-        except (OSError, ValueError, msgspec.DecodeError):
-            self.spent = Spending()
+        self._file = StateFile(config.data_dir / "spending.json", Spending)
+        self.spent = self._file.load() or Spending()
         self._saved = self.spent
         self._saved_at = asyncio.get_running_loop().time()
 
@@ -205,11 +202,11 @@ class BudgetMeter:
         self._saved = self.spent
         self._saved_at = now
         try:
-            await asyncio.to_thread(write_atomic, self._file, msgspec.json.encode(self.spent))
+            await asyncio.to_thread(self._file.save, self.spent)
         except OSError as error:
             log.warning(
                 "cannot write today's network traffic and disk write totals to %s: %s",
-                self._file,
+                self._file.path,
                 error.strerror,
             )
 

@@ -17,7 +17,7 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.board.base import Board, BoardFacts
 from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.clock import Clock, format_time
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.eviction_settings import DISK, MEMORY, PIDS
@@ -415,13 +415,12 @@ class NodeStatusLoop:
 
         The ID is stored in a file because the cached Node has no status.
         """
-        file = self._config.data_dir / "boot_id"
+        file = StateFile(self._config.data_dir / "boot_id", str)
+        previous = file.load() or ""
         try:
-            previous = file.read_text(encoding="ascii") if file.exists() else ""
-            if previous != boot:
-                write_atomic(file, boot.encode())
-        except (OSError, UnicodeError) as error:
-            log.warning("cannot read or save the boot ID: %s", error)
+            file.save(boot)
+        except OSError as error:
+            log.warning("cannot save the boot ID: %s", error)
             return ""
         return previous
 

@@ -81,25 +81,29 @@ def _for_group(content: VolumeFile, group: int | None) -> VolumeFile:
     return content if group is None else replace(content, mode=mode | 0o040 | (0o010 if mode & 0o100 else 0))
 
 
-def _read(folder: Path) -> dict[str, VolumeFile]:
-    """Read all files below `folder`, with their modes and owners."""
+def _read(folder: Path) -> dict[str, VolumeFile] | None:
+    """Read all files below `folder`, with their modes and owners. Return None if one is unreadable."""
     files: dict[str, VolumeFile] = {}
     for root, _, names in os.walk(folder):
         for name in names:
             path = Path(root, name)
-            file_stat = path.stat()
+            try:
+                file_stat = path.stat()
+                data = path.read_bytes()
+            except OSError:
+                return None
             owner = 0 if file_stat.st_uid == os.geteuid() else file_stat.st_uid
-            files[str(path.relative_to(folder))] = VolumeFile(
-                path.read_bytes(), file_stat.st_mode & 0o7777, owner
-            )
+            files[str(path.relative_to(folder))] = VolumeFile(data, file_stat.st_mode & 0o7777, owner)
     return files
 
 
 def _link(folder: Path, names: set[str]) -> None:
-    """Create any missing symlinks from a volume's visible file names into its `..data` directory."""
+    """Create or correct the symlinks from a volume's visible file names into its `..data` directory."""
     for name in names:
-        if not (folder / name).is_symlink():
-            (folder / name).symlink_to(f"{DATA}/{name}")
+        link = folder / name
+        if not link.is_symlink() or link.readlink() != Path(DATA, name):
+            link.unlink(missing_ok=True)
+            link.symlink_to(f"{DATA}/{name}")
 
 
 def _clean(folder: Path, *, keep: str) -> None:

@@ -77,7 +77,7 @@ class VolumeManager:
         self._load_network = partial(
             _network_mounts, config, {} if drivers is None else drivers, boot_id=boot_id, changed=changed
         )
-        self._network = self._load_network() if any(config.mount_records_dir.glob("*.json")) else None
+        self._network = self._load_network() if any(config.mount_records_dir.rglob("*.json")) else None
         self._config = config
         self._cache = cache
         self._certificates = certificates

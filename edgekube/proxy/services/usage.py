@@ -23,8 +23,9 @@ from edgekube.api.resource import Key, Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.reconcile import Controller
 from edgekube.lib.aio import Signal
+from edgekube.lib.filesystem.checked import with_checksum
 from edgekube.lib.filesystem.files import write_unsynced
-from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.services.plan import Rules
 
@@ -81,7 +82,10 @@ class ServiceUsage:
         self._file = file
         self._controller: Controller[Key] = Controller("service-usage", self)
         self._now = asyncio.get_running_loop().time
-        self._used = dict.fromkeys((*_load(file), *map(key_of, cache.endpoint_subscriptions)), self._now())
+        self._used = dict.fromkeys(
+            (*(StateFile(file, list[Key]).load() or ()), *map(key_of, cache.endpoint_subscriptions)),
+            self._now(),
+        )
         """The time of the last observed use of each Service."""
         self._watched_again: set[Key] = set()
         self._awaited: set[Key] = set()
@@ -232,15 +236,8 @@ class ServiceUsage:
             handler(key)
 
 
-def _load(file: Path) -> list[Key]:
-    try:
-        return decode_json(file.read_bytes(), list[Key])
-    except (OSError, MalformedData):
-        return []
-
-
 def _save(file: Path, used: list[Key]) -> None:
     try:
-        write_unsynced(file, msgspec.json.encode(used))
+        write_unsynced(file, with_checksum(msgspec.json.encode(used)))
     except OSError as error:
         log.warning("cannot write the list of Services that this node uses to %s: %s", file, error.strerror)

@@ -4,7 +4,7 @@ import secrets
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.runtime.base import RuntimeInfo
 from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.docker.connection import DockerSocket
@@ -28,9 +28,11 @@ class DockerRuntime:
     def __init__(self, socket: Path, *, state: Path) -> None:
         self._docker = DockerSocket(socket, timeout=REQUEST_TIMEOUT_SECONDS)
         self._logs = LogCopiers(self._docker)
-        if not (owner := state / "owner").exists():
-            write_atomic(owner, secrets.token_hex(16).encode())
-        self.containers = DockerContainers(self._docker, self._logs, owner=owner.read_text())
+        owner_file = StateFile(state / "owner", str, is_mirrored=True)
+        if (owner := owner_file.load()) is None:
+            owner = secrets.token_hex(16)
+            owner_file.save(owner)
+        self.containers = DockerContainers(self._docker, self._logs, owner=owner)
         self.sessions = DockerSessions(self._docker, self._logs)
         self.images = DockerImages(DockerSocket(socket, timeout=IMAGE_TIMEOUT_SECONDS), state / "images")
 

@@ -16,8 +16,9 @@ import msgspec
 
 from edgekube.api.helpers.csi import CLOUD_DRIVER, RegisteredDriver, attachable, unique_volume_name
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.lib.filesystem.mounts import is_mounted
+from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk
 from edgekube.node.volumes.claim import NetworkVolume
@@ -31,13 +32,15 @@ from edgekube.node.volumes.ownership import apply_fs_group
 REPUBLISH_SECONDS = 60.0
 
 
+def record_file(path: Path) -> StateFile[MountRecord]:
+    """Return the file of one mount record. It has a copy, because a deleted pod's mount cannot be derived."""
+    return StateFile(path, MountRecord, is_mirrored=True)
+
+
 def read_records(folder: Path) -> dict[Path, MountRecord]:
-    """Return the mount records in a directory, keyed by file path. Damaged records are skipped."""
-    records = {}
-    for file in folder.glob("*.json"):
-        with contextlib.suppress(msgspec.DecodeError):
-            records[file] = msgspec.json.decode(file.read_bytes(), type=MountRecord)
-    return records
+    """Return the mount records in a directory, keyed by file path. Lost records are skipped."""
+    paths = sorted({folder / each.name for each in folder.rglob("*.json")})
+    return {path: record for path in paths if (record := record_file(path).load()) is not None}
 
 
 class NetworkMounts:
@@ -124,13 +127,13 @@ class NetworkMounts:
         await self._plugin(record.kind, record.server).tear_down(record, last=last)
         for mount_point in filter(None, (record.target, record.staging if last else "")):
             _remove_mount_point(Path(mount_point), self._root)
-        await asyncio.to_thread(file.unlink, missing_ok=True)
+        await asyncio.to_thread(remove_mirrored, file)
         self._records.pop(file, None)
         self._changed()
 
     async def _save_record(self, file: Path, record: MountRecord) -> None:
         is_new = file not in self._records
-        await asyncio.to_thread(write_changed, file, msgspec.json.encode(record))
+        await asyncio.to_thread(record_file(file).save, record)
         self._records[file] = record
         if is_new:
             self._changed()

@@ -1,5 +1,6 @@
 """Tests that a node without a hardware clock gets the time from its server."""
 
+import asyncio
 import subprocess
 import sys
 import time
@@ -9,6 +10,7 @@ import pytest
 from edgekube.board.clock import FakeClock
 from edgekube.node.time_sync import TimeSync, plan
 from edgekube.transport.wire import ServerTime
+from tests.support.file_damage import flip_bit
 from tests.support.tasks import running
 from tests.support.waiting import until
 
@@ -44,6 +46,11 @@ async def test_node_restores_the_time_last_synced_from_the_server_when_it_boots_
     clock = FakeClock(offset=-time.time())
     async with running(TimeSync(clock, link, file=file).run()):
         await until(lambda: abs(clock.offset) < 60)
+    flip_bit(file, 1)
+    clock = FakeClock(offset=-1000 * DAY)
+    async with running(TimeSync(clock, link, file=file).run()):
+        await asyncio.sleep(0)
+    assert clock.offset == -1000 * DAY, "a damaged file should not set the clock"
 
 
 async def test_time_sync_does_not_change_ntp_synchronized_clock(cluster, tmp_path):

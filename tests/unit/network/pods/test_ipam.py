@@ -6,9 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.network.base import AddressesExhausted
 from edgekube.network.pods import ipam
 from edgekube.network.pods.ipam import PodAddressAllocator
+from tests.support.file_damage import DAMAGES
 
 UIDS = st.sampled_from([f"uid-{number}" for number in range(8)])
 STEPS = st.lists(st.tuples(st.sampled_from(["allocate", "release", "restart", "crash"]), UIDS), max_size=30)
@@ -30,7 +32,7 @@ def open_allocator(path: Path) -> PodAddressAllocator:
 @given(steps=STEPS, written=st.booleans())
 def test_pod_address_is_never_allocated_twice(folder, steps, written):
     path = folder / "addresses.json"
-    path.unlink(missing_ok=True)
+    remove_mirrored(path)
     store = open_allocator(path)
     allocated: dict[str, str] = {}
     real = ipam.write_unsynced
@@ -57,6 +59,7 @@ def test_pod_address_is_never_allocated_twice(folder, steps, written):
                 continue
             except PowerCut:
                 # The caller never received the address. After the restart it is either allocated or free.
+                patch.undo()
                 store = open_allocator(path)
                 continue
         assert allocated.setdefault(uid, address) == address
@@ -87,3 +90,13 @@ def test_existing_pods_keep_their_addresses_after_pod_cidr_changes(tmp_path):
     store = open_allocator(path)
     assert store.allocate("old") == "10.9.0.1"
     assert store.allocate("new").startswith("10.244.1.")
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_pods_keep_their_addresses_when_either_file_is_damaged(tmp_path, damage):
+    path = tmp_path / "addresses.json"
+    allocator = PodAddressAllocator("10.244.1.0/24", path)
+    allocated = {uid: allocator.allocate(uid) for uid in "abc"}
+    for file in (*tmp_path.rglob(path.name), path):
+        damage(file)
+        assert PodAddressAllocator("10.244.1.0/24", path).all() == allocated

@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
 from edgekube.network import netns
 from edgekube.network.base import AddressesExhausted
 from edgekube.network.config import NodeNetworkConfig
@@ -104,7 +105,7 @@ def folder(tmp_path_factory):
 @given(events=EVENTS)
 def test_no_two_pod_interfaces_share_an_address_after_crashes(folder, events):
     path = folder / "addresses.json"
-    path.unlink(missing_ok=True)
+    remove_mirrored(path)
     agent = Agent(path)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ipam, "write_unsynced", agent.write)
@@ -121,6 +122,7 @@ def test_no_two_pod_interfaces_share_an_address_after_crashes(folder, events):
                         agent.confirmed = {}
                     if event == "damage":
                         path.write_bytes(b'{"pods":{"a":"10.2')
+                        copy_of(path).unlink(missing_ok=True)
                     agent.start()
             except AddressesExhausted:
                 assert len(agent.store.all()) == 5

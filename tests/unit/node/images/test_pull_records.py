@@ -117,7 +117,8 @@ async def test_records_of_image_pull_credentials_are_dropped_when_the_image_is_r
 async def test_damaged_records_of_image_pull_credentials_deny_access_to_cached_images(tmp_path):
     pulled = load_pulled_images(tmp_path)
     await pulled.begin(IMAGE)
-    (tmp_path / "deep" / "pulled.json").write_bytes(b"{torn")
+    for file in tmp_path.rglob("pulled.json"):
+        file.write_bytes(b"{torn")
     assert not await load_pulled_images(tmp_path).may_use("127.0.0.1:5/other:1", "i", ())
 
 
@@ -150,3 +151,12 @@ async def test_newly_pulled_private_image_is_not_treated_as_preloaded(tmp_path):
     assert await pulled.may_use(IMAGE, "old", ())
     assert not await pulled.may_use(IMAGE, "new", ())
     assert not await pulled.may_use(by_digest, "new", ())
+
+
+async def test_loss_of_the_pull_records_is_remembered_after_the_next_pull(tmp_path):
+    await load_pulled_images(tmp_path).begin(IMAGE)
+    assert await load_pulled_images(tmp_path).may_use("127.0.0.1:5/other:1", "i", ())
+    for file in tmp_path.rglob("pulled.json"):
+        file.write_bytes(b"")
+    await load_pulled_images(tmp_path).begin(IMAGE)
+    assert not await load_pulled_images(tmp_path).may_use("127.0.0.1:5/other:1", "i", ())

@@ -9,6 +9,7 @@ import pytest
 from edgekube.api.edge.devices import GONE_DRIVERS_ANNOTATION
 from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.types import meta_v1
+from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
 from edgekube.lib.formats.protobuf import Message, write_number
 from edgekube.node.devices.manager import DeviceError
 from edgekube.node.plugins.dra_manager import DraManager
@@ -71,7 +72,7 @@ async def test_dra_device_is_prepared_once_per_boot_and_unprepared_before_reuse(
 
 @pytest.mark.looptime
 async def test_dra_driver_that_stays_unregistered_is_reported_in_annotation(tmp_path):
-    (tmp_path / "state").write_text('{"a.io": {}}')
+    write_checked_mirror(tmp_path / "state", b'{"a.io": {}}')
     dra = DraManager(tmp_path / "state", lambda: None)
     for missing_drivers in ("", "", "a.io"):
         dra.keep_only(())

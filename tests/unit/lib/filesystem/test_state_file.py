@@ -1,0 +1,32 @@
+"""Tests that a state file never yields a changed value."""
+
+import pytest
+
+from edgekube.lib.filesystem.state_file import StateFile
+from tests.support.file_damage import DAMAGES, delete, flip_bit
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_damaged_value_is_not_loaded(tmp_path, damage):
+    file = StateFile(tmp_path / "clock", int)
+    file.save(1_800_000_000)
+    assert file.load() == 1_800_000_000
+    damage(file.path)
+    assert (file.load(), file.was_damaged) == (None, damage is not delete)
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_mirrored_value_survives_damage_to_either_file(tmp_path, damage):
+    file = StateFile(tmp_path / "owner", str, is_mirrored=True)
+    file.save("value")
+    for path in (*tmp_path.rglob("owner"), *tmp_path.rglob("owner")):
+        damage(path)
+        assert file.load() == "value"
+
+
+def test_flipped_bit_in_both_files_is_detected(tmp_path):
+    file = StateFile(tmp_path / "owner", str, is_mirrored=True)
+    file.save("value")
+    for path in tmp_path.rglob("owner"):
+        flip_bit(path, 2)
+    assert (file.load(), file.was_damaged) == (None, True)
