@@ -5,6 +5,7 @@ This follows "Auto-Deploying Manifests" in k3s:
 - Removing an object from a file deletes the object from the cluster.
 - Deleting or emptying a file leaves its objects in the cluster.
 - A file is ignored if `<file>.skip` exists next to it.
+- A file whose content has changed without a new modification time is damaged, and is not applied.
 
 Each file has a ConfigMap in kube-system that lists the objects created from it. Events about the file are
 recorded on that ConfigMap.
@@ -14,6 +15,7 @@ import asyncio
 import contextlib
 import logging
 import re
+import shlex
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -30,13 +32,18 @@ from edgekube.client.typed import Client
 from edgekube.control.events import EventBroadcaster
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked, write_checked
 from edgekube.lib.formats import yaml
+from edgekube.lib.problems import Problem, Problems
 
 log = logging.getLogger(__name__)
 
 MANIFEST_ANNOTATION = "edgekube.io/manifest"
 """The annotation that names the manifest file that an object came from."""
 POLL_INTERVAL_SECONDS = 5.0
+CHECKSUMS_FILE = ".checksums"
+"""The file that records the modification time, inode and checksum of each manifest that has been read."""
+DAMAGED = "ManifestDamaged"
 KINDS_APPLIED_FIRST = ("CustomResourceDefinition", "Namespace")
 HINTS = {"HelmChart": ": install the chart with helm, or put the output of `helm template` here"}
 
@@ -61,7 +68,10 @@ class _ObjectRef(NamedTuple):
 class ManifestDeployer:
     """Polls one directory and applies the manifests in it."""
 
-    def __init__(self, folder: Path, client: Client, *, scheme: Scheme, events: EventBroadcaster) -> None:
+    def __init__(
+        self, folder: Path, client: Client, *, scheme: Scheme, events: EventBroadcaster, problems: Problems
+    ) -> None:
+        self._problems = problems
         self._folder = folder
         self._client = client
         self._scheme = scheme
@@ -93,6 +103,8 @@ class ManifestDeployer:
             name: now for name, fingerprint in self._seen.items() if (previous or {}).get(name) != fingerprint
         }
         self._due = {name: at for name, at in self._due.items() if name in self._seen} | changed
+        for name in (previous or {}).keys() - self._seen.keys():
+            self._problems.clear(DAMAGED, key=name)
         if changed and previous is not None:
             return
         # Apply all files before pruning any, because an object may have moved to another file.
@@ -128,7 +140,12 @@ class ManifestDeployer:
         objects: set[_ObjectRef] = set()
         failures = []
         try:
-            documents = await asyncio.to_thread(_read_manifest, self._folder / name)
+            data = await asyncio.to_thread(_read_undamaged, self._folder, name)
+            self._problems.clear(DAMAGED, key=name)
+            documents = await asyncio.to_thread(_parse_manifest, data)
+        except DamagedFile as error:
+            self._problems.report(_damage_problem(error.path), key=name)
+            return None
         except (OSError, yaml.YamlError, msgspec.ValidationError) as error:
             documents = []
             failures = [" ".join(str(error).split())]
@@ -221,12 +238,44 @@ def _inventory_objects(inventory: core_v1.ConfigMap) -> set[_ObjectRef]:
     }
 
 
-def _read_manifest(path: Path) -> list[tuple[_ObjectHeader, dict[str, Any]]]:
+def _read_undamaged(folder: Path, name: str) -> bytes:
+    """Read a manifest file, and record its checksum.
+
+    Raises:
+        DamagedFile: The content has changed since the last call, although the file has not been written.
+        OSError: The file cannot be read.
+    """
+    path = folder / name
+    stat = path.stat()
+    data = path.read_bytes()
+    version = f"{stat.st_mtime_ns} {stat.st_ino}"
+    entry = (version, blake2b(data, digest_size=8).hexdigest())
+    known = {}
+    with contextlib.suppress(OSError, DamagedFile):
+        known = msgspec.json.decode(read_checked(folder / CHECKSUMS_FILE), type=dict[str, tuple[str, str]])
+    if known.get(name) != entry:
+        if name in known and known[name][0] == version:
+            raise DamagedFile(path)
+        known = {other: each for other, each in known.items() if (folder / other).exists()}
+        # The directory may be read-only, which must not keep its manifests from being applied.
+        with contextlib.suppress(OSError):
+            write_checked(folder / CHECKSUMS_FILE, msgspec.json.encode(known | {name: entry}))
+    return data
+
+
+def _damage_problem(path: Path) -> Problem:
+    return Problem(
+        reason=DAMAGED,
+        message=f"the manifest {path} is not applied, because its content has changed without being written",
+        remedy="Its objects are unchanged. Copy the original file there again. To set this file aside, run:",
+        command=shlex.join(("sudo", "mv", str(path.absolute()), f"{path.absolute()}.damaged")),
+    )
+
+
+def _parse_manifest(data: bytes) -> list[tuple[_ObjectHeader, dict[str, Any]]]:
     """Parse a manifest file and return its objects, with CRDs and Namespaces first."""
     found = []
-    for document in msgspec.convert(
-        list(filter(None, yaml.load_all(path.read_bytes()))), list[dict[str, Any]]
-    ):
+    for document in msgspec.convert(list(filter(None, yaml.load_all(data))), list[dict[str, Any]]):
         is_list = str(document.get("kind")).endswith("List") and "items" in document
         for body in msgspec.convert(
             (document["items"] or []) if is_list else [document], list[dict[str, Any]]

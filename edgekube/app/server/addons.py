@@ -30,6 +30,7 @@ from edgekube.ingress.haproxy import ProxyOptions
 from edgekube.ingress.plan import is_for_this_controller
 from edgekube.lib import pki
 from edgekube.lib.aio import keep_running
+from edgekube.lib.problems import Problems
 from edgekube.network.pods.interfaces import GATEWAY_INTERFACE
 from edgekube.network.sysctl import has_ipv6
 
@@ -49,13 +50,19 @@ class Addons:
     """
 
     def __init__(
-        self, options: ServerOptions, client: Client, *, informers: Informers, scheme: Scheme
+        self,
+        options: ServerOptions,
+        client: Client,
+        *,
+        informers: Informers,
+        scheme: Scheme,
+        problems: Problems,
     ) -> None:
         self._options = options
         self._client = client
         self._events = EventBroadcaster(client, time.time)
         self._manifests = ManifestDeployer(
-            options.data_dir / "manifests", client, scheme=scheme, events=self._events
+            options.data_dir / "manifests", client, scheme=scheme, events=self._events, problems=problems
         )
         self._nodes = informers.of(NODES)
         self._ingresses = informers.of(networking.INGRESSES)

@@ -140,7 +140,9 @@ class ControlPlane:
         )
         self.manager = component_client(self.api, "system:kube-controller-manager")
         self.informers = Informers(self.manager)
-        self._addons = Addons(options, self.manager, informers=self.informers, scheme=self.api.scheme)
+        self._addons = Addons(
+            options, self.manager, informers=self.informers, scheme=self.api.scheme, problems=problems
+        )
         self.broker = Broker(broker_options(options, paths))
         self.access: BoardAccess = BoardAccess(
             self.broker, self.informers, secret.authorities.broker, self.api.end_connections

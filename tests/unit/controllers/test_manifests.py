@@ -1,11 +1,13 @@
 """Tests the controller that applies the files in a server's manifest directory."""
 
 import itertools
+import os
 import time
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.control.events import EventBroadcaster
 from edgekube.controllers.manifests import ManifestDeployer
+from edgekube.lib.problems import Problems
 
 NAMESPACE_MANIFEST = "---\n{apiVersion: v1, kind: Namespace, metadata: {name: home}}\n"
 
@@ -21,7 +23,11 @@ async def test_manifest_directory_is_applied_and_objects_removed_from_a_file_are
     api_server, api_client, tmp_path, caplog
 ):
     deployer = ManifestDeployer(
-        tmp_path, api_client, scheme=api_server.scheme, events=EventBroadcaster(api_client, time.time)
+        tmp_path,
+        api_client,
+        scheme=api_server.scheme,
+        events=EventBroadcaster(api_client, time.time),
+        problems=Problems(),
     )
     clock = itertools.count(step=1000)
 
@@ -47,3 +53,26 @@ async def test_manifest_directory_is_applied_and_objects_removed_from_a_file_are
     chart = "{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: x}}"
     assert await after(app="", chart=chart) == {"a": "two", "b": "two"}
     assert "install the chart with helm" in caplog.text
+
+
+async def test_manifest_that_changed_without_being_written_is_reported_and_not_applied(
+    api_server, api_client, tmp_path
+):
+    async def after_restart():
+        problems = Problems()
+        events = EventBroadcaster(api_client, time.time)
+        await ManifestDeployer(
+            tmp_path, api_client, scheme=api_server.scheme, events=events, problems=problems
+        ).poll(0)
+        (found,) = (await api_client.list(core.CONFIG_MAPS, namespace="home")).items
+        return found.data["v"], [each.reason for each in problems.current]
+
+    file = tmp_path / "app.yaml"
+    file.write_text(NAMESPACE_MANIFEST + settings(a="one"))
+    os.utime(file, (1, 1))
+    assert await after_restart() == ("one", [])
+    file.write_text(NAMESPACE_MANIFEST + settings(a="ond"))
+    os.utime(file, (1, 1))
+    assert await after_restart() == ("one", ["ManifestDamaged"])
+    file.touch()
+    assert await after_restart() == ("ond", [])
