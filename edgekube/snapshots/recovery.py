@@ -1,5 +1,6 @@
 """Recover a server from damaged files, and describe how to restore a snapshot if its store is damaged."""
 
+import asyncio
 import shlex
 from contextlib import suppress
 
@@ -14,6 +15,7 @@ from edgekube.snapshots.folder import SavedSnapshot, read_verified, saved_snapsh
 from edgekube.snapshots.restore import complete_restore
 from edgekube.store.base import StoreError
 
+CHECK_INTERVAL_SECONDS = 600.0
 REPLACEABLE_FILES = {
     "admin-token": "It was replaced by a new token",
     "node-token": "It was replaced by a new token",
@@ -53,6 +55,13 @@ def recover_files(paths: ServerPaths, problems: Problems) -> None:
         _recover_from_snapshot(paths, lost, problems=problems)
 
 
+async def keep_files_repaired(paths: ServerPaths, problems: Problems) -> None:
+    """Repair the keys of a running server until canceled, so that damage does not accumulate."""
+    while True:
+        await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+        server_files.repair_files(paths.root, server_files.CONSTANT_FILES, problems=problems)
+
+
 def _required_files(paths: ServerPaths) -> list[str]:
     """Return the names of the files that must not be created again. A new cluster has none."""
     has_etcd = (paths.etcd / "member").exists()
@@ -60,7 +69,8 @@ def _required_files(paths: ServerPaths) -> list[str]:
     if not (has_etcd or any(path.exists() for path in traces) or saved_snapshots(paths.snapshots)):
         return []
     names = (*server_files.IDENTITY_FILES, server_files.ENCRYPTION_CONFIG)
-    return [name for name in names if has_etcd or "peer-ca" not in name]
+    has_peers = has_etcd or (paths.tls / "peer.crt").exists()
+    return [name for name in names if has_peers or "peer-ca" not in name]
 
 
 def _recover_from_snapshot(paths: ServerPaths, names: list[str], *, problems: Problems) -> None:

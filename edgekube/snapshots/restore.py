@@ -23,6 +23,7 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked, write_checked
 from edgekube.lib.filesystem.files import (
     ERASING_SUFFIX,
+    erase,
     erase_leftovers,
     private_folder,
     sync_folder,
@@ -297,6 +298,8 @@ def complete_restore(paths: ServerPaths) -> bool:
         sync_folder(paths.root)
         planned.replace(started)
         sync_folder(paths.root)
+    for unfinished in paths.root.glob(".restore.*"):
+        erase(unfinished)
     if not started.exists():
         return False
     journal = msgspec.msgpack.decode(read_checked(started), type=_Journal)
@@ -309,7 +312,7 @@ def complete_restore(paths: ServerPaths) -> bool:
         server_files.write_file(paths.root, name, data)
     removed_boards(paths.broker).revoke_at_next_start(journal.revoked.boards)
     spent_tokens(paths.broker).revoke_at_next_start(journal.revoked.tokens)
-    for file in (*paths.root.glob("restore.db*"), *paths.root.glob(".restore.*")):
+    for file in paths.root.glob("restore.db*"):
         file.unlink()
     started.replace(started.with_name(started.name + ERASING_SUFFIX))
     sync_folder(paths.root)

@@ -56,6 +56,7 @@ from edgekube.security.credentials import Credentials
 from edgekube.security.join_tokens import JoinToken, build_token_secret
 from edgekube.security.secrets_encryption import SecretsEncryption
 from edgekube.snapshots.archive import Snapshots
+from edgekube.snapshots.recovery import keep_files_repaired
 from edgekube.snapshots.scheduled import ScheduledSnapshots
 from edgekube.transport.base import StreamGateway, Transport
 
@@ -210,6 +211,8 @@ class ControlPlane:
         group.create_task(page.run(), name=page.name)
         if not options.is_advertise_fixed:
             group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
+        repair = partial(keep_files_repaired, self.paths, self.problems)
+        group.create_task(keep_running(repair, "file-repair"), name="file-repair")
         if options.snapshot_schedule:
             nodes = self.informers.of(NODES)
             scheduled = partial(

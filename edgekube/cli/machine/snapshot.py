@@ -5,6 +5,7 @@ A snapshot is saved from a running cluster. A restore needs a stopped server, an
 
 import argparse
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from edgekube.cli.hints import sudo_command_line
@@ -13,6 +14,7 @@ from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import kubeconfig_files, local_kubeconfig, open_server_session
 from edgekube.config.paths import RUN, SCHEDULED_SNAPSHOTS_PATH, SNAPSHOT_KEY_PATH, SNAPSHOT_PATH, ServerPaths
+from edgekube.lib.errors import EdgekubeError
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -188,6 +190,10 @@ def _restore(options: argparse.Namespace) -> int:
         ) as snapshot,
         exclusive_use(paths, stop_server=options.restart),
     ):
+        # An interrupted restore must not be mistaken for the previous state. If it cannot be completed, this
+        # restore replaces it.
+        with suppress(EdgekubeError):
+            restore.complete_restore(paths)
         member = migration.prepare_restore(paths)
         replaced = restore.check(paths, snapshot.state, force=options.force or options.empty)
         admitted = restore.admitted_by(snapshot)

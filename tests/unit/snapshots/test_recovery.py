@@ -1,11 +1,15 @@
 """Tests that a server recovers from damaged files, and the remedy for a damaged store."""
 
+import asyncio
 import shlex
 import shutil
 import ssl
 
 import pytest
+from cryptography import x509
 
+from edgekube.app.server.config import broker_options
+from edgekube.broker.mosquitto import Broker
 from edgekube.cli.main import run
 from edgekube.config import cluster_name, saved_options
 from edgekube.config.options import ServerOptions, UpOptions
@@ -14,9 +18,10 @@ from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.lib.problems import ProblemError, Problems
 from edgekube.security import credentials, server_files
 from edgekube.snapshots.archive import Snapshots
-from edgekube.snapshots.recovery import recover_files, restore_problem
+from edgekube.snapshots.recovery import keep_files_repaired, recover_files, restore_problem
 from tests.support.file_damage import DAMAGES, delete, empty, flip_bit
 from tests.support.snapshots import SECRET, put, started_server
+from tests.support.tasks import running
 
 OLDER = "snapshot-9-20300101T000000Z"
 NEWER = "snapshot-10-19700101T000000Z"
@@ -127,3 +132,29 @@ async def test_remedy_restores_the_newest_snapshot_that_verifies_despite_a_damag
         assert await secret_after_start(paths) == (name and name.encode())
         if name:
             damage(paths.snapshots / name)
+
+
+@pytest.mark.looptime
+async def test_running_server_repairs_a_deleted_ca_instead_of_generating_one(tmp_path):
+    paths = ServerPaths(tmp_path)
+    authority = credentials.prepare(ServerOptions(), paths).authorities.server.certificate
+    delete(paths.api_authority)
+    async with running(keep_files_repaired(paths, Problems())):
+        await asyncio.sleep(601)
+    assert paths.api_authority.read_bytes() == authority
+
+
+@pytest.mark.parametrize("name", ["acl", "revoked.crl", "boards.json"])
+def test_broker_keeps_its_access_rules_and_revocations_despite_a_damaged_file(paths, name):
+    def start(boards):
+        recover_files(paths, Problems())
+        authority = credentials.prepare(ServerOptions(), paths).authorities.broker
+        Broker(broker_options(ServerOptions(), paths)).set_boards(boards, authority)
+        revoked = x509.load_pem_x509_crl((paths.broker / "revoked.crl").read_bytes())
+        return (paths.broker / "acl").read_text(), [each.serial_number for each in revoked]
+
+    start({"0a": "kept", "0b": "stolen"})
+    access, revoked = start({"0a": "kept"})
+    assert revoked == [0x0B]
+    empty(paths.broker / name)
+    assert start({"0a": "kept"}) == (access, revoked)
