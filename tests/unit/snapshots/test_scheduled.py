@@ -16,7 +16,7 @@ from edgekube.lib.problems import Problems
 from edgekube.security import credentials
 from edgekube.security.secrets_encryption import SecretsEncryption
 from edgekube.snapshots import scheduled
-from edgekube.snapshots.archive import Snapshots
+from edgekube.snapshots.archive import Snapshots, open_snapshot, read_key
 from edgekube.snapshots.folder import saved_snapshots
 from edgekube.snapshots.restore import pre_restore_file
 from edgekube.snapshots.scheduled import ScheduledSnapshots
@@ -173,3 +173,17 @@ async def test_lost_snapshot_key_is_reported_and_replaced_only_on_request(server
         run(["snapshot", "new-key", f"--data-dir={server.paths.root}"])
         await server.scheduled.handle_save(b"", {}, ADMIN)
         assert (server.numbers, server.reasons) == ([1], [])
+
+
+async def test_snapshot_holds_the_key_of_its_secrets_if_the_key_is_rotated_meanwhile(server, monkeypatch):
+    await server.change("a")
+    old_keys = set(server.encryption.keys)
+    copy = server.raw_store.snapshot
+
+    async def copy_and_rotate(path):
+        await copy(path)
+        await server.encryption.rotate()
+
+    monkeypatch.setattr(server.raw_store, "snapshot", copy_and_rotate)
+    content = open_snapshot(await server.snapshots.take(), read_key(server.paths.snapshot_key))
+    assert old_keys < set(content.keys)

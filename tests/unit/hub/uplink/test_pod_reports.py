@@ -1,10 +1,16 @@
 """Tests for the patch that the hub computes from a reported pod status."""
 
-import msgspec
+import asyncio
 
+import msgspec
+import pytest
+
+from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.hub.uplink.pod_reports import status_patch
 from edgekube.hub.uplink.volume_mounts import with_volume_mounts
+from tests.support.waiting import until
 
 
 def patch_of(*statuses):
@@ -64,3 +70,16 @@ def test_container_statuses_include_volume_mounts_unless_the_container_name_is_a
     for first, second in status_patch(core_v1.PodStatus(), status).values():
         assert list(first["volumeMounts"]) == [data, token | {"recursiveReadOnly": "Disabled"}]
         assert "volumeMounts" not in second
+
+
+@pytest.mark.looptime
+async def test_status_of_an_unscheduled_pod_is_neither_written_nor_confirmed(cluster):
+    """After a restore, the scheduler may bind the pod again to the node on which it still runs."""
+    async with cluster.hub_running(), cluster.node_running() as link:
+        pods = [await cluster.pod("bound"), await cluster.pod("unscheduled", node="")]
+        await until(lambda: len(link.cache.pods) == 1)
+        for pod in pods:
+            link.reporter.pod_status(key_of(pod), pod.metadata.uid, core_v1.PodStatus(phase="Running"))
+        await asyncio.sleep(5)
+        assert [pod.status.phase for pod in (await cluster.client.list(PODS)).items] == ["Running", "Pending"]
+        assert link.unconfirmed == 1
