@@ -37,7 +37,6 @@ async def test_restore_of_another_cluster_is_atomic_and_can_be_undone_wherever_i
             cuts.append(ServerPaths(shutil.copytree(target.root, tmp_path / f"cut{len(cuts)}")))
         replace(*arguments)
 
-    monkeypatch.setattr(os, "fsync", lambda _descriptor: None)
     with monkeypatch.context() as patch:
         patch.setattr(os, "replace", copy_and_replace)
         flags = (f"--data-dir={target.root}", f"--key-file={source.snapshot_key}", "--force")
