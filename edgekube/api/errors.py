@@ -179,6 +179,13 @@ class InternalError(StatusError):
     reason = "InternalError"
 
 
+class Quarantined(StatusError):
+    """The request needs a stored object that exists but cannot be read (500)."""
+
+    code = 500
+    reason = "StorageReadError"
+
+
 class ServiceUnavailable(StatusError):
     """A component the request needs is not available, such as the node's agent (503)."""
 
@@ -210,6 +217,7 @@ BY_REASON: dict[str, type[StatusError]] = {
         Invalid,
         TooManyRequests,
         InternalError,
+        Quarantined,
         ServiceUnavailable,
         Timeout,
     )

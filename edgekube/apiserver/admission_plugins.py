@@ -18,6 +18,7 @@ from edgekube.apiserver.admission.podsecurity.plugin import PodSecurity
 from edgekube.apiserver.admission.policy.mutating import MutatingAdmissionPolicies
 from edgekube.apiserver.admission.policy.validating import ValidatingAdmissionPolicies
 from edgekube.apiserver.admission.priority_class import OneDefaultPriority, Priority
+from edgekube.apiserver.admission.quarantine import QuarantinedRestrictions
 from edgekube.apiserver.admission.quota.plugin import ResourceQuota
 from edgekube.apiserver.admission.resource_claims import ResourceClaimAccess
 from edgekube.apiserver.admission.runtime_class import RuntimeClass
@@ -107,6 +108,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             addresses,
             NodeRestriction(storage, lambda: addresses.ranges.others("")),
             NodeQuota(caches),
+            QuarantinedRestrictions(caches),
             ValidatingAdmissionPolicies(scheme, caches, storage, authorization),
             ValidatingWebhooks(*webhook_dependencies, meter=meter, authorization=authorization),
             ServiceExternalIps(external_ips),

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from edgekube.api.errors import AlreadyExists, Conflict, NotFound
+from edgekube.api.errors import AlreadyExists, Conflict, NotFound, Quarantined
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, ENDPOINTS, NAMESPACES, SERVICES
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.flowcontrol_v1 import FLOW_SCHEMAS, PRIORITY_LEVELS
@@ -63,7 +63,11 @@ class BootstrapConfig:
 
 
 async def bootstrap(client: Client, config: BootstrapConfig) -> None:
-    """Create the initial objects that are missing. It is safe to call this repeatedly."""
+    """Create the initial objects that are missing. It is safe to call this repeatedly.
+
+    A quarantined object is left alone, because the administrator may have changed it. Objects that cannot be
+    written because of a quarantine are skipped, because the server must start so that it can be repaired.
+    """
     for name in NAMESPACE_NAMES:
         await _ensure(client, NAMESPACES, core_v1.Namespace(metadata=meta_v1.ObjectMeta(name=name)))
     await _refresh(client, CLUSTER_ROLES, rbac.cluster_roles(), reconcile.role)
@@ -77,10 +81,12 @@ async def bootstrap(client: Client, config: BootstrapConfig) -> None:
     await _ensure_untyped(client, PRIORITY_LEVELS, flowcontrol.levels())
     await _ensure_untyped(client, FLOW_SCHEMAS, flowcontrol.schemas())
     if config.front_proxy_authority:
-        await create_or_replace(client, CONFIG_MAPS, _authentication(config))
+        with contextlib.suppress(Quarantined):
+            await create_or_replace(client, CONFIG_MAPS, _authentication(config))
     await _ensure(client, SERVICES, _service(config))
     if config.address:
-        await advertise(client, [config.address], port=config.port)
+        with contextlib.suppress(Quarantined):
+            await advertise(client, [config.address], port=config.port)
 
 
 async def advertise(client: Client, addresses: Sequence[str], *, port: int) -> None:
@@ -109,7 +115,7 @@ async def _refresh(
     for obj in desired:
         found = existing.get(key_of(obj))
         # A concurrent write takes precedence. The next server start tries again.
-        with contextlib.suppress(Conflict, AlreadyExists, NotFound):
+        with contextlib.suppress(Conflict, AlreadyExists, NotFound, Quarantined):
             if found is None:
                 await client.create(resource, obj)
             elif (changed := plan(found, obj)) is not None:
@@ -122,16 +128,16 @@ async def _ensure_untyped(client: Client, resource: AnyResource, desired: Iterab
     existing_names = {tree["metadata"]["name"] for tree in current["items"]}
     for tree in desired:
         if tree["metadata"]["name"] not in existing_names:
-            with contextlib.suppress(AlreadyExists):
+            with contextlib.suppress(AlreadyExists, Quarantined):
                 body = msgspec.json.encode(tree)
                 await client.transport.do(ApiRequest(verb="create", resource=resource, body=body))
 
 
 async def _ensure(client: Client, resource: Resource[T], obj: T) -> None:
-    try:
-        await client.get(resource, key_of(obj))
-    except NotFound:
-        with contextlib.suppress(AlreadyExists):
+    with contextlib.suppress(AlreadyExists, Quarantined):
+        try:
+            await client.get(resource, key_of(obj))
+        except NotFound:
             await client.create(resource, obj)
 
 

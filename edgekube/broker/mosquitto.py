@@ -213,6 +213,11 @@ class Broker:
         """The settings with which Mosquitto is configured."""
         return self._options
 
+    @property
+    def boards(self) -> Mapping[str, str]:
+        """The nodes that were last allowed to connect, even before a restart. See `set_boards`."""
+        return self._boards
+
     def set_boards(self, boards: Mapping[str, str], authority: pki.KeyPair) -> Mapping[str, str]:
         """Allow only the nodes in `boards` to connect, and reload Mosquitto.
 

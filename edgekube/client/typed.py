@@ -18,8 +18,14 @@ STRATEGIC_MERGE_PATCH = "application/strategic-merge-patch+json"
 JSON_PATCH = "application/json-patch+json"
 
 
+class _ListMeta(msgspec.Struct, rename="camel"):
+    resource_version: str = ""
+    continue_: str = msgspec.field(default="", name="continue")
+    quarantined: frozenset[Key] = frozenset()
+
+
 class _RawList(msgspec.Struct):
-    metadata: meta_v1.ListMeta
+    metadata: _ListMeta
     items: list[msgspec.Raw] = []
 
 
@@ -34,6 +40,8 @@ class ObjectList(Generic[T]):
     items: Sequence[T]
     resource_version: str
     continue_: str = ""
+    quarantined: frozenset[Key] = frozenset()
+    """The objects that exist but cannot be read. Only an API server in the same process reports them."""
 
 
 class WatchEvent(msgspec.Struct, Generic[T], frozen=True):
@@ -135,7 +143,9 @@ class Client:
         for item in raw.items:
             await budget.checkpoint()
             items.append(_read(decoder, item))
-        return ObjectList(items, raw.metadata.resource_version, raw.metadata.continue_)
+        return ObjectList(
+            items, raw.metadata.resource_version, raw.metadata.continue_, raw.metadata.quarantined
+        )
 
     async def create(
         self, resource: Resource[T], obj: T, *, namespace: str = "", name: str = "", subresource: str = ""

@@ -133,6 +133,14 @@ class ServerPaths:
         """The directory for the configuration and log of the MQTT broker (Mosquitto)."""
         return self.root / "mosquitto"
 
+    @property
+    def traces_of_use(self) -> tuple[Path, ...]:
+        """The files that show that the server has had a store, because they are created after it.
+
+        Keys are not among them. They are created first, so an interrupted first start leaves only keys.
+        """
+        return (self.broker / "boards.json", self.broker / "acl", *self.snapshots.glob("snapshot-*"))
+
 
 @dataclass(frozen=True, slots=True)
 class AgentPaths:

@@ -7,6 +7,10 @@ not need to distinguish the two cases.
 A controller passes the result of each write to its informer with `observe_write`. It then never acts on data
 that is older than its own writes, as with client-go's MutationCache. Resource versions are compared as
 numbers (KEP-5504).
+
+A quarantined object exists, but the API server cannot read it. It is missing from the cache unless an earlier
+version was cached. Before a controller acts on the absence of an object, it calls `require_readable` or
+`require_complete`, or confirms the absence with the API server.
 """
 
 import asyncio
@@ -15,6 +19,7 @@ import random
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any, Generic, TypeVar
 
+from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.errors import Expired, StatusError
 from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.api.types import core_v1
@@ -56,6 +61,9 @@ class Informer(ObjectCache[T], Generic[T]):
     ) -> None:
         super().__init__()
         self.resource = resource
+        self.quarantined: frozenset[Key] = frozenset()
+        """The quarantined objects of this resource, whether or not they would match the selectors."""
+        self._quarantine_handlers: list[Callable[[], None]] = []
         self._client = client
         self._labels = labels
         self._fields = fields
@@ -66,6 +74,21 @@ class Informer(ObjectCache[T], Generic[T]):
         self._shares_parts = resource.type in HIGH_VOLUME_TYPES
         self._siblings: dict[tuple[str, str], T] = {}
         """The latest object for each combination of generateName and phase."""
+
+    def require_readable(self, key: Key) -> None:
+        """Raise Quarantined if an object is quarantined. The control loop then tries again later."""
+        if key in self.quarantined:
+            raise quarantined_error(self.resource, key)
+
+    def require_complete(self, namespace: str = "") -> None:
+        """Raise Quarantined if any object in a namespace is quarantined. "" means all namespaces."""
+        for key in self.quarantined:
+            if namespace in {"", key.namespace}:
+                raise quarantined_error(self.resource, key)
+
+    def on_quarantine_end(self, handler: Callable[[], None]) -> None:
+        """Call `handler` whenever a quarantined object has been replaced or deleted."""
+        self._quarantine_handlers.append(handler)
 
     def set(self, obj: T) -> None:
         """Store an object in the cache.
@@ -174,6 +197,7 @@ class Informer(ObjectCache[T], Generic[T]):
             page = await self._client.list(
                 self.resource, labels=self._labels, fields=self._fields, limit=PAGE_SIZE, continue_=token
             )
+            self.quarantined |= page.quarantined
             page_objects = {key_of(obj): obj for obj in page.items}
             listed |= page_objects
             if not self.synced.is_set():
@@ -181,14 +205,20 @@ class Informer(ObjectCache[T], Generic[T]):
             if not (token := page.continue_):
                 break
         await self._apply_all_listed(
-            [*(self._objects.keys() - listed.keys()), *listed], listed, budget=budget
+            [*(self._objects.keys() - listed.keys() - page.quarantined), *listed], listed, budget=budget
         )
         self._last_revision = _number(page.resource_version)
         for key in tuple(self._unconfirmed_writes):
-            if self._has_caught_up(key, page.resource_version):
+            if self._has_caught_up(key, page.resource_version) and key not in page.quarantined:
                 self._apply_listed(key, listed)
+        self._end_quarantine(self.quarantined - page.quarantined)
         self.synced.set()
         return page.resource_version
+
+    def _end_quarantine(self, keys: frozenset[Key]) -> None:
+        self.quarantined -= keys
+        for handler in self._quarantine_handlers if keys else ():
+            handler()
 
     async def _apply_all_listed(
         self, keys: Iterable[Key], listed: Mapping[Key, T], *, budget: TimeBudget

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
-from edgekube.api.errors import Conflict, Invalid, StatusError
+from edgekube.api.errors import Conflict, Invalid, Quarantined, StatusError
 from edgekube.api.resource import Object
 from edgekube.client.base import Unreachable
 from edgekube.control.object_cache import Lister
@@ -25,6 +25,7 @@ K = TypeVar("K", bound=Hashable)
 K_contra = TypeVar("K_contra", bound=Hashable, contravariant=True)
 T = TypeVar("T", bound=Object)
 
+QUARANTINE_RETRY_SECONDS = 10.0
 MAX_UNBATCHED_OBJECTS = 100
 BATCH_SECONDS_PER_OBJECT = 0.001
 MAX_BATCH_SECONDS = 1.0
@@ -136,6 +137,10 @@ class Controller(Generic[K]):
             log.error("%s: %s: not retrying: %s", self.name, key, error)  # noqa: TRY400 - expected, no traceback
             self.backoff.forget(key)
             self.queue.add_after(key, 300)
+        except Quarantined as error:
+            # The server reports the quarantine itself. Its end causes no event if the object is deleted.
+            log.debug("%s: %s: %s", self.name, key, error)
+            self.queue.add_after(key, QUARANTINE_RETRY_SECONDS)
         except Conflict:
             # Another client changed the object first. The watch will deliver the newer version.
             self.queue.add_after(key, self.backoff.next(key))

@@ -9,8 +9,10 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
+from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.errors import Conflict, MethodNotAllowed, NotFound, StatusError
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.apiextensions_v1 import CUSTOM_RESOURCE_DEFINITIONS
 from edgekube.api.resource import AnyResource, Key, Resource, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
@@ -129,6 +131,13 @@ class NamespaceReconciler:
         ):
             return None
         remaining = await self._delete_all_content(key.name)
+        # The objects of a quarantined definition cannot be listed, but must not outlive their namespace.
+        # The selector matches no definition, because only the quarantined ones are of interest.
+        definitions = await self._client.list(CUSTOM_RESOURCE_DEFINITIONS, fields="metadata.name=-")
+        remaining.errors += [
+            str(quarantined_error(CUSTOM_RESOURCE_DEFINITIONS, each))
+            for each in sorted(definitions.quarantined)
+        ]
         if not remaining.objects and not remaining.errors:
             rest = tuple(name for name in namespace.spec.finalizers if name != FINALIZER)
             spec = core_v1.NamespaceSpec(finalizers=rest)
@@ -166,7 +175,7 @@ class NamespaceReconciler:
     ) -> None:
         partial: Resource[PartialObject] = replace(resource, type=PartialObject)
         page = await self._client.list(partial, namespace=namespace, limit=PAGE_SIZE)
-        if not page.items:
+        if not page.items and not page.quarantined:
             return
         if "deletecollection" in resource.verbs:
             await self._client.delete_collection(resource, namespace=namespace, propagation="Background")

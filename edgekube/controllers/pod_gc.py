@@ -125,7 +125,7 @@ class PodGcReconciler:
     async def reconcile(self, _key: str) -> float | None:
         """Delete all pods that currently qualify for garbage collection."""
         now = self._tick()
-        nodes = {node.metadata.name for node in self.nodes}
+        nodes = {node.metadata.name for node in self.nodes} | {key.name for key in self.nodes.quarantined}
         missing_nodes = {pod.spec.node_name for pod in self.pods if pod.spec.node_name} - nodes
         self._missing = {name: self._missing.get(name, now) for name in missing_nodes}
         out_of_service = {node.metadata.name for node in self.nodes if is_out_of_service(node)}
@@ -179,4 +179,5 @@ def build(context: ControllerContext) -> Controller[str]:
     controller.watch(reconciler.pods, reconciler.keys_of_pod, size=lambda _key: len(reconciler.pods))
     controller.wait_for(reconciler.nodes)
     reconciler.nodes.subscribe(node_changed)
+    reconciler.nodes.on_quarantine_end(lambda: controller.queue.add(ALL))
     return controller

@@ -39,6 +39,7 @@ from edgekube.store.etcd import EtcdStore
 from edgekube.store.etcd.client import TlsFiles
 from edgekube.store.sqlite import backup
 from edgekube.store.sqlite.database_file import check_unused, locked
+from edgekube.store.sqlite.integrity import check_not_lost
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +87,7 @@ async def import_embedded_store(paths: ServerPaths, state: MemberState, *, store
             "--store: this etcd already holds the data of a cluster. Join that cluster with --server and "
             "--token-file, or use another key prefix"
         )
+    check_not_lost(paths.store, later_files=paths.traces_of_use)
     if paths.store.exists():
         page = backup.read_all(paths.store)
         await store.load(page)

@@ -25,7 +25,7 @@ from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.files import erase, erase_leftovers
 from edgekube.lib.filesystem.mirrored import copy_of, read_mirrored, write_mirrored
-from edgekube.store.base import Store, StoreError, StoreUnavailable
+from edgekube.store.base import Store, StoreDamaged, StoreError, StoreUnavailable
 from edgekube.store.encryption import KEY_BYTES, EncryptedStore, ValueCipher
 
 log = logging.getLogger(__name__)
@@ -128,16 +128,15 @@ class SecretsEncryption:
         self.store = EncryptedStore(store, ValueCipher(self._keys), (prefix_of(SECRETS),))
 
     async def check(self) -> None:
-        """Raise StoreError if the stored Secrets cannot be decrypted.
+        """Raise StoreDamaged if a key that encrypts the stored Secrets is missing or wrong.
 
-        Without this check, the server would fail to start without reporting the cause.
+        Without this check, the Secrets would be quarantined, although only the key file is at fault.
         """
-        try:
-            await self.store.list(prefix_of(SECRETS), limit=1)
-        except StoreUnavailable as error:
-            raise StoreError(
-                f"{error}. Put the original {self._config} back, or restore a snapshot"
-            ) from error
+        if names := await self.store.find_unusable_keys():
+            raise StoreDamaged(
+                f"the stored Secrets cannot be decrypted, because the encryption key {', '.join(names)} is "
+                f"missing or wrong. Put the original {self._config} back, or restore a snapshot"
+            )
 
     @property
     def keys(self) -> Mapping[str, bytes]:

@@ -2,11 +2,13 @@
 
 A stored value consists of `k8s:enc:aesgcm:v1:<key name>:`, a 12-byte nonce, the ciphertext and the tag. The
 store key is authenticated together with the value, so an attacker cannot swap the values of two Secrets.
+
+A value that fails authentication is returned as a damaged record, like one with a wrong checksum.
 """
 
 import os
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -24,11 +26,13 @@ from edgekube.store.base import (
     StoreEvent,
     StoreUnavailable,
 )
+from edgekube.store.checksums import check_undamaged
 
 ENCRYPTED_PREFIX = b"k8s:enc:aesgcm:v1:"
 NONCE_BYTES = 12
 KEY_BYTES = 32
 PAGE_SIZE = 100
+NOT_DECRYPTABLE = "it cannot be decrypted"
 
 
 class ValueCipher:
@@ -47,30 +51,46 @@ class ValueCipher:
         sealed = self._keys[self._current].encrypt(nonce, value, path.encode())
         return b"%b%b:%b%b" % (ENCRYPTED_PREFIX, self._current, nonce, sealed)
 
-    def decrypt(self, path: str, stored: bytes) -> bytes:
+    def decrypt(self, path: str, stored: bytes) -> bytes | None:
         """Decrypt a stored value. A value that was never encrypted is returned unchanged.
 
+        Returns:
+            The value, or None if it fails authentication.
+
         Raises:
-            StoreUnavailable: The encryption key is missing, or the value fails authentication.
+            StoreUnavailable: The encryption key is missing. Another server may have just introduced it.
         """
         if not stored.startswith(ENCRYPTED_PREFIX):
             return stored
-        name, _, sealed = stored[len(ENCRYPTED_PREFIX) :].partition(b":")
+        name, sealed = _split(stored)
         if (key := self._keys.get(name)) is None:
             raise StoreUnavailable(
                 f"cannot decrypt {path}: the encryption key {name.decode(errors='replace')!r} is missing"
             )
         try:
             return key.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], path.encode())
-        except InvalidTag as error:
-            raise StoreUnavailable(
-                f"{path}: decryption failed, because the stored value was modified or belongs to "
-                "another object"
-            ) from error
+        except (InvalidTag, ValueError):
+            return None
+
+    def reencrypt(self, path: str, stored: bytes) -> bytes:
+        """Return a stored value encrypted with the current key.
+
+        A value that fails authentication only gets the current key's name. It stays damaged, and does not
+        make the old key look missing after the rotation.
+        """
+        if (value := self.decrypt(path, stored)) is None:
+            return b"%b%b:%b" % (ENCRYPTED_PREFIX, self._current, _split(stored)[1])
+        return self.encrypt(path, value)
 
     def is_current(self, stored: bytes) -> bool:
         """Return whether a stored value is encrypted with the current (first) key."""
         return stored.startswith(ENCRYPTED_PREFIX + self._current + b":")
+
+
+def _split(stored: bytes) -> tuple[bytes, bytes]:
+    """Return the key name and the remaining bytes of an encrypted value."""
+    name, _, sealed = stored[len(ENCRYPTED_PREFIX) :].partition(b":")
+    return name, sealed
 
 
 class EncryptedStore:
@@ -133,12 +153,31 @@ class EncryptedStore:
         return await self._store.revision()
 
     async def snapshot(self, path: Path) -> int:
-        """Write a consistent backup, in which the values are still encrypted."""
+        """Write a consistent backup, in which the values are still encrypted. See `Store.snapshot`."""
+        for prefix in self._prefixes:
+            check_undamaged((await self.list(prefix)).records)
         return await self._store.snapshot(path)
 
     async def close(self) -> None:
         """Close the underlying store."""
         await self._store.close()
+
+    async def find_unusable_keys(self) -> Sequence[str]:
+        """Return the names of the encryption keys that stored values use, but that are missing or wrong.
+
+        A key is wrong if it decrypts none of its values. Those values have correct checksums, so the disk has
+        not changed them.
+        """
+        works: dict[bytes, bool] = {}
+        for prefix in self._prefixes:
+            for record in (await self._store.list(prefix)).records:
+                if record.value.startswith(ENCRYPTED_PREFIX) and not works.get(
+                    name := _split(record.value)[0]
+                ):
+                    works[name] = False
+                    with suppress(StoreUnavailable):
+                        works[name] = self.cipher.decrypt(record.key, record.value) is not None
+        return [name.decode(errors="replace") for name in works if not works[name]]
 
     async def reencrypt(self) -> int:
         """Rewrite all values that are not encrypted with the current key.
@@ -159,9 +198,9 @@ class EncryptedStore:
         while more:
             page = await self._store.list(prefix, limit=PAGE_SIZE, after=after)
             for record in page.records:
-                if not self.cipher.is_current(record.value):
+                if not record.damage and not self.cipher.is_current(record.value):
                     count += 1
-                    value = self.cipher.encrypt(record.key, self.cipher.decrypt(record.key, record.value))
+                    value = self.cipher.reencrypt(record.key, record.value)
                     try:
                         await self._store.put(record.key, value, expected=record.revision)
                     except RevisionMismatch:
@@ -178,7 +217,9 @@ class EncryptedStore:
     def _decrypt_record(self, record: Record) -> Record:
         if not record.key.startswith(self._prefixes):
             return record
-        return msgspec.structs.replace(record, value=self.cipher.decrypt(record.key, record.value))
+        if (value := self.cipher.decrypt(record.key, record.value)) is None:
+            return msgspec.structs.replace(record, value=b"", damage=NOT_DECRYPTABLE)
+        return msgspec.structs.replace(record, value=value)
 
     async def _decrypt_events(
         self, events: AsyncIterator[Sequence[StoreEvent]]

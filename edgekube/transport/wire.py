@@ -133,6 +133,8 @@ class SnapshotEnd(msgspec.Struct, array_like=True, frozen=True):
     """
     broadcast_seq: int
     """The sequence number of the last broadcast that the snapshot includes."""
+    kept: tuple[str, ...] = ()
+    """The keys of further objects that the node keeps if it has them, because objects are quarantined."""
 
 
 class UsedServices(msgspec.Struct, array_like=True, frozen=True):

@@ -292,7 +292,7 @@ class ServiceAddressRegistration:
             return
         before = addresses_of(attributes.old) if attributes.old else ()
         for address in addresses_of(attributes.obj):
-            if address in before:
+            if address in before or await self.address_registry.is_kept_for(address, service_key(attributes)):
                 continue
             if not await self.address_registry.claim(address, service_key(attributes), utcnow()):
                 message = (

@@ -295,6 +295,10 @@ class CrdController:
             target = RequestTarget(resource, meta.get("namespace", ""), meta["name"])
             with suppress(NotFound):
                 await self._registry.delete(WriteRequest(target=target, user=SERVER_USER), DeleteOptions())
+        for key in await self._registry.storage.quarantined(resource, ""):
+            request = WriteRequest(target=RequestTarget(resource, *key), user=SERVER_USER)
+            with suppress(NotFound):
+                await self._registry.delete(request, DeleteOptions())
         return len(await self._registry.storage.list_stored(resource, ""))
 
     async def _remove_finalizer(self, name: str) -> None:

@@ -5,17 +5,20 @@ other methods are called directly on the event loop.
 
 Revision numbers come from the store. The cache's `revision` attribute advances only when an object of this
 resource changes.
+
+A stored object that cannot be read is quarantined. It is then neither served nor reported as deleted.
 """
 
 import asyncio
 import logging
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
 from edgekube.api.errors import Expired
+from edgekube.api.resource import Key
 from edgekube.api.selectors import ANY_FIELDS, EVERYTHING, FieldMatcher, LabelMatcher
 from edgekube.apiserver.cache.entry import CacheEntry, Decode
 from edgekube.apiserver.cache.event import CacheEvent
@@ -38,11 +41,19 @@ RETRY_SECONDS = 1.0
 """The delay before retrying after a store error."""
 
 
+class _Unreadable(Exception):
+    """A stored object cannot be read. The message gives the reason."""
+
+
 class WatchCache:
     """Caches the objects under a key prefix and their recent changes (cacher.Cacher in Kubernetes).
 
     The prefix ends with `/`. The `ready` event is set when the initial list is loaded. Do not read from the
     cache before that.
+
+    `model` is the type as which clients in this process decode the objects. A listed object that does not
+    have this type is quarantined, because it would make their whole list fail. `on_listed` is called after
+    each list, which is the only time when `quarantined` changes.
     """
 
     def __init__(
@@ -51,6 +62,8 @@ class WatchCache:
         prefix: str,
         decode: Decode,
         *,
+        model: type = dict,
+        on_listed: Callable[[], None] = lambda: None,
         window: int = HISTORY_EVENTS,
         window_bytes: int = HISTORY_BYTES,
         buffer: int = WATCHER_QUEUE_LIMIT,
@@ -67,7 +80,11 @@ class WatchCache:
         """The oldest revision after which a watch can start."""
         self.events_sent = 0
         """The total number of events given to watchers."""
+        self.quarantined: Mapping[Key, Record] = {}
+        """The stored objects that cannot be read. The `damage` of each record gives the reason."""
         self._store = store
+        self._model = model
+        self._on_listed = on_listed
         self._decode = decode
         self._window = window
         self._window_bytes = window_bytes
@@ -96,6 +113,10 @@ class WatchCache:
         Pass "" as `namespace` for a cluster-scoped object.
         """
         return self._entries.get(f"{namespace}/{name}" if namespace else name)
+
+    def quarantined_keys(self, namespace: str) -> list[Key]:
+        """Return the sorted keys of the quarantined objects in a namespace, or in all if it is ""."""
+        return sorted(key for key in self.quarantined if namespace in {"", key.namespace})
 
     def page(
         self,
@@ -278,7 +299,7 @@ class WatchCache:
         """Fill the watch cache by listing and then watching the store, until canceled.
 
         After an outage, the watch resumes at the last revision. The store is listed again only if it has
-        compacted the missed changes.
+        compacted the missed changes, or if an object enters or leaves the quarantine.
         """
         listed = False
         while True:
@@ -287,6 +308,8 @@ class WatchCache:
                     await self._list()
                     listed = True
                 await self._watch_store()
+                self.ready.clear()
+                listed = False
             except Compacted:
                 log.info(
                     "the datastore watch on %s expired because its revision was compacted. Listing "
@@ -305,29 +328,43 @@ class WatchCache:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _watch_store(self) -> None:
+        """Apply the store's changes to the cache. Return when an object enters or leaves the quarantine.
+
+        No watch event can express that, so the caller lists the store again, and so do all watchers.
+        """
         async for changes in self._store.watch(self.prefix, after=self.revision):
-            self._publish(filter(None, map(self._cache_event, changes)), changes[-1].record.revision)
+            try:
+                cache_events = filter(None, map(self._cache_event, changes))
+                self._publish(cache_events, changes[-1].record.revision)
+            except _Unreadable:
+                return
         raise StoreUnavailable("the watch on the datastore ended unexpectedly")
 
-    def _entry(self, record: Record) -> CacheEntry | None:
+    def _entry(self, record: Record, *, model: type = dict) -> CacheEntry:
+        """Decode a stored object. Raise _Unreadable if it is damaged or is not a valid `model`."""
+        if record.damage:
+            raise _Unreadable(record.damage)
         try:
-            return self._decode(record)
-        except msgspec.MsgspecError:
-            # One undecodable object must not make all other objects unavailable.
-            log.exception(
-                "the stored object %s cannot be decoded, so the API server does not serve it", record.key
-            )
-            return None
+            entry = self._decode(record)
+            if model is not dict:
+                msgspec.json.decode(record.value, type=model)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise _Unreadable(f"it cannot be decoded: {error}") from error
+        if self.prefix + entry.path != record.key:
+            raise _Unreadable("it has the name of another object")
+        return entry
+
+    def _key(self, record: Record) -> Key:
+        namespace, _, name = record.key.removeprefix(self.prefix).rpartition("/")
+        return Key(namespace, name)
 
     def _cache_event(self, change: StoreEvent) -> CacheEvent | None:
-        path = change.record.key.removeprefix(self.prefix)
-        previous = self._entries.get(path)
+        if self.quarantined and self._key(change.record) in self.quarantined:
+            raise _Unreadable("its previous version is quarantined")
+        previous = self._entries.get(change.record.key.removeprefix(self.prefix))
         if change.deleted:
             return self._deletion_event(previous, change.record.revision) if previous else None
-        entry = self._entry(change.record)
-        if entry is None:
-            return self._deletion_event(previous, change.record.revision) if previous else None
-        return CacheEvent(entry, previous)
+        return CacheEvent(self._entry(change.record), previous)
 
     @staticmethod
     def _deletion_event(last: CacheEntry, revision: int) -> CacheEvent:
@@ -336,12 +373,20 @@ class WatchCache:
     async def _list(self) -> None:
         page = await self._store.list(self.prefix)
         entries: dict[str, CacheEntry] = {}
+        quarantined: dict[Key, Record] = {}
         budget = TimeBudget()
         for record in page.records:
             await budget.checkpoint()
-            if (entry := self._entry(record)) is not None:
+            try:
+                entry = self._entry(record, model=self._model)
+            except _Unreadable as error:
+                log.warning("the stored object %s is quarantined, because %s", record.key, error)
+                quarantined[self._key(record)] = msgspec.structs.replace(record, value=b"", damage=str(error))
+            else:
                 entries[entry.path] = entry
+        self.quarantined = quarantined
         self._replace_contents(entries, page.revision)
+        self._on_listed()
 
     def _replace_contents(self, entries: dict[str, CacheEntry], revision: int) -> None:
         """Replace the contents of the cache with a fresh list from the store.

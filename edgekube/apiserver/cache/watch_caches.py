@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.errors import NotFound, Timeout
-from edgekube.api.resource import AnyResource
+from edgekube.api.resource import AnyResource, Key
 from edgekube.apiserver.cache import (
     CacheEntry,
     Decode,
@@ -17,6 +17,7 @@ from edgekube.apiserver.cache import (
     field_selectors,
 )
 from edgekube.apiserver.cache.store_keys import prefix_of
+from edgekube.lib.aio import Signal
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
 from edgekube.store.base import Record, Store
@@ -103,6 +104,9 @@ class WatchCaches:
 
     def __init__(self, store: Store, resources: Iterable[AnyResource]) -> None:
         self.store = store
+        self.quarantined: Mapping[str, Mapping[Key, Record]] = {}
+        """The quarantined objects of each resource that has any, by names such as `deployments.apps`."""
+        self.quarantine_changed = Signal()
         self._caches: dict[Path, WatchCache] = {}
         self._last_written: dict[Path, int] = {}
         self._group: asyncio.TaskGroup | None = None
@@ -115,8 +119,18 @@ class WatchCaches:
         path = (resource.group, resource.plural)
         decoders = _EntryDecoders.of(resource)
         self._decoders[path] = decoders
-        cache = self._caches[path] = WatchCache(self.store, prefix_of(resource), decoders.decoder(resource))
+        cache = self._caches[path] = WatchCache(
+            self.store,
+            prefix_of(resource),
+            decoders.decoder(resource),
+            model=resource.type,
+            on_listed=self._collect_quarantined,
+        )
         return cache
+
+    def _collect_quarantined(self) -> None:
+        self.quarantined = {name: cache.quarantined for name, cache in self if cache.quarantined}
+        self.quarantine_changed.notify()
 
     async def serve(self, resource: AnyResource) -> None:
         """Add the cache for a custom resource and wait for its initial list.
@@ -140,6 +154,7 @@ class WatchCaches:
         cache = self._caches.pop(path, None)
         if cache is not None:
             cache.close()
+            self._collect_quarantined()
         self._decoders.pop(path, None)
 
     def _start(self, path: Path, cache: WatchCache, group: asyncio.TaskGroup) -> None:

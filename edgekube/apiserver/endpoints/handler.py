@@ -10,6 +10,7 @@ from functools import partial
 import msgspec
 
 from edgekube.api import validation
+from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.errors import (
     BadRequest,
     InternalError,
@@ -18,7 +19,10 @@ from edgekube.api.errors import (
     ServiceUnavailable,
     StatusError,
 )
+from edgekube.api.kinds.apiextensions_v1 import CUSTOM_RESOURCE_DEFINITIONS
+from edgekube.api.kinds.apiregistration_v1 import API_SERVICES
 from edgekube.api.kinds.metrics_v1beta1 import POD_METRICS
+from edgekube.api.resource import Key
 from edgekube.api.warnings import DEPRECATED
 from edgekube.apiserver.audit.auditor import AuditContext, Auditor
 from edgekube.apiserver.base.authorization import AccessRequest
@@ -250,12 +254,28 @@ class ApiHandler:
         if entry is not None:
             target = RequestTarget(entry.resource, address.namespace, address.name, address.subresource)
         else:
-            target = resolve(self.services.scheme, address)
+            target = self._resolve(address)
         custom = target.resource.custom
         deprecation = custom.deprecation if custom else DEPRECATED.get((address.group, address.plural))
         return RequestContext(
             self.services, request, verb, target, media, [deprecation] if deprecation else []
         )
+
+    def _resolve(self, address: RequestInfo) -> RequestTarget:
+        """Look up a request's resource. If its definition is quarantined, do not report it as missing."""
+        try:
+            return resolve(self.services.scheme, address)
+        except NotFound:
+            quarantined = self.services.registry.storage.caches.quarantined
+            for resource, prefix in (
+                (CUSTOM_RESOURCE_DEFINITIONS, address.plural),
+                (API_SERVICES, address.version),
+            ):
+                if (key := Key("", f"{prefix}.{address.group}")) in quarantined.get(
+                    resource.group_resource, ()
+                ):
+                    raise quarantined_error(resource, key) from None
+            raise
 
     def _handler_for(self, context: RequestContext, address: RequestInfo) -> VerbHandler:
         target = context.target

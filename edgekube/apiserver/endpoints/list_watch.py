@@ -102,8 +102,15 @@ class ListWatch:
         self._caches = caches
         self._issuer = secrets.token_hex(4)
 
-    async def list(self, target: RequestTarget, query: Mapping[str, str]) -> Response:
-        """Return the response to a list request."""
+    async def list(
+        self, target: RequestTarget, query: Mapping[str, str], *, reports_quarantine: bool = False
+    ) -> Response:
+        """Return the response to a list request.
+
+        Args:
+            reports_quarantine: Whether to add the keys of quarantined objects to the list's metadata. The
+                field is not part of the Kubernetes API, so only clients in this process receive it.
+        """
         options = _list_options(target, query)
         cache = await self._fresh(target.resource, options.version or 0)
         page = await self._page(cache, options)
@@ -112,6 +119,8 @@ class ListWatch:
             shown = 0 if token is None else await self._caches.store.revision()
             token = ContinueToken(page.revision, "", self._issuer, _now(), shown)
         metadata: JsonObject = {"resourceVersion": str(max(page.revision, token.shown))}
+        if reports_quarantine and cache.quarantined:
+            metadata["quarantined"] = cache.quarantined_keys(target.namespace)
         if page.next:
             metadata["continue"] = msgspec.structs.replace(token, after=page.next).text()
             if page.remaining is not None:

@@ -7,6 +7,7 @@ from functools import partial
 import msgspec
 
 from edgekube.api import patch
+from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.errors import BadRequest, Cause, MethodNotAllowed, UnsupportedMediaType
 from edgekube.api.field_errors import format_value
 from edgekube.api.resource import Key
@@ -41,7 +42,17 @@ async def get(context: RequestContext) -> Response:
 
 async def list_(context: RequestContext) -> Response:
     """List the objects of a collection."""
-    return await context.services.list_watch.list(context.target, context.query)
+    target = context.target
+    response = await context.services.list_watch.list(
+        target, context.query, reports_quarantine=context.request.is_in_process
+    )
+    # With a field selector, the user may be allowed to list only some of the objects.
+    if not context.query.get("fieldSelector") and not target.name:
+        keys = await context.services.registry.storage.quarantined(target.resource, target.namespace)
+        context.warnings += [
+            quarantined_error(target.resource, key).message for key in keys[: errors.MAX_WARNINGS]
+        ]
+    return response
 
 
 async def watch(context: RequestContext) -> Response:
@@ -162,6 +173,8 @@ ORPHANED_PODS_WARNING = (
 async def delete(context: RequestContext) -> Response:
     """Delete an object."""
     outcome = await context.services.registry.delete(context.action(), delete_options(context))
+    if not outcome.body:
+        return success(context)
     if outcome.gone and not strategy_of(context.target.resource).returns_deleted:
         uid = msgspec.json.decode(outcome.body)["metadata"]["uid"]
         return success(context, uid=uid)
@@ -187,7 +200,14 @@ def delete_options(context: RequestContext) -> DeleteOptions:
 
 async def delete_collection(context: RequestContext) -> Response:
     """Delete the objects that match the selectors, and return them as a list."""
-    return await delete_each(context, await context.services.list_watch.keys(context.target, context.query))
+    target = context.target
+    keys = await context.services.list_watch.keys(target, context.query)
+    if not any(context.query.get(name) for name in ("labelSelector", "fieldSelector", "limit")):
+        keys = [
+            *keys,
+            *await context.services.registry.storage.quarantined(target.resource, target.namespace),
+        ]
+    return await delete_each(context, keys)
 
 
 async def delete_each(context: RequestContext, keys: Sequence[Key]) -> Response:
@@ -202,7 +222,7 @@ async def delete_each(context: RequestContext, keys: Sequence[Key]) -> Response:
         await budget.checkpoint()
         item_target = RequestTarget(target.resource, key.namespace, key.name)
         outcome = await context.services.registry.delete_if_exists(write, item_target, options)
-        if outcome is not None:
+        if outcome is not None and outcome.body:
             deleted.append(outcome.body)
     return list_of(target.resource, deleted)
 

@@ -12,6 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
+from edgekube.api.errors import Quarantined
+from edgekube.api.kinds.core_v1 import SERVICES
 from edgekube.api.kinds.networking_v1 import IP_ADDRESSES
 from edgekube.api.resource import Durability, Key
 from edgekube.apiserver.base.codec import encode
@@ -113,7 +115,17 @@ class AddressRegistry:
 
     async def has(self, address: str) -> bool:
         """Return whether an IPAddress object exists for an address."""
-        return await self._storage.read(IP_ADDRESSES, Key("", address)) is not None
+        try:
+            return await self._storage.read(IP_ADDRESSES, Key("", address)) is not None
+        except Quarantined:
+            return True
+
+    async def is_kept_for(self, address: str, owner: Key) -> bool:
+        """Return whether a Service is quarantined and still has the IPAddress object for an address."""
+        if not await self._storage.quarantined_revision(SERVICES, owner):
+            return False
+        stored = await self._storage.find(IP_ADDRESSES, Key("", address))
+        return stored is not None and owner_of(stored) == owner
 
     async def claim(self, address: str, owner: Key, now: datetime) -> bool:
         """Create the IPAddress object for a Service's address.
@@ -146,7 +158,7 @@ class AddressRegistry:
             log.info(
                 "IPAddress %s was not deleted because it changed while its Service was being deleted", address
             )
-        except StoreUnavailable as error:
+        except (StoreUnavailable, Quarantined) as error:
             log.warning(
                 "cannot delete IPAddress %s: %s. A periodic cleanup will delete it later", address, error
             )
@@ -163,7 +175,7 @@ class AddressRegistry:
         owners = {address["metadata"]["name"]: owner_of(address) for address in addresses}
         repairs = plan(services, addresses, now - grace)
         for address in repairs.stale:
-            if (owner := owners[address]) is not None:
+            if (owner := owners[address]) is not None and not await self.is_kept_for(address, owner):
                 await self.release(address, owner)
         for address, service in repairs.missing.items():
             await self.claim(address, service, now)

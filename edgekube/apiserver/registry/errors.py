@@ -7,6 +7,7 @@ from edgekube.api.field_errors import RATCHETED
 from edgekube.api.resource import AnyResource
 
 MODIFIED = "the object has been modified; please apply your changes to the latest version and try again"
+REPLACES_QUARANTINED = "the object is quarantined; remove metadata.resourceVersion to replace it"
 
 MAX_CAUSES = 1000
 MAX_WARNINGS = 16

@@ -21,7 +21,7 @@ from edgekube.apiserver.base.admission import AdmissionChain, Attributes
 from edgekube.apiserver.base.codec import Codec, encode
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.cache import with_revision
-from edgekube.apiserver.registry import deletion, errors, metadata
+from edgekube.apiserver.registry import deletion, errors, metadata, quarantine
 from edgekube.apiserver.registry.conflict_retry import ConflictRetry
 from edgekube.apiserver.registry.deferred_writes import may_be_deferred
 from edgekube.apiserver.registry.deletion import DeleteOptions
@@ -84,8 +84,12 @@ class Registry:
             raise errors.not_found(target.resource, target.name)
         return stored
 
-    async def create(self, request: WriteRequest, tree: JsonObject) -> WriteResult:
+    async def create(self, request: WriteRequest, tree: JsonObject, *, replaces: int = 0) -> WriteResult:
         """Create an object.
+
+        Args:
+            tree: The new object.
+            replaces: The revision of the quarantined object that the new object replaces, or 0 for none.
 
         Raises:
             AlreadyExists: The name is already in use.
@@ -98,8 +102,9 @@ class Registry:
         check_namespace(obj, request.target)
         generated = not obj["metadata"].get("name")
         version = obj["metadata"].pop("resourceVersion", "")
+        uid = await quarantine.former_uid(self.storage.caches, request.target) if replaces else ""
         metadata.fill_new_metadata(
-            obj, request.target.namespace, uid=self._uids.generate(), now=format_time(self.now())
+            obj, request.target.namespace, uid=uid or self._uids.generate(), now=format_time(self.now())
         )
         await request.offload.run(defaults.apply, resource, obj)
         sent = encode(obj)
@@ -116,7 +121,10 @@ class Registry:
             if version.isdecimal() and version.strip("0"):
                 raise BadRequest("resourceVersion should not be set on objects to be created")
             await self._update_managed_fields(request, obj, None, sent=sent)
-            stored = await self._insert(request, obj, tries=NAME_TRIES if generated else 1)
+            if replaces:
+                stored = await self._overwrite_quarantined(request, obj, replaces)
+            else:
+                stored = await self._insert(request, obj, tries=NAME_TRIES if generated else 1)
         except NOTHING_WRITTEN:
             await attributes.run_callbacks(written=False)
             raise
@@ -145,6 +153,22 @@ class Registry:
                 continue
         raise errors.already_exists(resource, fields["name"])
 
+    async def _overwrite_quarantined(
+        self, request: WriteRequest, obj: JsonObject, revision: int
+    ) -> StoredObject:
+        target = request.target
+        value = encode(obj)
+        check_object(value)
+        if request.dry_run:
+            return StoredObject(value, 0)
+        try:
+            # With a weaker durability, the damaged value would stay on the disk.
+            return await self.storage.write(
+                target.resource, target.key, value, expected=revision, durability=Durability.DURABLE
+            )
+        except RevisionMismatch as error:
+            raise errors.conflict(target.resource, target.name) from error
+
     async def update(
         self,
         request: WriteRequest,
@@ -154,6 +178,8 @@ class Registry:
         before_create: Callable[[], None] = lambda: None,
     ) -> WriteResult:
         """Replace an object. The update is unconditional if it has no resourceVersion.
+
+        A quarantined object is created again from `tree`, because its old version is unknown.
 
         Args:
             tree: The new object.
@@ -170,6 +196,13 @@ class Registry:
         body_name = metadata_of(tree).get("name", "")
         if body_name and body_name != target.name:
             raise errors.wrong_name(body_name, target.name)
+        revision = await self.storage.quarantined_revision(target.resource, target.key)
+        if revision and strategy is WHOLE_OBJECT:
+            if metadata_of(tree).pop("resourceVersion", "") not in ("", str(revision)):
+                raise errors.conflict(target.resource, target.name, errors.REPLACES_QUARANTINED)
+            before_create()
+            metadata_of(tree)["name"] = target.name
+            return await self.create(request, tree, replaces=revision)
         creates = strategy is WHOLE_OBJECT and strategy_of(target.resource).allow_create_on_update
         if creates and await self.storage.read(target.resource, target.key) is None:
             before_create()
@@ -348,12 +381,30 @@ class Registry:
         target = request.target
 
         async def attempt() -> WriteResult:
+            if revision := await self.storage.quarantined_revision(target.resource, target.key):
+                return await self._delete_quarantined(request, options, revision)
             stored = await self.stored(target)
             old = stored.tree()
             check_preconditions(target, options, old, stored)
             return await self._delete(request, options, old, stored)
 
         return await self._retry.run(target, attempt)
+
+    async def _delete_quarantined(
+        self, request: WriteRequest, options: DeleteOptions, revision: int
+    ) -> WriteResult:
+        """Remove a quarantined object. Webhooks and policies receive an object that has only its name."""
+        target = request.target
+        resource = target.resource
+        await quarantine.check_deletion(self.storage, target, options)
+        fields = {"name": target.name, "namespace": target.namespace}
+        obj: JsonObject = {"kind": resource.kind, "apiVersion": resource.api_version, "metadata": fields}
+        attributes = self._attributes("delete", request, obj)
+        attributes.dry_run = request.dry_run or options.dry_run
+        await self.admission.review(attributes)
+        if not attributes.dry_run:
+            await self.storage.remove(resource, target.key, expected=revision)
+        return WriteResult(b"", gone=True)
 
     async def _delete(
         self, request: WriteRequest, options: DeleteOptions, old: JsonObject, stored: StoredObject

@@ -6,9 +6,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.kinds.core_v1 import EVENTS
 from edgekube.api.resource import AnyResource, Durability, Key
-from edgekube.apiserver.cache import CacheEntry, with_revision
+from edgekube.apiserver.cache import CacheEntry, WatchCache, with_revision
 from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.event_retention import EventRetention
@@ -44,7 +45,10 @@ SHARED_BYTES = 32 << 10
 
 
 class ObjectStorage:
-    """Reads and writes objects by resource and key."""
+    """Reads and writes objects by resource and key.
+
+    Reading a quarantined object raises Quarantined. Lists omit such objects.
+    """
 
     def __init__(self, caches: WatchCaches) -> None:
         self.caches = caches
@@ -55,9 +59,17 @@ class ObjectStorage:
 
     async def read(self, resource: AnyResource, key: Key) -> StoredObject | None:
         """Return an object as JSON with its revision, or None if it does not exist."""
-        cache = await self.caches.fresh(resource)
-        entry = cache.get(key.namespace, key.name)
+        entry = _entry(await self.caches.fresh(resource), resource, key)
         return None if entry is None else StoredObject(entry.raw, entry.revision)
+
+    async def quarantined(self, resource: AnyResource, namespace: str) -> Sequence[Key]:
+        """Return the keys of the quarantined objects in a namespace, or in all namespaces if it is ""."""
+        return (await self.caches.fresh(resource)).quarantined_keys(namespace)
+
+    async def quarantined_revision(self, resource: AnyResource, key: Key) -> int:
+        """Return the revision of a quarantined object, or 0 if the object is not quarantined."""
+        record = (await self.caches.fresh(resource)).quarantined.get(key)
+        return record.revision if record else 0
 
     async def find(self, resource: AnyResource, key: Key) -> JsonObject | None:
         """Return a decoded object without its resourceVersion, or None if it does not exist."""
@@ -90,7 +102,7 @@ class ObjectStorage:
         The result is shared with other callers and must not be modified. This makes the method cheaper than
         `find`.
         """
-        entry = (await self.caches.fresh(resource)).get(key.namespace, key.name)
+        entry = _entry(await self.caches.fresh(resource), resource, key)
         return None if entry is None else self._decoded(resource, key, entry)
 
     async def list_shared(self, resource: AnyResource, namespace: str) -> Sequence[ReadOnlyTree]:
@@ -198,10 +210,17 @@ class ObjectStorage:
 
     def _record_conflict(self, resource: AnyResource, current: Record | None) -> None:
         """After a write conflict, make the next read wait until the competing write is visible."""
-        if current is not None:
+        if current is not None and not current.damage:
             self.caches.record_write(resource, current.revision)
 
     async def all(self, resource: AnyResource) -> Iterable[JsonObject]:
         """Return every object of a resource."""
         cache = await self.caches.fresh(resource)
         return [StoredObject(entry.raw, entry.revision).tree() for entry in cache.page().entries]
+
+
+def _entry(cache: WatchCache, resource: AnyResource, key: Key) -> CacheEntry | None:
+    entry = cache.get(key.namespace, key.name)
+    if entry is None and key in cache.quarantined:
+        raise quarantined_error(resource, key)
+    return entry

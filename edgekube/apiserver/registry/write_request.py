@@ -54,7 +54,10 @@ class WriteRequest(msgspec.Struct, kw_only=True):
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
-    """The object as JSON after a write, and whether the write created or removed it."""
+    """The object as JSON after a write, and whether the write created or removed it.
+
+    The body is empty if a quarantined object was removed.
+    """
 
     body: bytes
     created: bool = False

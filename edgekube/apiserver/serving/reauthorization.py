@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
 
-from edgekube.api.errors import Forbidden, Unauthorized
+from edgekube.api.errors import Forbidden, Quarantined, Unauthorized
 from edgekube.apiserver.authn.authenticator import AuthenticatorChain, Credentials, credentials_of
 from edgekube.apiserver.authn.impersonation import impersonated_user
 from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
@@ -99,7 +99,7 @@ class Reauthorizer:
         try:
             user = await self._authentication.user_of(credentials)
             user = impersonated_user(user, head.headers, self._authorization, action=action)
-        except (Unauthorized, Forbidden):
+        except (Unauthorized, Forbidden, Quarantined):
             return False
         return self._authorization.allows(user, action)
 

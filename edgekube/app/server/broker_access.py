@@ -68,6 +68,7 @@ class BoardAccess:
         self.controller: Controller[str] = Controller("board-access", self)
         self.controller.watch(self._nodes, lambda _node: [""], size=lambda _key: len(self._nodes))
         self.controller.watch(self._tokens, lambda _secret: [TOKENS_KEY])
+        self._nodes.on_quarantine_end(lambda: self.controller.queue.add(""))
         self.controller.queue.add("")
 
     async def load(self, client: Client) -> None:
@@ -77,7 +78,8 @@ class BoardAccess:
         first.
         """
         await self._spent.delete_restored(client)
-        self._admitted = _boards(await self._deleted.delete_restored(client))
+        nodes = await self._deleted.delete_restored(client)
+        self._admitted = self._allowed(nodes, (await client.list(core.NODES, limit=1)).quarantined)
         self._broker.set_boards(self._admitted, self._authority)
 
     async def reconcile(self, key: str) -> float | None:
@@ -89,7 +91,7 @@ class BoardAccess:
         if key == TOKENS_KEY:
             await asyncio.to_thread(self._spent.update, tuple(self._tokens))
             return None
-        boards = _boards(nodes := tuple(self._nodes))
+        boards = self._allowed(nodes := tuple(self._nodes), self._nodes.quarantined)
         if boards == self._admitted:
             return None
         # Use a thread, because syncing each file to an SD card is slow.
@@ -106,6 +108,13 @@ class BoardAccess:
         self._changed.set()
         self._changed = asyncio.Event()
         return None
+
+    def _allowed(self, nodes: Iterable[core_v1.Node], quarantined: frozenset[Key]) -> Mapping[str, str]:
+        """Return the nodes that may connect. A node whose Node is quarantined keeps its access."""
+        kept = {
+            identity: name for identity, name in self._broker.boards.items() if Key("", name) in quarantined
+        }
+        return {**kept, **_boards(nodes)}
 
     async def wait_admitted(self, name: str) -> None:
         """Wait until the MQTT broker allows the named node to connect.

@@ -3,11 +3,12 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 from edgekube.api.edge.board_annotations import JOIN_USER
-from edgekube.api.errors import NotFound
+from edgekube.api.errors import NotFound, Quarantined
 from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.base.user import MASTERS, User
@@ -29,6 +30,7 @@ from edgekube.app.server.config import (
 from edgekube.app.server.dashboards.page import DashboardPage
 from edgekube.app.server.leader import Leader
 from edgekube.app.server.signing import board_renewer
+from edgekube.app.server.store_damage import QuarantineReporter
 from edgekube.broker.mosquitto import Broker, limit_connections
 from edgekube.client.typed import Client
 from edgekube.config.listeners import listening_sockets
@@ -144,6 +146,7 @@ class ControlPlane:
         self._addons = Addons(
             options, self.manager, informers=self.informers, scheme=self.api.scheme, problems=problems
         )
+        self._quarantine = QuarantineReporter(self.api.caches, paths, problems=problems)
         self.broker = Broker(broker_options(options, paths))
         self.access: BoardAccess = BoardAccess(
             self.broker, self.informers, secret.authorities.broker, self.api.end_connections
@@ -195,6 +198,8 @@ class ControlPlane:
         options = self.options
         context = tls_context(self.paths)
         await self.access.load(self.manager)
+        await self._quarantine.update()
+        group.create_task(self._quarantine.run(), name="quarantine")
         group.create_task(self.api.serve(listening_sockets(options), context), name="http")
         group.create_task(self.access.controller.run(), name="board-access")
         group.create_task(single_heap.keep_trimmed(), name="heap")
@@ -257,15 +262,19 @@ async def _follow_address(renewal: CertificateRenewal, joining: JoinHandler, cli
 
 async def _create_default_objects(client: Client, options: ServerOptions, secret: Credentials) -> None:
     """Create the cluster's default objects, and ensure that a valid join token for nodes exists."""
-    is_new = not (await client.list(NAMESPACES)).items
+    namespaces = await client.list(NAMESPACES)
+    is_new = not (namespaces.items or namespaces.quarantined)
     await bootstrap(client, bootstrap_config(options, secret))
-    await dns_service.ensure(client, options.cluster_dns)
-    if is_new:
-        await _create_token(client, secret.node_token)
-    elif await _is_revoked(client, secret.node_token):
-        # Create a new token instead of restoring the revoked one, which others may still have.
-        token = credentials.renew_node_token(ServerPaths(options.data_dir), secret.authorities.server)
-        await _create_token(client, token)
+    # A quarantine must not stop the server, because the API is needed to end it.
+    with suppress(Quarantined):
+        await dns_service.ensure(client, options.cluster_dns)
+    with suppress(Quarantined):
+        if is_new:
+            await _create_token(client, secret.node_token)
+        elif await _is_revoked(client, secret.node_token):
+            # Create a new token instead of restoring the revoked one, which others may still have.
+            token = credentials.renew_node_token(ServerPaths(options.data_dir), secret.authorities.server)
+            await _create_token(client, token)
 
 
 async def _create_token(client: Client, token: JoinToken) -> None:

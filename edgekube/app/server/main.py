@@ -9,6 +9,7 @@ import uvloop
 
 from edgekube.app.server.config import downward_transport, hub_transport
 from edgekube.app.server.control_plane import ControlPlane
+from edgekube.app.server.store_damage import refusing_damaged_store
 from edgekube.cloud.open import open_cloud
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths, create_private_directories
@@ -24,6 +25,9 @@ from edgekube.snapshots.restore import pre_restore_file
 from edgekube.snapshots.server_lock import exclusive_use
 from edgekube.store.base import StoreError
 from edgekube.store.open import open_store
+from edgekube.store.sqlite import SqliteStore
+from edgekube.store.sqlite.database_file import path_of
+from edgekube.store.sqlite.integrity import check_not_lost
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.streams import NodeStreamGateway
 from edgekube.transport.topics import Topics
@@ -58,7 +62,7 @@ async def _run_until_signal(
 async def serve(options: ServerOptions, problems: Problems) -> None:
     """Repair the server's files, open the store, and run all server components until canceled."""
     paths = ServerPaths(options.data_dir)
-    with exclusive_use(paths):
+    with exclusive_use(paths), refusing_damaged_store(paths):
         recover_files(paths, problems)
         await _serve(options, paths, problems=problems)
 
@@ -73,9 +77,14 @@ async def _serve(options: ServerOptions, paths: ServerPaths, *, problems: Proble
         return
     if options.virtual_ip:
         raise StoreError("--virtual-ip requires a control plane with several servers. Add --cluster-init")
+    url = options.store or f"sqlite:///{paths.store}"
+    if url.startswith("sqlite:"):
+        check_not_lost(path_of(url), later_files=paths.traces_of_use)
     secret = credentials.prepare(options, paths)
-    store = open_store(options.store or f"sqlite:///{paths.store}")
+    store = open_store(url)
     try:
+        if isinstance(store, SqliteStore) and store.repair:
+            problems.repaired("StoreRebuilt", store.repair)
         encryption = SecretsEncryption(
             store, paths.encryption_config, pre_restore_state=pre_restore_file(paths)
         )

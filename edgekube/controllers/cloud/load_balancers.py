@@ -94,6 +94,8 @@ class LoadBalancerReconciler:
         if not wants_load_balancer(service, self._cloud.name):
             await self._release(service)
             return None
+        if not (service.status.load_balancer and service.status.load_balancer.ingress):
+            self.services.require_complete()  # A quarantined Service may have any address.
         self._managed_uids[key] = service.metadata.uid
         if FINALIZER not in service.metadata.finalizers:
             service = await self._add_finalizer(service)

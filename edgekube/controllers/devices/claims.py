@@ -62,7 +62,9 @@ class ResourceClaimReconciler:
 
     def _is_pod_alive(self, claim: resource_v1.ResourceClaim, name: str, uid: str) -> bool:
         """Return whether the pod with this name and UID is running or could still run."""
-        pod = self.pods.get(Key(claim.metadata.namespace, name))
+        key = Key(claim.metadata.namespace, name)
+        self.pods.require_readable(key)
+        pod = self.pods.get(key)
         if pod is None or pod.metadata.uid != uid or pod.status.phase in TERMINAL_PHASES:
             return False
         return bool(pod.spec.node_name) or not pod.metadata.deletion_timestamp

@@ -68,6 +68,7 @@ class ResourceSliceReconciler:
             await self._create_classes()
             return None
         name = f"{key.name}-{devices.DRIVER}"
+        self.nodes.require_readable(key)
         node = self.nodes.get(key)
         existing = self.slices.get(Key("", name))
         desired = listed_devices(node) if node else ()

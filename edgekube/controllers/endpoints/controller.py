@@ -61,6 +61,7 @@ class EndpointSliceReconciler:
         service = self.services.get(key)
         existing = [s for s in self._slices_of.of(key) if s.metadata.labels.get(MANAGED_BY_LABEL) == MANAGER]
         if service is None:
+            self.services.require_readable(key)
             await self._delete_endpoints(key)
             return None
         if service.metadata.deletion_timestamp:

@@ -121,6 +121,8 @@ class EndpointSliceMirroringReconciler:
 
     async def reconcile(self, key: Key) -> float | None:
         """Update the mirrored EndpointSlices of one Endpoints object."""
+        self.services.require_readable(key)
+        self.endpoints.require_readable(key)
         endpoints = self.endpoints.get(key)
         existing = [
             endpoint_slice

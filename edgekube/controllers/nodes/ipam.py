@@ -65,6 +65,7 @@ class NodeIpamReconciler:
         node = self.nodes.get(key)
         if node is None or node.spec.pod_cidr or node.metadata.deletion_timestamp:
             return None
+        self.nodes.require_complete()  # A quarantined Node may have any CIDR.
         used = [text for other in self.nodes for text in pod_cidrs(other)]
         found = [allocate_cidr(cluster, prefix, used) for cluster, prefix in self._pools]
         chosen = [cidr for cidr in found if cidr is not None]

@@ -61,7 +61,8 @@ class AttachDetach:
         self._claims = of(core.PERSISTENT_VOLUME_CLAIMS)
         self._nodes = of(core.NODES)
         self._drivers = of(storage.CSI_DRIVERS)
-        attachments = of(storage.VOLUME_ATTACHMENTS)
+        self._all_pods = of(core.PODS)
+        self._attachments = attachments = of(storage.VOLUME_ATTACHMENTS)
         pods = context.informers.subset(core.PODS, has_volume_claims)
         self._pods = Index(pods, lambda pod: [key for key, _ in pod_claims(pod)])
         self._by_volume = Index(attachments, _volume_of)
@@ -90,6 +91,7 @@ class AttachDetach:
             return
         pods = self._pods_using(volume, source.driver)
         attached = {each.spec.node_name: each for each in self._by_volume.of(name)}
+        self._require_known_users(volume, attached)
         planned = plan(
             {pod.spec.node_name for pod in pods},
             set(attached),
@@ -115,6 +117,15 @@ class AttachDetach:
                     "FailedAttachVolume",
                     f"{text}; if that node is powered off, taint it with {OUT_OF_SERVICE}",
                 )
+
+    def _require_known_users(self, volume: core_v1.PersistentVolume, nodes: Collection[str]) -> None:
+        """Raise Quarantined if a quarantined object may show that a volume is in use."""
+        self._attachments.require_complete()
+        for node in nodes:
+            self._nodes.require_readable(Key("", node))
+        if ref := volume.spec.claim_ref:
+            self._claims.require_readable(Key(ref.namespace, ref.name))
+            self._all_pods.require_complete(ref.namespace)
 
     def _pods_using(self, volume: core_v1.PersistentVolume, driver_name: str) -> list[core_v1.Pod]:
         """Return the pods that need the given PersistentVolume to be attached to their node."""

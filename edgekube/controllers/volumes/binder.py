@@ -42,6 +42,7 @@ class ClaimBinder:
         claim = self.claims.get(key)
         if claim is None or (claim.metadata.deletion_timestamp and not rules.is_fully_bound(claim)):
             return None
+        self.volumes.require_readable(Key("", claim.spec.volume_name))
         volumes = {volume.metadata.name: volume for volume in self.volumes}
         classes = {found.metadata.name: found for found in self.classes}
         planned = plan_claim(claim, volumes, classes)

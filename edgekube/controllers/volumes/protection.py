@@ -2,6 +2,7 @@
 
 import msgspec
 
+from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.helpers.persistent_volumes import Claim
 from edgekube.api.helpers.pod_references import has_volume_claims, pod_claims
 from edgekube.api.kinds import core_v1 as core
@@ -51,6 +52,8 @@ class VolumeProtectionReconciler:
         if CLAIM_FINALIZER in claim.metadata.finalizers:
             # Check with the API server, because the cache may not have a pod that was just scheduled.
             live = await self._client.list(core.PODS, namespace=key.namespace)
+            if live.quarantined:
+                raise quarantined_error(core.PODS, min(live.quarantined))
             if is_claim_in_use(live.items, claim):
                 return
             rest = tuple(name for name in claim.metadata.finalizers if name != CLAIM_FINALIZER)

@@ -129,6 +129,11 @@ class NodeObjects:
         for ref in diff.removed:
             yield ObjectDelta(ref.path, ref.namespace, ref.name, "", b"")
 
+    def exists(self, ref: ObjectRef) -> bool:
+        """Return whether an object exists and is of a kind that pods or their NetworkPolicies need."""
+        cache = None if ref.path in {SLICES, SUBSCRIPTIONS_PATH} else self._caches.get(ref.path)
+        return cache is not None and cache.get(Key(ref.namespace, ref.name)) is not None
+
     def versions(self, node: str) -> dict[ObjectRef, str]:
         """Return the version of each API object that a node needs and that is not broadcast."""
         desired = self.endpoints.node_objects(node)

@@ -257,6 +257,9 @@ class NetworkPolicyResolver:
         if not addresses or not is_policy_target(pod) or is_mirror_pod(pod):
             return None
         namespace = self._namespaces.get(Key("", meta.namespace))
+        if namespace is None and not query.namespace:
+            # The Namespace is quarantined or not loaded yet. Empty labels would match a NotIn selector.
+            return None
         if not query.matches(
             meta.namespace, meta.labels, namespace.metadata.labels if namespace is not None else {}
         ):

@@ -23,7 +23,8 @@ from edgekube.api.types import core_v1
 from edgekube.control.informer import Informers
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.reconcile import Controller
-from edgekube.hub.downlink.diff import diff_versions, split_messages
+from edgekube.hub.downlink.diff import ObjectDiff, diff_versions, split_messages
+from edgekube.hub.downlink.kept_objects import KeptObjects
 from edgekube.hub.downlink.node_objects import PER_NODE_RESOURCES, NodeObjects
 from edgekube.hub.downlink.shared_objects import SharedObjects
 from edgekube.hub.object_refs import (
@@ -97,6 +98,10 @@ class Downlink:
         self.controller: Controller[str] = Controller("hub-downlink", self, workers=WORKERS)
         self._own = NodeObjects(informers, self._node_changed, cron_pods=cron_pods)
         self._shared = SharedObjects()
+        self._kept = KeptObjects(
+            informers, (*PER_NODE_RESOURCES, *BROADCAST_RESOURCES), exists=self._own.exists
+        )
+        self._kept.on_release(self._request_resyncs)
         self.controller.wait_for(cron_pods)
         self._subscribe(informers)
 
@@ -188,7 +193,9 @@ class Downlink:
 
     async def _send_changes(self, node: str, session: NodeSession) -> None:
         desired = self._own.versions(node)
-        deltas = self._own.deltas(diff_versions(desired, session.known_versions), desired)
+        diff = diff_versions(desired, session.known_versions)
+        removed = tuple(ref for ref in diff.removed if not self._kept.contains(ref))
+        deltas = self._own.deltas(ObjectDiff(diff.changed, removed), desired)
         try:
             await self._send_acknowledged(node, session, self._encode(session.sender, deltas))
         except Disconnected:
@@ -213,7 +220,8 @@ class Downlink:
         payloads += self._encode(sender, self._own.deltas(difference, desired))
         digest = {key: delta.version for key, delta in shared.items()}
         digest |= {str(ref): version for ref, version in desired.items()}
-        end = SnapshotEnd(digest, equal_buckets, self._sessions.broadcast_sender.seq)
+        kept = self._kept.among(request.digest.keys() - digest.keys())
+        end = SnapshotEnd(digest, equal_buckets, self._sessions.broadcast_sender.seq, kept)
         return [*payloads, sender.encode(MessageKind.SNAPSHOT_END, end)]
 
     def _encode(self, sender: SequenceSender, deltas: Iterable[ObjectDelta]) -> list[bytes]:
@@ -239,9 +247,12 @@ class Downlink:
         if self._has_lost_broadcast and not payloads:
             # Nodes that missed the failed broadcast detect the gap and request a resync.
             payloads = [self._sessions.broadcast_sender.encode(MessageKind.HELLO)]
-        self._has_lost_broadcast = True
-        await self._publish(self._topics.broadcast, payloads)
         self._has_lost_broadcast = False
+        try:
+            await self._publish(self._topics.broadcast, payloads)
+        except BaseException:
+            self._has_lost_broadcast = True
+            raise
 
     async def _send_acknowledged(self, node: str, session: NodeSession, payloads: Sequence[bytes]) -> None:
         """Publish messages to a node, which must acknowledge them after writing them to its disk."""
@@ -260,6 +271,16 @@ class Downlink:
         for error in await asyncio.gather(*sending, return_exceptions=True):
             if error is not None:
                 raise error
+
+    def _request_resyncs(self) -> None:
+        """Make all nodes request a resync, by leaving a gap in the sequence numbers of the broadcast.
+
+        The hub does not track which objects the nodes have kept because of a quarantine. A resync removes
+        those that are no longer needed.
+        """
+        self._sessions.broadcast_sender.seq += 1
+        self._has_lost_broadcast = True
+        self.controller.queue.add(ALL_NODES)
 
     def _node_changed(self, node: str, seconds: float) -> None:
         session = self._sessions.get(node)

@@ -5,7 +5,7 @@ each object to its version, which is called the digest.
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -90,19 +90,17 @@ class DesiredState:
         """
         return any(self.digest.get(key) != version for key, version in digest.items())
 
-    def surplus(self, digest: dict[str, str], equal_buckets: bytes) -> tuple[ObjectDelta, ...]:
+    def surplus(self, keys: Container[str], equal_buckets: bytes) -> tuple[ObjectDelta, ...]:
         """Return deletions for the cached objects that the server no longer lists for this node.
 
         Args:
-            digest: The server's list of the objects that this node should have.
-            equal_buckets: The groups of objects whose checksums match on the node and the server. `digest`
+            keys: The server's list of the objects that this node should have.
+            equal_buckets: The groups of objects whose checksums match on the node and the server. `keys`
                 omits these objects, so they are kept.
         """
         omitted_buckets = set(equal_buckets)
         return tuple(
-            _removal(key)
-            for key in self.digest
-            if key not in digest and bucket_of(key) not in omitted_buckets
+            _removal(key) for key in self.digest if key not in keys and bucket_of(key) not in omitted_buckets
         )
 
     def mark_synced(self, *, except_secrets: bool = False) -> None:

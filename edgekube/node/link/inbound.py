@@ -75,7 +75,7 @@ class Inbound:
         if not self._sequences.accept_snapshot(envelope, end.broadcast_seq):
             self._request_resync("a newer broadcast arrived before the end of the server's snapshot")
             return
-        removed = self._desired.apply(self._desired.surplus(end.digest, end.equal_buckets))
+        removed = self._desired.apply(self._desired.surplus({*end.digest, *end.kept}, end.equal_buckets))
         if self._desired.missing(end.digest):
             self._writer.add(Record(removed))
             self._request_resync("objects are missing from the node's cache after the server's snapshot")

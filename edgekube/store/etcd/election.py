@@ -209,5 +209,8 @@ class Election:
             await asyncio.sleep(RENEW_SECONDS)
 
     def _servers_under(self, prefix: str) -> list[ServerIdentity]:
-        keys = sorted(key for key in self._records if key.startswith(prefix))
+        # A server writes its own record again if the stored one is damaged.
+        keys = sorted(
+            key for key, each in self._records.items() if key.startswith(prefix) and not each.damage
+        )
         return [msgspec.json.decode(self._records[key].value, type=ServerIdentity) for key in keys]

@@ -77,7 +77,7 @@ def restore(url: str, path: Path, *, keep: Path | None = None) -> None:
 
     Args:
         url: The URL of the store to restore.
-        path: The backup file. It may be the same file as `keep`, which undoes the last restore.
+        path: The backup file. It must not be the same file as `keep`.
         keep: The file in which to preserve an existing store. If it is None, an existing store is an error.
 
     Raises:
@@ -105,18 +105,9 @@ def bump(path: Path, target: Path, *, keep: Path | None = None) -> None:
         with integrity.open_verified(path) as source:
             revision = max(schema.read_state(source, path).reserved, _last_revision(target)) + REVISION_BUMP
             write_new(new, _scan(source, path), revision)
-        if keep is None or not target.exists():
-            _install(new, target)
-        elif keep.exists() and keep.samefile(path):
-            # The backup must not be overwritten before its contents are in place.
-            _link(target, sibling(keep, ".next"))
-            _install(new, target)
-            _link(sibling(keep, ".next"), keep)
-            remove_logs(sibling(keep, ".next"))
-            sibling(keep, ".next").unlink()
-        else:
+        if keep is not None and target.exists():
             _link(target, keep)
-            _install(new, target)
+        _install(new, target)
     with closing(RevisionFile(target)) as revision_file:
         revision_file.write(revision, sync=True)
 

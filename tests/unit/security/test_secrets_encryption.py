@@ -134,7 +134,7 @@ async def test_missing_encryption_keys_are_reported_when_encrypted_secrets_exist
     await encryption.store.close()
     remove_mirrored(paths.encryption_config)
     again = open_encryption(paths)
-    with pytest.raises(StoreError, match=r"is missing. Put the original .*encryption-config.json"):
+    with pytest.raises(StoreError, match=r"is missing or wrong. Put the original .*encryption-config.json"):
         await again.check()
     await again.store.close()
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.store.base import KeyExists, RevisionMismatch, StoreUnavailable
+from edgekube.store.base import KeyExists, RevisionMismatch, StoreDamaged, StoreUnavailable
 from edgekube.store.encryption import EncryptedStore, ValueCipher
 from edgekube.store.memory import MemoryStore
 
@@ -30,8 +30,24 @@ async def test_only_secrets_are_encrypted_and_ciphertext_is_bound_to_its_store_k
     assert b"value" not in stored.value
     assert (await backend.get(PLAIN)).value == b"value"
     await backend.put(SECRET + "2", stored.value, expected=0)
-    with pytest.raises(StoreUnavailable, match="belongs to another object"):
-        await store.get(SECRET + "2")
+    moved = await store.get(SECRET + "2")
+    assert (moved.value, moved.damage) == (b"", "it cannot be decrypted")
+
+
+async def test_wrong_encryption_key_is_distinguished_from_one_undecryptable_value(backend, tmp_path):
+    store = encrypted_store(backend)
+    await store.put(SECRET + "2", b"value", expected=0)
+    await backend.put(SECRET, (await backend.get(SECRET + "2")).value, expected=0)
+    with pytest.raises(StoreDamaged, match="cannot be decrypted"):
+        await store.snapshot(tmp_path / "backup")
+    assert await store.find_unusable_keys() == []
+    assert await encrypted_store(backend, {"old": b"x" * 32}).find_unusable_keys() == ["old"]
+    assert await encrypted_store(backend, NEW).find_unusable_keys() == ["old"]
+    store.cipher = ValueCipher(NEW | OLD)
+    await store.reencrypt()
+    rotated = encrypted_store(backend, NEW)
+    assert await rotated.find_unusable_keys() == []
+    assert [bool(record.damage) for record in (await rotated.list("/")).records] == [True, False]
 
 
 async def test_encrypted_store_conflict_errors_contain_the_decrypted_record(backend):

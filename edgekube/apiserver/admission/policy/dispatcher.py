@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.cel import Budget, CelError, Program
+from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.kinds.core_v1 import NAMESPACES
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.scheme import Scheme
@@ -204,6 +205,8 @@ class PolicyDispatcher:
             param = await self._storage.find(row, Key(namespace, ref["name"]))
             found = [param] if param is not None else []
         else:
+            if quarantined := await self._storage.quarantined(row, namespace):
+                raise quarantined_error(row, quarantined[0], consequence="It might be a policy's parameter")
             selector = label_matcher(msgspec.convert(ref.get("selector") or {}, meta_v1.LabelSelector))
             candidates = (
                 await self._storage.list(row, namespace) if namespace else await self._storage.all(row)

@@ -819,14 +819,16 @@ async def test_resumed_watch_gets_every_event_once_or_an_expired_error(steps, se
         assert {entry.name: entry.revision for entry in harness.cache.page().entries} == alive
 
 
-async def test_undecodable_object_is_treated_as_deleted_and_logged(harness, caplog):
+async def test_undecodable_object_is_quarantined_and_not_reported_as_deleted(harness, caplog):
     revision = await harness.put("a")
     with harness.cache.watch(revision) as watcher:
         broken = await harness.store.put(f"{PODS}default/a", b"{", expected=revision)
         await harness.cache.wait_for(broken.revision)
         assert harness.cache.get("default", "a") is None
-        gone = await harness.store.delete(f"{PODS}default/a", expected=broken.revision)
-        await harness.cache.wait_for(gone.revision)
-        again = await harness.put("a")
-        assert await drain(watcher) == [("DELETED", "a", broken.revision), ("ADDED", "a", again)]
+        assert harness.cache.quarantined_keys("default") == [("default", "a")]
+        with pytest.raises(Expired):
+            await anext(aiter(watcher))
+    gone = await harness.store.delete(f"{PODS}default/a", expected=broken.revision)
+    await harness.cache.wait_for(gone.revision)
+    assert not harness.cache.quarantined
     assert "cannot be decoded" in caplog.text

@@ -273,6 +273,8 @@ def expected(informers, node):
     for name, query in {k: v for p in policies for k, v in peer_queries(p).items()}.items():
         for item in pods:
             namespace_object = informers.of(core.NAMESPACES).get(Key("", item.metadata.namespace))
+            if namespace_object is None and not query.namespace:
+                continue  # A namespace selector cannot be evaluated without the Namespace.
             labels = namespace_object.metadata.labels if namespace_object else {}
             if item.status.pod_ip and query.matches(item.metadata.namespace, item.metadata.labels, labels):
                 for number in query.ports(item):

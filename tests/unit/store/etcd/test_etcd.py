@@ -18,10 +18,12 @@ from edgekube.store.base import (
     Record,
     RecordPage,
     RevisionMismatch,
+    StoreDamaged,
     StoreError,
     StoreUnavailable,
 )
 from edgekube.store.etcd.election import Election, ServerIdentity, Term
+from edgekube.store.etcd.messages import PutRequest, RangeRequest, RequestOp, TxnRequest
 from edgekube.store.open import open_store
 from edgekube.store.peers import PeerConnection
 from edgekube.store.replicated import ReplicatedStore
@@ -172,3 +174,17 @@ async def test_etcd_connection_loss_during_a_call_does_not_cancel_the_calling_ta
         etcd.processes[0].send_signal(signal.SIGCONT)
     assert await call is None
     assert not call.cancelling()
+
+
+async def test_changed_etcd_value_is_marked_as_damaged_until_it_is_overwritten(stores, tmp_path):
+    store = stores[0]
+    await store.put("/a", b"value", expected=0)
+    (stored,) = (await store._read(RangeRequest(store._key("/a")))).kvs
+    changed = RequestOp(put=PutRequest(stored.key, stored.value.replace(b"value", b"valud")))
+    await store._commit(TxnRequest(success=(changed,)))
+    record = await store.get("/a")
+    assert (record.value, record.damage) == (b"", "its checksum does not match")
+    with pytest.raises(StoreDamaged, match="/a"):
+        await store.snapshot(tmp_path / "backup")
+    await store.put("/a", b"new", expected=record.revision)
+    await store.snapshot(tmp_path / "backup")

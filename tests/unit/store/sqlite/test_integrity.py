@@ -240,10 +240,9 @@ async def test_restore_never_lowers_the_revision_even_if_the_database_is_lost(pa
     assert revisions[0] < revisions[1] < revisions[2]
 
 
-@pytest.mark.parametrize("is_undo", [False, True])
-async def test_interrupted_restore_leaves_the_previous_or_the_restored_state(path, monkeypatch, is_undo):
+async def test_interrupted_restore_leaves_the_previous_or_the_restored_state(path, monkeypatch):
     saved = await closed_store(path)
-    shutil.copy(path, path.with_name("kept" if is_undo else "backup"))
+    shutil.copy(path, path.with_name("backup"))
     store = SqliteStore(path, idle=NEVER)
     previous = saved + await fill(store, 3, "/later")
     target = copy_of(path, "target")
@@ -260,12 +259,8 @@ async def test_interrupted_restore_leaves_the_previous_or_the_restored_state(pat
     with monkeypatch.context() as patch:
         for name in ("replace", "unlink", "link"):
             patch.setattr(os, name, after_copying(getattr(os, name)))
-        source = target.with_name("kept" if is_undo else "backup")
-        restore(f"sqlite://{target}", source, keep=target.with_name("kept"))
-    states = []
-    for moment in moments:
-        states.append(await contents(moment))
-        assert states[-1] == saved or backup.read_all(moment.with_name(source.name)).records == saved
+        restore(f"sqlite://{target}", target.with_name("backup"), keep=target.with_name("kept"))
+    states = [await contents(moment) for moment in moments]
     assert all(state in (previous, saved) for state in states)
     assert states[0] == previous
     assert await contents(target) == saved
