@@ -12,8 +12,8 @@ EDGEKUBE = env KUBECONFIG="$$KUBECONFIG" SSH_CONNECTION="$$SSH_CONNECTION" /usr/
 PIP_INSTALL := $(BIN)/pip install --quiet --require-hashes --no-deps
 
 RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv \
-                 slirp4netns haproxy nftables curl ca-certificates
-TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go procps e2fsprogs mount docker-registry etcd-server \
+                 slirp4netns haproxy nftables curl ca-certificates e2fsprogs
+TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go procps mount docker-registry etcd-server \
                  git gpg gpg-agent gpgv
 
 # The tests start Python thousands of times, so compiled modules must be cached.

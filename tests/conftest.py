@@ -19,6 +19,7 @@ from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client
+from edgekube.lab.disk import Disk
 from edgekube.lib import time_budget
 from edgekube.network import netns
 from edgekube.store.memory import MemoryStore
@@ -121,6 +122,15 @@ def namespace() -> Iterator[Path]:
             # The kernel deletes a whole namespace much faster than its interfaces one by one.
             for each in path.parent.glob(f"{path.name}*"):
                 netns.remove(each)
+
+
+@pytest.fixture
+def simulated_disk(tmp_path) -> Iterator[Disk]:
+    """Yield a mounted disk on which `edgekube.lab.power.cut_power` loses unsynced data. It needs root."""
+    disk = Disk(image=tmp_path / "disk.img", folder=tmp_path / "disk", size_bytes=256 << 20)
+    disk.mount()
+    yield disk
+    disk.delete()
 
 
 @pytest.fixture(scope="session")

@@ -13,8 +13,9 @@ from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.options import family_flags
 from edgekube.config.paths import SERVERS_PATH, ServerPaths
 from edgekube.lab import link_setup
+from edgekube.lab.disk import Disk
 from edgekube.lab.machine_links import SWITCH, MachineLinks
-from edgekube.lab.machines import MAX_PARALLEL, Machines
+from edgekube.lab.machines import DISKS, MAX_PARALLEL, Machines
 from edgekube.lab.state import MachineState, StateFile
 from edgekube.lab.topology import NODE_INTERFACE, LabError, LabOptions, Role, virtual_ip
 from edgekube.lib.filesystem.files import write_atomic
@@ -57,12 +58,12 @@ class Lab:
 
     @classmethod
     def from_leftovers(cls, directory: Path, name: str) -> "Lab":
-        """Reconstruct a simulated cluster from its directories when its state file is missing.
+        """Reconstruct a simulated cluster from its disks when its state file is missing.
 
         The result is suitable only for calling `down`.
         """
         nodes, lans, servers, sites = (
-            len(list(directory.glob(f"{role}[0-9]*")))
+            len(list((directory / DISKS).glob(f"{role}[0-9]*.img")))
             for role in (Role.NODE, Role.CLIENT, Role.SERVER, Role.NAT)
         )
         return cls(
@@ -125,6 +126,19 @@ class Lab:
         """The path of the state file through which other processes find this simulated cluster."""
         return self._machines.file.path
 
+    def disk(self, machine: str) -> Disk:
+        """Return a simulated machine's disk. Its `folder` holds the machine's files."""
+        return self._machines.disk(machine)
+
+    def log_dir(self, machine: str) -> Path:
+        """Return the directory with a simulated machine's logs, which survive power cuts and `down`."""
+        return self._machines.log_dir(machine)
+
+    def mount_disks(self, machines: Sequence[str]) -> None:
+        """Make the files of these machines accessible, without starting the machines."""
+        with ThreadPoolExecutor(MAX_PARALLEL) as pool:
+            list(pool.map(self._machines.mount_disk, machines))
+
     def address(self, machine: str) -> str:
         """Return a simulated machine's primary IP address on its first LAN."""
         return self._machines.spec(machine).address
@@ -132,6 +146,8 @@ class Lab:
     def up(self) -> None:
         """Start all simulated machines that are not running, and wait until all nodes are Ready."""
         self.check_port(self.options.directory, self.options.port)
+        self._machines.create_state()
+        self.mount_disks((*self.servers, *self.names))
         joining = [name for name in self.servers[1:] if not self.paths_of(name).member.exists()]
         self.start([name for name in self.topology if name not in (SWITCH, *self.names, *joining)])
         # Start the nodes later, because their attempts to join would take CPU time from the starting server.
@@ -140,6 +156,7 @@ class Lab:
             self._join_servers(joining)
         for node in self.names:
             self._copy_images(self._machines.folder(node) / "agent" / "images")
+            self.disk(node).sync()
         self.start(self.names)
         self.wait_ready(self.names)
 
@@ -153,13 +170,16 @@ class Lab:
     def down(self, *, keep: bool = True) -> None:
         """Stop all simulated machines, including any that an interrupted start left behind.
 
-        The machines' files are deleted unless `keep` is True.
+        If `keep` is True, the machines' disks are synced and unmounted. Otherwise, the disks and the logs are
+        deleted.
         """
         self._machines.kill_all()
-        self._machines.delete_state(keep=keep)
+        self._machines.release_disks(keep=keep)
+        self._machines.delete_state()
 
     def start_server(self, name: str = FIRST_SERVER_NAME) -> None:
         """Start a server machine. Raise UpError if the API port is in use."""
+        self._machines.mount_disk(name)
         address = self.topology[name].address
         with listen(self.options.port, is_shared=self.options.servers > 1) as listener:
             server: tuple[str, ...] = (
@@ -196,6 +216,7 @@ class Lab:
 
         If `plugged` is False, the machine starts without a network connection.
         """
+        self._machines.mount_disk(node)
         folder = self._machines.folder(node)
         # Only a new disk gets the images here, so that a removed image does not come back after a power cut.
         if not (folder / "agent" / "images").exists():
@@ -241,13 +262,13 @@ class Lab:
         self._links.plug(machine)
 
     def cut_power(self, machine: str) -> None:
-        """Simulate a power cut by killing all processes of a simulated machine immediately."""
+        """Simulate a power cut. The machine loses its unsynced data, and its peers get no TCP reset."""
         if machine == SWITCH:
             raise LabError(
                 "the simulated switch cannot be powered off, because all machines are connected "
                 "to it. Take the network links of individual machines down instead"
             )
-        self._machines.cut_power(machine)
+        self._machines.cut_power(machine, lambda: self._links.unplug(machine))
 
     def power(self, machine: str, state: str) -> None:
         """Turn a simulated machine `on` or `off`. Do nothing if it is already in that state."""

@@ -33,6 +33,12 @@ class MachineLinks:
             if state.loss or state.latency or state.relay or state.link != "up":
                 self._apply(name, spec.cables[0], state)
 
+    def unplug(self, name: str) -> None:
+        """Disconnect all network cables of a simulated machine until the next `plug`."""
+        if self._machines.state().machines[name].plugged and self._machines.running(SWITCH):
+            ports = [f"link set {cable.port} down" for cable in self._machines.spec(name).cables]
+            link_setup.batch(self._machines.pid(SWITCH), ports)
+
     def set_link(self, name: str, link: str) -> None:
         """Connect (`link="up"`) or disconnect (`link="down"`) a simulated machine from the network."""
         with self._edit_link(name) as state:

@@ -1,20 +1,35 @@
 """Start, find and stop the machines of a simulated cluster (a lab).
 
-Each machine is a group of processes in its own Linux namespaces.
+Each machine is a group of processes in its own Linux namespaces. The lab's directory contains these entries
+for a machine named node1:
+
+- `disks/node1.img` is its disk.
+- `node1/` is where that disk is mounted until the lab is stopped, even while the machine has no power.
+- `logs/node1/` holds its logs. They are not on its disk, so they include the last lines before a power cut
+  and remain readable after the lab is stopped.
 """
 
+import contextlib
 import shlex
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
+from edgekube.lab import power
+from edgekube.lab.disk import Disk
 from edgekube.lab.state import LabState, StateFile, initial_state
 from edgekube.lab.topology import LabError, LabMachine, LabOptions, Role, lab_machines
+from edgekube.lib.filesystem import mounts
 from edgekube.machine import sandbox
 
 MAX_PARALLEL = 8
 """The maximum number of machines that are started or stopped in parallel."""
+DISKS = "disks"
+LOGS = "logs"
+BIND_MOUNT_MARKER = ".bind-mounted"
+"""The file that records that the lab has mounted its directory onto itself."""
 
 
 class Machines:
@@ -43,6 +58,20 @@ class Machines:
                 f"{shlex.quote(str(self.options.directory))}"
             )
 
+    def mount_disk(self, name: str) -> None:
+        """Mount a simulated machine's disk so that the host and all other machines can read it.
+
+        For example, nodes read their join token from the first server's disk. A disk is mounted again after
+        each power cut, and that mount reaches running machines only if the lab's directory is a shared mount.
+        """
+        directory = self.options.directory
+        with self.file.lock():
+            if not mounts.is_shared(directory):
+                if not mounts.is_mounted(directory.resolve()):
+                    (directory / BIND_MOUNT_MARKER).touch()
+                mounts.make_rshared(directory)
+        self.disk(name).mount()
+
     def start(
         self,
         name: str,
@@ -59,11 +88,15 @@ class Machines:
             descriptor: A file descriptor that the first program inherits, or -1 for none.
             host_children: Programs that run in the host's network namespace as long as the machine runs.
         """
+        self.mount_disk(name)
+        # Files that were put on the disk while the machine was off are as durable as on a prepared SD card.
+        self.disk(name).sync()
         machine = sandbox.Machine(
             name=name,
             hostname=name,
             run_dir=self.options.directory,
-            log_dir=self.options.directory / name / "logs",
+            log_dir=self.log_dir(name),
+            files_dir=self.folder(name) / "machine",
             children=children,
             online=self.options.online and self.spec(name).role in {Role.SERVER, Role.NODE},
             host_children=host_children,
@@ -73,14 +106,21 @@ class Machines:
             state.handle = handle
             state.plugged = False
 
-    def cut_power(self, name: str) -> None:
-        """Simulate a power cut by killing a simulated machine. Do nothing if it is not running."""
+    def cut_power(self, name: str, disconnect: Callable[[], None]) -> None:
+        """Cut the power of a simulated machine. Do nothing if it is not running.
+
+        Args:
+            name: The name of the machine.
+            disconnect: A function that disconnects the machine's network.
+        """
+        if self.running(name):
+            handle = self.handle(name)
+            processes = partial(power.namespace_processes, handle.pid)
+            power.cut_power(self.disk(name), processes, disconnect=disconnect)
+            sandbox.wait_for_exit(handle, power.EXIT_TIMEOUT_SECONDS)
         with self.file.edit(name) as state:
-            handle = state.handle
             state.handle = None
             state.plugged = False
-        if handle is not None:
-            sandbox.kill(handle)
 
     def kill_all(self) -> None:
         """Kill all simulated machines and remove their cgroups.
@@ -98,16 +138,30 @@ class Machines:
         for name in self.topology:
             sandbox.remove_cgroups(self.cgroup(name))
 
-    def delete_state(self, *, keep: bool) -> None:
-        """Delete the simulated cluster's state file.
+    def release_disks(self, *, keep: bool) -> None:
+        """Unmount all disks of the stopped machines, including disks that the topology does not list.
 
-        The directories of its machines are also deleted unless `keep` is True.
+        The disks and the logs are deleted unless `keep` is True.
         """
+        directory = self.options.directory
+        names = {*self.topology, *(image.stem for image in (directory / DISKS).glob("*"))}
+        with ThreadPoolExecutor(MAX_PARALLEL) as pool:
+            list(pool.map(Disk.unmount if keep else Disk.delete, map(self.disk, names)))
+        if (directory / BIND_MOUNT_MARKER).exists():
+            mounts.unmount_bind(directory.resolve())
+            (directory / BIND_MOUNT_MARKER).unlink()
+        if not keep:
+            for name in names:
+                shutil.rmtree(self.folder(name), ignore_errors=True)
+                shutil.rmtree(self.log_dir(name), ignore_errors=True)
+            for folder in (directory / DISKS, directory / LOGS):
+                with contextlib.suppress(OSError):
+                    folder.rmdir()
+
+    def delete_state(self) -> None:
+        """Delete the simulated cluster's state file."""
         for file in (self.file.path, *self.options.directory.glob(f".{self.file.path.name}.*")):
             file.unlink(missing_ok=True)
-        if not keep:
-            for name in self.topology:
-                shutil.rmtree(self.folder(name), ignore_errors=True)
 
     def state(self) -> LabState:
         """Return the simulated cluster's recorded state. Raise LabError if it is not running."""
@@ -153,6 +207,15 @@ class Machines:
     def folder(self, name: str) -> Path:
         """Return the directory that holds a simulated machine's files."""
         return self.options.directory / name
+
+    def log_dir(self, name: str) -> Path:
+        """Return the directory that holds the logs of a simulated machine's programs."""
+        return self.options.directory / LOGS / name
+
+    def disk(self, name: str) -> Disk:
+        """Return a simulated machine's disk, which may not exist yet."""
+        image = self.options.directory / DISKS / f"{name}.img"
+        return Disk(image=image, folder=self.folder(name), size_bytes=self.options.disk_bytes)
 
     def cgroup(self, name: str) -> str:
         """Return the parent cgroup of all pods on a simulated machine."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from edgekube.lab.topology import LabError, LabOptions
+from edgekube.lab.topology import DISK_BYTES, LabError, LabOptions
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.machine.sandbox import MachineRef
 
@@ -47,6 +47,7 @@ class LabState(msgspec.Struct):
     agent_flags: tuple[str, ...] = ()
     online: bool = False
     publish_address: str = ""
+    disk_bytes: int = DISK_BYTES
 
     def options(self, directory: Path) -> LabOptions:
         """Return the options with which the simulated cluster in `directory` was created."""
@@ -66,6 +67,7 @@ class LabState(msgspec.Struct):
             agent_flags=self.agent_flags,
             online=self.online,
             publish_address=self.publish_address,
+            disk_bytes=self.disk_bytes,
         )
 
 
@@ -87,6 +89,7 @@ def initial_state(options: LabOptions, names: list[str]) -> LabState:
         agent_flags=options.agent_flags,
         online=options.online,
         publish_address=options.publish_address,
+        disk_bytes=options.disk_bytes,
     )
 
 
@@ -111,7 +114,7 @@ class StateFile:
 
     def write(self, state: LabState) -> None:
         """Replace the contents of the simulated cluster's state file."""
-        with self._lock():
+        with self.lock():
             self._write(state)
 
     @contextlib.contextmanager
@@ -121,7 +124,7 @@ class StateFile:
         Raises:
             LabError: The simulated cluster or the machine does not exist.
         """
-        with self._lock():
+        with self.lock():
             state = self.read()
             if state is None:
                 raise LabError(
@@ -136,7 +139,8 @@ class StateFile:
             self._write(state)
 
     @contextlib.contextmanager
-    def _lock(self) -> Iterator[None]:
+    def lock(self) -> Iterator[None]:
+        """Exclude all other threads and processes that change this simulated cluster."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:

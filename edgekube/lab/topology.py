@@ -24,6 +24,7 @@ VIRTUAL_HOST = 9
 MAX_NODES = 100
 MAX_SERVERS = 5
 NODE_INTERFACE = "eth0"
+DISK_BYTES = 32 << 30
 
 
 class LabError(EdgekubeError):
@@ -79,6 +80,8 @@ class LabOptions:
     """Whether servers and nodes can reach everything that the host can reach."""
     publish_address: str = ""
     """The host's IP address on which the lab's ports are published. If it is empty, none are published."""
+    disk_bytes: int = DISK_BYTES
+    """The size of each machine's disk. Only the used part takes space on the host."""
 
 
 @dataclass(frozen=True, slots=True)

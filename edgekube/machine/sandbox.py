@@ -58,6 +58,8 @@ class Machine:
     """Whether the sandbox can open connections to everything that the host can reach."""
     host_children: Sequence[tuple[str, Sequence[str]]] = ()
     """Programs that are supervised like `children`, but run in the host's network namespace."""
+    files_dir: Path | None = None
+    """The directory for the sandbox's own /var/log and /var/lib/kubelet. None means `log_dir`/machine."""
 
 
 class MachineRef(msgspec.Struct, frozen=True):
@@ -110,6 +112,7 @@ def _launch(
         "online": machine.online,
         "addresses": machine.addresses,
         "log_dir": str(machine.log_dir),
+        "files_dir": str(machine.files_dir or machine.log_dir / "machine"),
         "children": [[name, list(command)] for name, command in machine.children],
         "descriptors": list(descriptors),
         "hostname": machine.hostname,
@@ -174,20 +177,13 @@ def stop(run_dir: Path, name: str, *, timeout: float = 30.0) -> None:
     if handle is not None:
         for number, seconds in ((signal.SIGTERM, timeout), (signal.SIGKILL, 10.0)):
             _signal(handle.pid, number)
-            if _wait_for_exit(handle, seconds):
+            if wait_for_exit(handle, seconds):
                 break
         else:
             raise SandboxError(
                 f"cannot stop the supervisor: process {handle.pid} did not exit after SIGTERM and SIGKILL"
             )
     _file(run_dir, name).unlink(missing_ok=True)
-
-
-def cut_power(run_dir: Path, name: str) -> None:
-    """Simulate a power cut by killing all processes of a simulated machine without warning."""
-    handle = find(run_dir, name)
-    if handle is not None:
-        kill(handle)
 
 
 def kill(handle: MachineRef) -> None:
@@ -199,7 +195,7 @@ def kill(handle: MachineRef) -> None:
     if not alive(handle):
         return
     _signal(handle.pid, signal.SIGKILL)
-    if not _wait_for_exit(handle, 10.0):
+    if not wait_for_exit(handle, 10.0):
         raise SandboxError(
             f"cannot kill the supervisor: process {handle.pid} did not exit within 10 s of SIGKILL"
         )
@@ -264,7 +260,8 @@ def _folders(tree: Path) -> Iterable[Path]:
 
 
 def _unshare() -> list[str]:
-    # With private propagation, mounts created in the sandbox are not visible on the host.
+    # With slave propagation, mounts created in the sandbox are not visible on the host. The sandbox still
+    # follows the host's shared mounts, such as the disks of a lab.
     return [
         "unshare",
         "--mount",
@@ -276,7 +273,7 @@ def _unshare() -> list[str]:
         "--kill-child=KILL",
         "--mount-proc",
         "--propagation",
-        "private",
+        "slave",
     ]
 
 
@@ -336,7 +333,7 @@ def first_child(launcher: subprocess.Popen[bytes]) -> int:
     )
 
 
-def _wait_for_exit(handle: MachineRef, seconds: float) -> bool:
+def wait_for_exit(handle: MachineRef, seconds: float) -> bool:
     """Wait up to `seconds` for a sandbox's supervisor process to exit. Return True if it did."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:

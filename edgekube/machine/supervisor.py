@@ -291,7 +291,7 @@ def main() -> None:
     """
     plan = json.loads(sys.argv[1])
     if plan["isolated"]:
-        mount_own_folders(Path(plan["log_dir"]) / "machine")
+        mount_own_folders(Path(plan["files_dir"]))
         prepare_namespaces()
         if plan["hostname"]:
             Path("/proc/sys/kernel/hostname").write_text(plan["hostname"])

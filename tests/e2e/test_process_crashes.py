@@ -15,7 +15,7 @@ from edgekube.api.edge.board_annotations import board_identity
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
-from edgekube.machine.up import UpError
+from edgekube.machine.up import UpError, up
 from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import WEB
 from tests.support.waiting import eventually
@@ -28,7 +28,7 @@ PARTS = ("edgekube.cli.main server", "edgekube.cli.main agent", "mosquitto -c")
 @pytest.fixture(scope="module")
 def crash_cluster(tmp_path_factory):
     """Run a dedicated cluster, because these tests kill its processes."""
-    with running_cluster(tmp_path_factory.mktemp("victim"), name="ek-victim") as running:
+    with running_cluster(tmp_path_factory.mktemp("victim"), name="ek-victim", has_own_disk=True) as running:
         yield running
 
 
@@ -147,11 +147,9 @@ def test_agent_renews_certificate_that_is_close_to_expiry(crash_cluster):
 
 
 def test_objects_and_pods_return_after_power_cut_of_whole_cluster(crash_cluster):
-    from edgekube.machine import sandbox, up  # noqa: PLC0415 - only this test needs it
-
     names = {item["metadata"]["name"] for item in crash_cluster.json("get", "configmaps")["items"]}
-    sandbox.cut_power(crash_cluster.options.run_dir, crash_cluster.options.name)
-    up.up(crash_cluster.options, print)
+    crash_cluster.cut_power()
+    up(crash_cluster.options, print)
     assert {item["metadata"]["name"] for item in crash_cluster.json("get", "configmaps")["items"]} >= names
     crash_cluster.kubectl(
         "wait", "--for=jsonpath={.status.readyReplicas}=3", "deployment/web", "--timeout=120s", timeout=130

@@ -28,8 +28,6 @@ def test_writes_and_controllers_keep_working_after_the_leader_server_fails(serve
     config_map = {"metadata": {"name": "before"}, "data": {"key": "value"}}
     acknowledged = servers.call(leader, f"{CORE}/configmaps", "POST", config_map)
 
-    # Disconnect the leader first, so that the other servers get no notice of the failure.
-    servers.lab.link(leader, "down")
     servers.lab.cut_power(leader)
 
     for name in (first, second):

@@ -5,6 +5,7 @@ and network faults.
 """
 
 import argparse
+import contextlib
 import os
 import time
 from collections.abc import Callable, Mapping
@@ -95,13 +96,13 @@ def add(parser: argparse.ArgumentParser) -> None:
     down.add_argument(
         "--keep",
         action="store_true",
-        help="keep the files of the test cluster's machines for the next `edgekube lab up`",
+        help="keep the disks and logs of the test cluster's machines for the next `edgekube lab up`",
     )
     _action(actions, "status", "show the test cluster's machines and how they are connected")
     _add_machine_action(
         actions,
         "power",
-        "turn a test machine's virtual power off or on",
+        "turn a test machine's virtual power off or on (off loses the data that it has not synced)",
         "state",
         choices=("off", "on"),
         help="the new power state",
@@ -329,6 +330,10 @@ def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
         f"stopping the test cluster {lab.options.name} in {directory}: {', '.join(lab.topology)}", flush=True
     )
     if not keep:
+        # The server's disk records the kubeconfig contexts. It is not mounted after `lab down --keep`.
+        if lab.disk(lab.servers[0]).image.exists():
+            with contextlib.suppress(LabError):
+                lab.mount_disks(lab.servers[:1])
         for context in user_kubeconfig.recorded(lab.server_paths):
             user_kubeconfig.remove(lab.server_paths, context)
     lab.down(keep=keep)

@@ -138,6 +138,12 @@ def unmount(folder: Path) -> None:
         _check(_libc().umount2(os.fsencode(folder), MNT_DETACH), folder)
 
 
+def unmount_bind(folder: Path) -> None:
+    """Like `unmount`, but also for a bind mount from the same file system, which takes longer to detect."""
+    if is_mounted(folder):
+        _check(_libc().umount2(os.fsencode(folder), MNT_DETACH), folder)
+
+
 def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 

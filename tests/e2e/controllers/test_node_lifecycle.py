@@ -22,7 +22,7 @@ def template(app, node=""):
       tolerations:
       - {{key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 3}}
       - {{key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 3}}
-      containers: [{{name: c, image: "{IMAGE}", command: [sh, -c, "hostname >> /data/who; exec sleep 3600"], volumeMounts: [{{name: data, mountPath: /data}}]}}]
+      containers: [{{name: c, image: "{IMAGE}", command: [sh, -c, "hostname | dd of=/data/who oflag=append conv=notrunc,fsync; exec sleep 3600"], volumeMounts: [{{name: data, mountPath: /data}}]}}]
 """  # noqa: E501
 
 

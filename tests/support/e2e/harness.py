@@ -20,7 +20,8 @@ import pytest
 from edgekube.client import kubeconfig
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.lab import Lab, LabOptions, demo
+from edgekube.lab import Lab, LabOptions, demo, power
+from edgekube.lab.disk import Disk
 from edgekube.machine import sandbox
 from edgekube.machine.up import Api, UpError, down, up
 from tests.support.ports import free_port
@@ -100,6 +101,8 @@ class Cluster(Tools):
     """A running single-machine cluster."""
 
     options: UpOptions
+    disk: Disk | None = None
+    """The disk that holds the data directory, or None if that directory is on the host's disk."""
 
     @property
     def paths(self) -> ServerPaths:
@@ -114,6 +117,14 @@ class Cluster(Tools):
         lines: list[str] = []
         demo.run(self.options, lines.append)
         return "\n".join(lines)
+
+    def cut_power(self) -> None:
+        """Cut the power of a cluster that has its own disk. All unsynced data is lost."""
+        handle = sandbox.find(self.options.run_dir, self.options.name)
+        assert handle is not None
+        assert self.disk is not None, "the cluster was started without has_own_disk=True"
+        power.cut_power(self.disk, lambda: power.namespace_processes(handle.pid))
+        assert sandbox.wait_for_exit(handle, power.EXIT_TIMEOUT_SECONDS)
 
     def inside(self, *command: str, timeout: float = 60) -> "subprocess.CompletedProcess[str]":
         """Run a command on the node, inside the namespaces of its sandbox."""
@@ -174,7 +185,7 @@ class LabCluster(Tools):
 
     @property
     def log_files(self) -> Sequence[Path]:
-        return sorted(self.lab.options.directory.glob("*/logs/*.log"))
+        return sorted(self.lab.options.directory.glob("logs/*/*.log"))
 
 
 @contextlib.contextmanager
@@ -216,8 +227,14 @@ def running_lab(directory: Path, *, name: str, programs: Any = (), **options: An
 
 
 @contextlib.contextmanager
-def running_cluster(directory: Path, *, name: str, **options: Any) -> Iterator[Cluster]:
-    """Run a single-machine cluster with the demo image, a unique name and a free port."""
+def running_cluster(
+    directory: Path, *, name: str, has_own_disk: bool = False, **options: Any
+) -> Iterator[Cluster]:
+    """Run a single-machine cluster with the demo image, a unique name and a free port.
+
+    `has_own_disk` puts the data directory on a disk image, which `Cluster.cut_power` requires.
+    """
+    disk = Disk(image=directory / "data.img", folder=directory / "data") if has_own_disk else None
     cluster = Cluster(
         UpOptions(
             data_dir=directory / "data",
@@ -226,12 +243,17 @@ def running_cluster(directory: Path, *, name: str, **options: Any) -> Iterator[C
             port=free_port(),
             node_name="edge1",
             **options,
-        )
+        ),
+        disk,
     )
     demo.place_image(cluster.options.data_dir / "agent" / "images")
     try:
+        if disk is not None:
+            disk.mount()
         with few_open_files():
             up(cluster.options, print)
         yield cluster
     finally:
         down(cluster.options, print)
+        if disk is not None:
+            disk.unmount()

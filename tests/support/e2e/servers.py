@@ -162,7 +162,7 @@ class ControlPlane:
         }
 
     def log(self, server_name):
-        file = self.lab.options.directory / server_name / "logs" / "server.log"
+        file = self.lab.log_dir(server_name) / "server.log"
         return file.read_text() if file.exists() else ""
 
     def start_pods(self):

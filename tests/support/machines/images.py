@@ -22,6 +22,7 @@ OFFERED = (
     *RUNTIME,
     "cloud-init",
     "curl",
+    "e2fsprogs",
     "etcd-server",
     "etcd-client",
     "git",

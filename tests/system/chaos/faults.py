@@ -152,11 +152,11 @@ def drain_and_uncordon(fleet, rng):
     board = rng.choice(fleet.boards)
     fleet.kubectl("drain", board.name, "--ignore-daemonsets", timeout=180)
     started_at = time.monotonic()
-    fleet.lab.cut_power(board.name)
+    fleet.cut_power(board)
     detection_seconds = seconds_until_not_ready(fleet, board, started_at)
     board.power_on()
     fleet.kubectl("uncordon", board.name)
-    return f"NotReady {detection_seconds} s after its connection ended"
+    return f"NotReady {detection_seconds} s after its power was cut"
 
 
 def no_fault(fleet, _rng):

@@ -3,9 +3,8 @@
 import itertools
 import json
 import os
-import shutil
 import time
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 from edgekube.lab import Lab, LabOptions, demo
 from edgekube.lib.filesystem.checked import read_checked
@@ -28,6 +27,7 @@ COLLECTIONS = {
 }
 PODMAN = ("podman", "--url", "unix:///run/edgekube-node/podman.sock")
 RECOVERY_TIMEOUT_SECONDS = 240
+DISK_BYTES = 300 << 20
 
 
 class NoRecovery(Exception):
@@ -80,7 +80,7 @@ class Fleet:
             )
 
     def cut_power(self, machine):
-        machine.cut_power()
+        self.lab.cut_power(machine.name)
         self._own_entries.append(Entry(time.monotonic(), "power cut", node=machine.name))
 
     def wait_for_entry(self, event, subject="", *, since=0.0):
@@ -164,23 +164,20 @@ def running_fleet(folder, *, boards):
     (ledger / "entries").touch()
     lab = Lab(
         LabOptions(
-            directory=folder / "lab", name=f"day-{os.getpid()}", port=free_port(), images=images, nodes=boards
+            directory=folder / "lab",
+            name=f"day-{os.getpid()}",
+            port=free_port(),
+            images=images,
+            nodes=boards,
+            disk_bytes=DISK_BYTES,
         )
     )
     with ExitStack() as stack:
-        machines = [
-            stack.enter_context(closing(Machine(lab, name, folder))) for name in ("server1", *lab.names)
-        ]
+        machines = [Machine(lab, name, folder) for name in ("server1", *lab.names)]
         stack.callback(lab.down)
         lab.start(())
         for machine in machines:
             machine.power_on()
-            stack.callback(
-                shutil.copytree,
-                machine.disk / "logs",
-                folder / "logs" / machine.name,
-                ignore=shutil.ignore_patterns("machine"),
-            )
             wait_for(lab.server_paths.kubeconfig.exists, "the server writes its kubeconfig")
         lab.wait_ready(lab.names)
         fleet = Fleet(lab, machines, ledger)

@@ -1,8 +1,5 @@
-"""Gives each lab machine its own disk and clock, so that a power cut loses unsynced data."""
+"""Gives each lab machine its own clock, finds its processes and fills its disk."""
 
-import errno
-import fcntl
-import os
 import struct
 import subprocess
 from contextlib import contextmanager, suppress
@@ -11,60 +8,28 @@ from pathlib import Path
 import psutil
 import pytest
 
-DISK_SIZE = "300M"
-EXT4_IOC_SHUTDOWN = 0x8004587D
-NO_LOG_FLUSH = 2
-
-
-def run(*command):
-    subprocess.run(command, check=True)
+from tests.support.disks import fill_disk
 
 
 class Machine:
-    """One machine of `lab`. Its disk image and clock offset are files in `folder`."""
+    """One machine of `lab`. Its clock offset is a file in `folder`."""
 
     def __init__(self, lab, name, folder):
         self.lab = lab
         self.name = name
-        self.disk = lab.options.directory / name
-        self.pod_logs = self.disk / "logs/machine/var-log/pods"
-        self._image, self._offset, self._library = (
-            folder / f"{name}.{end}" for end in ("img", "clock", "so")
-        )
+        self.disk = lab.disk(name).folder
+        self.pod_logs = self.disk / "machine/var-log/pods"
+        self._offset = folder / f"{name}.clock"
+        self._library = folder / f"{name}.so"
         self._offset.write_bytes(bytes(8))
-        self.disk.mkdir(parents=True)
-        self._image.touch()
-        run("cc", "-shared", "-fPIC", "-o", self._library, Path(__file__).with_name("wrong_clock.c"))
-        run("mkfs.ext4", "-q", "-m", "0", "-b", "4096", self._image, DISK_SIZE)
-        run("mount", "-o", "loop", self._image, self.disk)
-
-    def close(self):
-        run("umount", "--lazy", self.disk)
-        self._image.unlink()
+        source = Path(__file__).with_name("wrong_clock.c")
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", self._library, source], check=True)
 
     def power_on(self):
         with pytest.MonkeyPatch.context() as environment:
             environment.setenv("LD_PRELOAD", str(self._library))
             environment.setenv("CLOCK_OFFSET_FILE", str(self._offset))
             self.lab.power(self.name, "on")
-        self.lab.link(self.name, "up")
-
-    def cut_power(self):
-        """Stop all processes, the disk and the network at once. Peers do not even get a TCP reset."""
-        for process in self.processes():
-            with suppress(psutil.NoSuchProcess):
-                process.suspend()
-        folder = os.open(self.disk, os.O_RDONLY)
-        fcntl.ioctl(folder, EXT4_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
-        os.close(folder)
-        self.lab.link(self.name, "down")
-        self.lab.cut_power(self.name)
-        # Mount a copy, because the mount namespaces of the other machines keep the stopped file system in
-        # use.
-        copy = self._image.with_suffix(".copy")
-        run("cp", "--sparse=always", self._image, copy)
-        self.close()
-        run("mount", "-o", "loop", copy.rename(self._image), self.disk)
 
     def processes(self, substring=""):
         """Return the machine's processes whose command line contains `substring`."""
@@ -86,13 +51,6 @@ class Machine:
     @contextmanager
     def full_disk(self):
         filler = self.disk / "filler"
-        with filler.open("wb", buffering=0) as file:
-            for size in (1 << 20, 4096):
-                try:
-                    while True:
-                        os.posix_fallocate(file.fileno(), filler.stat().st_size, size)
-                except OSError as error:
-                    if error.errno != errno.ENOSPC:
-                        raise
+        fill_disk(filler)
         yield
         filler.unlink()

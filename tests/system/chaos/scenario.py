@@ -8,7 +8,7 @@ from tests.support.paths import REPO_ROOT
 
 
 def run_scenario(*arguments: str) -> int:
-    """Run the program in its own mount namespace, because it mounts a disk for each machine.
+    """Run the program in a child process.
 
     The environment variable SEED repeats an earlier run. FAULTS is a comma-separated list of words, and
     selects the faults whose names contain one of them.
@@ -19,7 +19,7 @@ def run_scenario(*arguments: str) -> int:
     Returns:
         The exit status, which is 0 if the cluster recovered from every fault and violated no invariant.
     """
-    command = ["unshare", "--mount", sys.executable, "-m", "tests.system.chaos", *arguments]
+    command = [sys.executable, "-m", "tests.system.chaos", *arguments]
     if seed := os.environ.get("SEED"):
         command += ["--seed", seed]
     if faults := os.environ.get("FAULTS"):

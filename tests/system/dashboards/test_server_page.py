@@ -77,7 +77,6 @@ def mqtt(cluster):
 async def test_dashboard_shows_when_a_node_went_offline_and_how_to_fix_it(cluster, browser, mqtt):
     async with visit(browser, dashboard_url(cluster)) as page:
         await expect(page.locator("h1")).to_have_text(HEALTHY_HEADLINE)
-        cluster.lab.link("node2", "down")  # Otherwise the host's kernel closes the connection.
         cluster.lab.power("node2", "off")
         cut_at = time.monotonic()
         await expect(page.locator("h1")).to_have_text("node2 is offline.")
@@ -90,7 +89,6 @@ async def test_dashboard_shows_when_a_node_went_offline_and_how_to_fix_it(cluste
             r"node2 +Offline .*Check its network", cluster.kubectl("get", "boards", "-o", "wide")
         )
         cluster.lab.power("node2", "on")
-        cluster.lab.link("node2", "up")
         await expect(page.locator("h1")).to_have_text(HEALTHY_HEADLINE)
         mqtt("node/node2/availability", "online")
         await navigate(page, "/history", "interruption")

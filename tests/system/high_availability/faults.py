@@ -5,12 +5,12 @@ Each fault is a context manager, and lasts until its `with` block ends.
 
 import contextlib
 import os
-import shutil
 import signal
-import subprocess
 from functools import partial
 
-DISK_SIZE_OPTION = "size=600m"
+from tests.support.disks import fill_disk
+
+DISK_BYTES = 600 << 20
 
 
 @contextlib.contextmanager
@@ -21,12 +21,9 @@ def send_signal(program, signal_number, control_plane, name):
 
 @contextlib.contextmanager
 def power_cut(control_plane, name):
-    # Disconnect the network first. Otherwise the host's kernel closes the machine's connections, which does
-    # not happen in a real power cut.
-    with partitioned(control_plane, name):
-        control_plane.lab.power(name, "off")
-        yield
-        control_plane.lab.power(name, "on")
+    control_plane.lab.power(name, "off")
+    yield
+    control_plane.lab.power(name, "on")
 
 
 @contextlib.contextmanager
@@ -67,28 +64,14 @@ def slowed(control_plane, name):
 def disk_full(control_plane, name):
     """Fill the disk and restart etcd, which would otherwise keep using its preallocated space."""
     root = control_plane.lab.paths_of(name).root
-    subprocess.run(
-        ["mount", "-o", f"remount,size={shutil.disk_usage(root).used + (1 << 20)}", root], check=True
-    )
+    fill_disk(root / "filler")
     os.kill(control_plane.processes(name)["etcd"], signal.SIGKILL)
     for spare in root.glob("etcd/member/wal/*.tmp"):
         spare.rename(root / f"filler-{spare.name}")
-    with contextlib.suppress(OSError):
-        (root / "filler").write_bytes(bytes(2 << 20))
+    fill_disk(root / "filler")
     yield
     for filler in root.glob("filler*"):
         filler.unlink()
-    subprocess.run(["mount", "-o", f"remount,{DISK_SIZE_OPTION}", root], check=True)
-
-
-@contextlib.contextmanager
-def small_disk(folder):
-    folder.mkdir(parents=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", DISK_SIZE_OPTION, "disk", folder], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", folder], check=True)
 
 
 FAULTS = {

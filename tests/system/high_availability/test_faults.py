@@ -9,7 +9,6 @@ the node whose pod log is being followed, and so on. These environment variables
 - WRITE_PAUSE=1.5 (seconds) slows down the five writers. Use it if the lab has less than one CPU core.
 """
 
-import contextlib
 import os
 import random
 import statistics
@@ -20,7 +19,7 @@ import pytest
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.servers import ControlPlane
 from tests.support.waiting import eventually
-from tests.system.high_availability.faults import FAULTS, small_disk
+from tests.system.high_availability.faults import DISK_BYTES, FAULTS
 from tests.system.high_availability.history import MAX_GAP_SECONDS, longest_gap, violations
 from tests.system.high_availability.workload import Workload
 
@@ -29,12 +28,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(0)]
 
 @pytest.fixture
 def control_plane(tmp_path):
-    with contextlib.ExitStack() as stack:
-        for name in ("server1", "server2", "server3"):
-            stack.enter_context(small_disk(tmp_path / name / "server"))
-        control_plane = ControlPlane(
-            stack.enter_context(running_lab(tmp_path, name="faults", servers=3, nodes=2))
-        )
+    with running_lab(tmp_path, name="faults", servers=3, nodes=2, disk_bytes=DISK_BYTES) as cluster:
+        control_plane = ControlPlane(cluster)
         control_plane.wait_healthy()
         control_plane.start_pods()
         yield control_plane

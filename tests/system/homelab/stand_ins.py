@@ -16,7 +16,7 @@ from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 
 START_SCRIPT = r"""set -e
 echo "started $APP"
-[ -s $DATA/id ] || cat /proc/sys/kernel/random/uuid > $DATA/id
+[ -s $DATA/id ] || dd if=/proc/sys/kernel/random/uuid of=$DATA/id conv=fsync
 for port in $PLAIN; do nc -ll -p $port -e sh /answer & done
 if [ "$TLS" ]; then
     cd $DATA; openssl s_server -quiet -WWW -accept $TLS -cert /tls.pem &

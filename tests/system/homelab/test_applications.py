@@ -54,7 +54,7 @@ def cluster(tmp_path_factory):
     write_image(images, "cr.fluentbit.io/fluent/fluent-bit:3.2", LOG_COLLECTOR_SCRIPT)
     write_image(images, "mainframe:1", "true", architecture="s390x")
     with running_cluster(
-        folder, name="home", agent_flags=("--allowed-unsafe-sysctls=net.ipv4.ip_forward",)
+        folder, name="home", has_own_disk=True, agent_flags=("--allowed-unsafe-sysctls=net.ipv4.ip_forward",)
     ) as cluster:
         yield cluster
 
@@ -76,7 +76,7 @@ def fetch_app_id(cluster, app):
 
 
 def cut_power(cluster):
-    sandbox.cut_power(cluster.options.run_dir, cluster.options.name)
+    cluster.cut_power()
     up(cluster.options, print)
 
 
@@ -131,7 +131,7 @@ def test_exec_in_stopped_container_reports_that_it_is_not_running(cluster, monke
 
 
 def test_applications_keep_their_data_and_devices_and_volumes_after_power_cut(cluster):
-    cluster.inside("sh", "-c", "mkdir /var/log/nas; echo film > /var/log/nas/a")
+    cluster.inside("sh", "-c", "mkdir /var/log/nas; echo film > /var/log/nas/a; sync /var/log/nas/a")
     parts = (
         (
             "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: nas}, spec: {attachRequired: "

@@ -251,6 +251,10 @@ def test_uninstall_removes_real_and_simulated_clusters_on_machine_without_system
         machine.run("apt-get install -y make && mv /run/systemd/system /run/systemd/hidden")
         output = machine.run_in_terminal(f"mv {CLONE} 'a clone' && make -C 'a clone' up")
         assert "starting server and agent in a sandbox" in output
+        # The lab's disks need loop devices, which systemd-nspawn does not create.
+        machine.run(
+            "mknod /dev/loop-control c 10 237; for n in $(seq 0 255); do mknod /dev/loop$n b 7 $n; done"
+        )
         lab = "sudo edgekube lab up --nodes 1 --online --publish-address 127.0.0.2"
         app = (
             "kubectl create deployment web --image=nginx && "

@@ -31,7 +31,7 @@ class Site(LabCluster):
         return AgentPaths(self.folder(machine) / "agent")
 
     def log(self, machine, program="agent"):
-        return (self.folder(machine) / "logs" / f"{program}.log").read_text()
+        return (self.lab.log_dir(machine) / f"{program}.log").read_text()
 
     def boot(self, machine, **programs):
         self.lab.cut_power(machine)
@@ -39,6 +39,7 @@ class Site(LabCluster):
         self.lab.plug(machine)
 
     def boot_agent(self, machine, *flags, serial="0", prelude=WITH_SERIAL):
+        self.lab.mount_disks([machine])
         self.lab._copy_images(self.card(machine).root / "images")
         machine_flags = (
             "--data-dir",

@@ -66,7 +66,8 @@ def site(lab):
     print(site.logs())
     for machine in SPARE:
         lab.cut_power(machine)
-        shutil.rmtree(site.folder(machine), ignore_errors=True)
+        lab.disk(machine).delete()
+        shutil.rmtree(lab.log_dir(machine), ignore_errors=True)
     site.kubectl("delete", "--raw", "/apis/certificates.k8s.io/v1/certificatesigningrequests")
     site.kubectl("delete", "nodes", "-l", "kubernetes.io/hostname!=node1")
 

@@ -137,6 +137,63 @@ def test_large_transfer_completes_over_a_simulated_network_with_latency(lab):
         assert server.stdout.read().strip() == "5000000"
 
 
+def loop_devices(directory):
+    """Return the lines of losetup(8) for the images below a directory, including deleted images."""
+    return [
+        line
+        for line in subprocess.check_output(["losetup"], text=True).splitlines()
+        if str(directory) in line
+    ]
+
+
+def test_power_cut_loses_only_unsynced_data_and_other_machines_see_the_remaining_files(lab):
+    folder = lab.disk("client2").folder
+    script = f"cd {folder}; echo a > unsynced; echo b > synced; sync synced; echo written; exec sleep 1000"
+    with subprocess.Popen(lab.command("client2", ["sh", "-ec", script]), stdout=subprocess.PIPE) as command:
+        assert command.stdout.readline() == b"written\n"
+        (lab.log_dir("client2") / "last.log").write_text("the last line")
+        lab.cut_power("client2")
+    assert lab.run("client1", ["cat", f"{folder}/unsynced", f"{folder}/synced"]).stdout == "b\n"
+    assert (lab.log_dir("client2") / "last.log").read_text() == "the last line"
+    assert len(loop_devices(lab.disk("client2").image)) == 1
+
+
+@pytest.mark.parametrize(("fault", "expected"), [("kill", "closed"), ("power cut", "open")])
+def test_peer_notices_a_killed_program_but_not_a_power_cut(lab, fault, expected):
+    serve = "import socket; s = socket.create_server(('', 9)); print(flush=True); c = s.accept(); input()"
+    connect = (
+        f"import select, socket; s = socket.create_connection(({lab.address('client2')!r}, 9)); "
+        "print(flush=True); input(); print('closed' if select.select([s], [], [], 0.2)[0] else 'open')"
+    )
+
+    def start(machine, code):
+        line = lab.command(machine, [sys.executable, "-I", "-S", "-c", code])
+        return subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    with start("client2", serve) as server:
+        server.stdout.readline()
+        with start("client1", connect) as client:
+            client.stdout.readline()
+            if fault == "kill":
+                sandbox.kill(lab.machine("client2").handle)
+            else:
+                lab.cut_power("client2")
+            assert client.communicate("\n")[0].strip() == expected
+
+
+def test_stopping_a_simulated_cluster_releases_its_disks_and_keeps_its_data_and_logs(lab):
+    directory = lab.options.directory
+    file = lab.disk("client1").folder / "unsynced"
+    file.write_text("kept")
+    assert loop_devices(directory)
+    lab.down(keep=True)
+    eventually(lambda: not loop_devices(directory), "the loop devices are released")
+    assert str(directory) not in Path("/proc/self/mountinfo").read_text()
+    assert (lab.log_dir("client1") / "supervisor.log").exists()
+    lab.start(["client1"])
+    assert file.read_text() == "kept"
+
+
 def test_running_simulated_cluster_can_be_found_and_controlled_by_its_directory(lab):
     other = Lab.find(lab.options.directory)
     assert other.options == lab.options
@@ -170,6 +227,8 @@ def test_removing_a_simulated_cluster_cleans_up_even_if_its_state_file_is_missin
     assert supervisors(lab.options.directory)
     Lab.from_leftovers(lab.options.directory, lab.options.name).down(keep=False)
     assert supervisors(lab.options.directory) == []
+    eventually(lambda: not loop_devices(lab.options.directory), "the loop devices are released")
+    assert str(lab.options.directory) not in Path("/proc/self/mountinfo").read_text()
     assert not lab.options.directory.exists() or not any(lab.options.directory.iterdir())
 
 

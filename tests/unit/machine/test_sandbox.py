@@ -24,8 +24,13 @@ def machine(tmp_path):
         addresses=("10.50.7.2/24",),
     )
     yield box
-    sandbox.cut_power(box.run_dir, box.name)
+    kill(box.run_dir, box.name)
     sandbox.stop(box.run_dir, box.name)
+
+
+def kill(run_dir, name):
+    if handle := sandbox.find(run_dir, name):
+        sandbox.kill(handle)
 
 
 def pid_namespaces():
@@ -69,7 +74,7 @@ def test_simulated_machine_restarts_a_killed_child_process(machine, tmp_path):
     eventually(lambda: len(started.read_text().split()) == 2, seconds=20, interval=0.02)
 
 
-@pytest.mark.parametrize("end", [sandbox.stop, sandbox.cut_power])
+@pytest.mark.parametrize("end", [sandbox.stop, kill])
 def test_stopping_a_simulated_machine_terminates_all_its_processes(machine, end):
     handle = sandbox.start(machine)
     eventually((machine.log_dir / "counter.log").exists, seconds=20, interval=0.02)
