@@ -37,6 +37,11 @@ def read_credential(path: Path) -> bytes | None:
         return None
 
 
+def _pending_key_file(paths: AgentPaths, serial: str) -> Path:
+    """Return the file that holds a board's new key until the cluster has accepted it."""
+    return paths.key.with_name(f"applicant-{hashlib.sha256(serial.encode()).hexdigest()[:16]}.key")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Applicant:
     """The identity of a node that requests to join a cluster.
@@ -81,7 +86,7 @@ class Applicant:
         if key is None:
             # Create a separate key for each board that this SD card, or a copy of it, is used in. The old key
             # is kept until the new one is approved, so that the card still works in its original board.
-            key_file = key_file.with_name(f"applicant-{hashlib.sha256(serial.encode()).hexdigest()[:16]}.key")
+            key_file = _pending_key_file(paths, serial)
             key = read_credential(key_file)
         if key is None:
             key = pki.new_key()
@@ -129,10 +134,11 @@ class Applicant:
             remove_mirrored(paths.membership)
         write_checked_mirror(paths.api_authority, authority, mode=0o644)
         write_checked_mirror(paths.broker_authority, answer.broker_authority.encode(), mode=0o644)
-        if self.key_file != paths.key:
-            write_checked_mirror(paths.key, self.key)
+        # These steps also complete an earlier attempt that a power cut ended while it saved the key.
+        write_checked_mirror(paths.key, self.key)
+        if self.key_file != paths.key or not paths.key_serial.exists():
             write_checked_mirror(paths.key_serial, self.serial.encode())
-            self.key_file.unlink()
+        _pending_key_file(paths, self.serial).unlink(missing_ok=True)
         if answer.certificates:
             save_certificates(answer.certificates.encode(), paths)
         membership.save(paths.membership, joined)
