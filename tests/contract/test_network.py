@@ -419,7 +419,7 @@ class TestLinuxPodNetwork:
         finally:
             await network.clear()
 
-    async def test_pod_gets_the_same_address_after_a_power_cut(self, namespace, tmp_path):
+    async def test_pod_gets_the_same_address_after_losing_its_network_namespace(self, namespace, tmp_path):
         network = linux(namespace, tmp_path)
         await network.prepare()
         kept, *lost = [

@@ -154,9 +154,9 @@ class Board:
         await end(self.tasks)
 
     async def reboot(self):
-        """Simulate a power cut and boot again.
+        """Kill the agent and the containers, and boot again. Unlike a power cut, this keeps unsynced data.
 
-        Anything that the agent writes to its backlog file while it is being canceled is discarded.
+        Only what the agent writes to its backlog file while it is being canceled is discarded.
         """
         file = self.folder / "backlog"
         before = file.read_bytes() if file.exists() else None

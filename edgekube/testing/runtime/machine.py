@@ -228,7 +228,7 @@ class FakeMachine:
             process.finish(code)
 
     def power_off(self) -> None:
-        """Terminate every container process, as a power cut would."""
+        """Terminate every container process, as a reboot would. Unlike a power cut, this loses no data."""
         for container in self.containers.values():
             if container.process is not None and not container.process.ended.done():
                 container.process.finish(137)

@@ -122,6 +122,8 @@ class Emulator:
             boot.cmdline.replace("cgroup_disable=memory", "") if boot.has_memory_cgroup else boot.cmdline
         )
         args = [*QEMU, "-kernel", boot.kernel, "-initrd", boot.initramfs, "-append", cmdline]
+        # The cache mode does not change what a power cut loses. QEMU passes each write to the host's kernel,
+        # which keeps running, and the guest's own page cache ends with QEMU.
         for file in (self.disk, self.card):
             args += ["-drive", f"file={file},format=raw,if=virtio,cache=unsafe"]
         args += ["-serial", f"file:{self.lan.directory}/console-{len(self.boots)}.log"]

@@ -32,18 +32,30 @@ def enter(name: str) -> None:
         (directory / "cgroup.procs").write_text("0")
 
 
+def processes(name: str) -> set[int]:
+    """Return the PIDs of all processes in the cgroups."""
+    pids = set()
+    for path in _subtrees(name):
+        with contextlib.suppress(OSError):
+            pids.update(map(int, Path(path, "cgroup.procs").read_text().split()))
+    # Processes in other PID namespaces are listed as 0.
+    return pids - {0}
+
+
 def remove(name: str) -> None:
     """Kill every process in the cgroups and remove them."""
     deadline = time.monotonic() + 60
-    while left := [path for top in directories(name) for path, _, _ in os.walk(top, topdown=False)]:
+    while left := _subtrees(name):
         assert time.monotonic() < deadline, f"{left[0]} cannot be removed"
-        pids = set()
-        for path in left:
-            with contextlib.suppress(OSError):
-                pids.update(map(int, Path(path, "cgroup.procs").read_text().split()))
-                os.rmdir(path)
-        # Processes in other PID namespaces are listed as 0.
-        for pid in sorted(pids - {0}):
+        for pid in sorted(processes(name)):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+        for path in left:
+            with contextlib.suppress(OSError):
+                os.rmdir(path)
         time.sleep(0.02)
+
+
+def _subtrees(name: str) -> list[str]:
+    """Return the directories of the cgroups and their descendants, children first."""
+    return [path for top in directories(name) for path, _, _ in os.walk(top, topdown=False)]

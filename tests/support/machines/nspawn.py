@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
+from edgekube.lab import power
+from edgekube.lab.disk import Disk
 from tests.support.machines import cgroups
 from tests.support.machines.images import CACHE, Image, output_of, remove, run
 from tests.support.paths import REPO_ROOT
@@ -144,7 +146,8 @@ class Lan:
         """
         machine = Machine(self, name)
         machine.directory.mkdir(parents=True)
-        run("cp", "-a", "--reflink=auto", image.root(), machine.path("/"))
+        machine.disk.mount()
+        run("cp", "--archive", "--no-target-directory", image.root(), machine.path("/"))
         machine.put(self.directory / "key.pub", "/etc/ssh/authorized_keys")
         machine.path("/etc/hostname").write_text(f"{name}\n")
         machine.path("/etc/hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")
@@ -209,9 +212,14 @@ class Machine:
         """The file that the machine sees as /proc/cmdline, if it was created with one."""
         return self.directory / "cmdline"
 
+    @property
+    def disk(self) -> Disk:
+        """The root file system, which is mounted on the host until the machine is destroyed."""
+        return Disk(image=self.directory / "root.img", folder=self.directory / "root")
+
     def path(self, name: str) -> Path:
         """Return the host path of a file on the machine's disk."""
-        return self.directory / "root" / name.lstrip("/")
+        return self.disk.folder / name.lstrip("/")
 
     def put(self, file: Path, name: str) -> None:
         self.path(name).parent.mkdir(parents=True, exist_ok=True)
@@ -303,6 +311,8 @@ class Machine:
     def power_on(self) -> None:
         if self.is_on():
             return
+        self.disk.mount()
+        self.disk.sync()
         (self.directory / "powered").touch()
         command = [
             "setsid",
@@ -323,14 +333,11 @@ class Machine:
             subprocess.run(command, cwd=REPO_ROOT, stdin=lock, stdout=log, stderr=log, check=True)
 
     def power_off(self) -> None:
-        """Cut the power. Unlike on a real board, writes that were not synced are not lost."""
+        """Cut the power. Unsynced writes to the root file system are lost, but not those to `binds`."""
         (self.directory / "powered").unlink(missing_ok=True)
-        # Disconnect the network first, because a board that loses power does not close its connections.
-        self._unplug()
-        while self.is_on():
-            cgroups.remove(self.namespace)
-            time.sleep(0.05)
-        self._release()
+        if self.is_on():
+            power.cut_power(self.disk, lambda: cgroups.processes(self.namespace), disconnect=self._unplug)
+        self._kill()
 
     def reboot(self) -> None:
         before = self.run(f"cat {BOOT_ID}").strip()
@@ -338,7 +345,11 @@ class Machine:
         self.wait_until(f"! grep -q {before} {BOOT_ID}", seconds=300)
 
     def destroy(self) -> None:
-        self.power_off()
+        (self.directory / "powered").unlink(missing_ok=True)
+        # Shutting the disk down first saves the time that the kernel would need to write it.
+        self.disk.shut_down()
+        self._kill()
+        self.disk.delete()
         remove(self.directory)
 
     def supervise(self) -> None:
@@ -361,6 +372,12 @@ class Machine:
                 command, stdin=subprocess.DEVNULL, preexec_fn=lambda: cgroups.enter(self.namespace)
             )
             self._release()
+
+    def _kill(self) -> None:
+        while self.is_on():
+            cgroups.remove(self.namespace)
+            time.sleep(0.05)
+        self._release()
 
     def _plug(self) -> None:
         host = self.settings["host"]

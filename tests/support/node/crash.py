@@ -28,7 +28,7 @@ WRITES = ("write_bytes", "write_text", "touch")
 STEP = 0.2
 
 
-class PowerCut(BaseException):
+class AgentCrash(BaseException):
     """Simulates the death of the agent. It is a BaseException so that the agent cannot catch it."""
 
 
@@ -117,7 +117,7 @@ class CrashInjector:
     def crash_during_file_change(self):
         """Crash between two file changes, and leave any unfinished work as it is."""
         self.crashed = True
-        raise PowerCut
+        raise AgentCrash
 
 
 class Proxy:
@@ -173,10 +173,10 @@ class CrashingNode:
         task = self.harness.task
         if task is None or not task.done():
             return
-        with contextlib.suppress(asyncio.CancelledError, PowerCut):
+        with contextlib.suppress(asyncio.CancelledError, AgentCrash):
             try:
                 task.result()
             except BaseExceptionGroup as group:
-                if group.split(PowerCut)[1] is not None:
+                if group.split(AgentCrash)[1] is not None:
                     raise
         self.harness.start()

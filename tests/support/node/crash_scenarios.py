@@ -8,7 +8,7 @@ import msgspec
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from tests.support.node.crash import CrashingNode, PowerCut
+from tests.support.node.crash import AgentCrash, CrashingNode
 from tests.support.node.kubelet_harness import KubeletHarness, make_pod
 
 PLAIN = {"containers": [{"name": "one"}, {"name": "two"}]}
@@ -90,7 +90,7 @@ async def run_with_crash(scenario, folder, injector, calls, *, tmpfs=False):
         await delete_and_check_cleanup(node)
         assert len(injector.starts) == len(set(injector.starts)), "a container was started twice"
     finally:
-        with contextlib.suppress(PowerCut, BaseExceptionGroup):
+        with contextlib.suppress(AgentCrash, BaseExceptionGroup):
             await harness.stop()
         harness.machine.power_off()
         await asyncio.sleep(0.1)

@@ -73,6 +73,9 @@ def assert_joined(laptop, machine, name):
 def test_node_with_pi_os_13_joins_through_cloud_init_despite_power_cut_during_install(laptop, prepared):
     _, machine = prepared("pi-os-13-imager", Image("trixie", installed=("cloud-init",)), host=13)
     machine.path("/etc/cloud/cloud.cfg.d/99-board.cfg").write_text(CLOUD_INIT)
+    # Test machines normally save time with dpkg's force-unsafe-io, which a real board does not use.
+    for file in machine.path("/etc/dpkg/dpkg.cfg.d").iterdir():
+        file.write_text(file.read_text().replace("force-unsafe-io\n", ""))
     machine.start()
     machine.wait_until(f"test -e {LOG} || test -e /usr/bin/crun -a -e /root/hunter2", seconds=600)
     machine.power_off()

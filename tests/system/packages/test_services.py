@@ -221,7 +221,9 @@ class TestInstalled:
             "NotifyAccess=all\nExecStart=/bin/sh /root/router\n[Install]\nWantedBy=multi-user.target\n"
         )
         machine.path("/etc/systemd/system/router.service").write_text(unit)
-        machine.run("systemctl enable router")
+        machine.run(
+            "systemctl enable router && cd /etc/systemd/system && sync /root/router router.service *.wants"
+        )
         machine.power_off()
         # The network, and therefore ssh, only comes up after the Service has responded.
         timed("from power on to the Service's first response, without a network", machine.start)

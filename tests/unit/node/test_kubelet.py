@@ -712,7 +712,7 @@ async def test_offline_node_restarts_pods_with_saved_service_account_tokens_and_
     assert (harness.folder / "pods/default_web_uid-web/.volumes/v/token").read_text().startswith("token-")
 
 
-async def test_init_containers_run_again_after_power_cut(harness, pod_factory):
+async def test_init_containers_run_again_after_reboot(harness, pod_factory):
     inits = [{"name": "first", "image": "fake/exit:0"}, {"name": "side", "restartPolicy": "Always"}]
     harness.start()
     await run_pod(harness, pod_factory({"initContainers": inits, "containers": [{"name": "main"}]}))

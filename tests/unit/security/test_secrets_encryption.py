@@ -58,7 +58,7 @@ async def test_disk_has_no_plaintext_secrets_and_no_old_key_after_encryption_key
     await encryption.store.close()
 
 
-async def test_encryption_key_rotation_interrupted_by_a_power_cut_is_completed(paths):
+async def test_encryption_key_rotation_interrupted_by_a_crash_is_completed(paths):
     encryption = open_encryption(paths)
     await encryption.store.put(SECRET, b"value", expected=0)
     await encryption.store.close()

@@ -16,8 +16,8 @@ UIDS = st.sampled_from([f"uid-{number}" for number in range(8)])
 STEPS = st.lists(st.tuples(st.sampled_from(["allocate", "release", "restart", "crash"]), UIDS), max_size=30)
 
 
-class PowerCut(Exception):
-    """Simulates a power cut."""
+class AgentCrash(Exception):
+    """Simulates the death of the agent. Its unsynced writes are kept."""
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,7 @@ def test_pod_address_is_never_allocated_twice(folder, steps, written):
     def cut(*arguments):
         if written:
             real(*arguments)
-        raise PowerCut
+        raise AgentCrash
 
     for step, uid in steps:
         if step == "release":
@@ -57,7 +57,7 @@ def test_pod_address_is_never_allocated_twice(folder, steps, written):
             except AddressesExhausted:
                 assert len(store.all()) == 5
                 continue
-            except PowerCut:
+            except AgentCrash:
                 # The caller never received the address. After the restart it is either allocated or free.
                 patch.undo()
                 store = open_allocator(path)

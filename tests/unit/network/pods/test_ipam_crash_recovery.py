@@ -1,4 +1,4 @@
-"""Tests that no two pod interfaces share an address after an agent crash or a power cut.
+"""Tests that no two pod interfaces share an address after an agent crash, a reboot or file damage.
 
 The first test runs the allocator against a dictionary that stands in for the kernel, with events in any
 order. The second uses the real pod network and crashes at each step of attaching and detaching a pod.
@@ -30,7 +30,7 @@ EVENTS = st.lists(
     st.one_of(
         st.tuples(st.just("attach"), UIDS, st.integers(0, 6)),
         st.tuples(st.just("detach"), UIDS, st.integers(0, 6)),
-        st.tuples(st.sampled_from(["restart", "power", "damage"]), st.just(""), st.just(9)),
+        st.tuples(st.sampled_from(["restart", "reboot", "damage"]), st.just(""), st.just(9)),
     ),
     max_size=25,
 )
@@ -117,7 +117,7 @@ def test_no_two_pod_interfaces_share_an_address_after_crashes(folder, events):
                 elif event == "detach":
                     agent.detach(uid)
                 else:
-                    if event == "power":
+                    if event == "reboot":
                         agent.kernel = {}
                         agent.confirmed = {}
                     if event == "damage":

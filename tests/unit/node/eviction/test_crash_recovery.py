@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from edgekube.runtime.base import ContainerPhase
-from tests.support.node.crash import CHANGES, CrashingNode, CrashInjector, PowerCut
+from tests.support.node.crash import CHANGES, AgentCrash, CrashingNode, CrashInjector
 from tests.support.node.crash_scenarios import PLAIN, leftover_files, run_until_stable, run_with_crash
 from tests.support.node.kubelet_harness import USAGE, KubeletHarness
 from tests.support.node.static_pods import write
@@ -65,7 +65,7 @@ async def test_static_pod_lifecycle_completes_after_agent_crash_at_every_step(tm
         try:
             await static(run)
         finally:
-            with contextlib.suppress(PowerCut, BaseExceptionGroup):
+            with contextlib.suppress(AgentCrash, BaseExceptionGroup):
                 await harness.stop()
             harness.machine.power_off()
         if not injector.crashed:

@@ -175,7 +175,7 @@ def test_replaced_or_deleted_secrets_are_overwritten_on_disk(folder):
 
 
 @pytest.mark.parametrize("step", ["hardlink_to", "replace", "unlink"])
-def test_power_cut_during_secret_update_leaves_exactly_one_version(folder, monkeypatch, step):
+def test_crash_during_secret_update_leaves_exactly_one_version(folder, monkeypatch, step):
     DesiredStateFile(folder).append(Record((secret(b"old-value"),), complete=True))
     with monkeypatch.context() as patch:
 

@@ -91,7 +91,7 @@ async def test_offline_node_updates_service_endpoints_from_local_pod_readiness(c
     await until(lambda: readiness() == [True])
 
 
-async def test_reconnected_node_sends_buffered_events_and_metrics_and_reports_records_lost_in_a_power_cut(
+async def test_reconnected_node_sends_buffered_events_and_metrics_and_reports_records_lost_in_a_crash(
     cluster,
 ):
     barn = await cluster.add_board("barn")
@@ -109,7 +109,7 @@ async def test_reconnected_node_sends_buffered_events_and_metrics_and_reports_re
     assert [len(await cluster.events(reason)) for reason in ("Frost", "RecordsLost")] == [1, 1]
 
 
-async def test_node_over_its_daily_data_limit_still_reports_that_events_were_lost_in_a_power_cut(cluster):
+async def test_node_over_its_daily_data_limit_still_reports_that_events_were_lost_in_a_crash(cluster):
     barn = await cluster.add_board("barn")
     await barn.annotate({DATA_BUDGET: "1M"})
     barn.hardware.set_stats(link_bytes={"wwan0": 1_200_000}, uplinks=("wwan0",))

@@ -180,7 +180,7 @@ async def test_pod_resize_is_retried_after_a_container_runtime_error(harness, si
     await harness.until(lambda: reported_resources(harness) == LARGE, seconds=60)
 
 
-async def test_applied_pod_resize_survives_a_power_cut(harness, sized):
+async def test_applied_pod_resize_survives_a_reboot(harness, sized):
     await running(harness, sized())
     harness.put(sized(LARGE, 2))
     await harness.until(lambda: reported_resources(harness) == LARGE)

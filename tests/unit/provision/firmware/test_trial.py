@@ -1,4 +1,4 @@
-"""Tests that `edgekube board try` leaves a working system after any failure or power cut."""
+"""Tests that `edgekube board try` leaves a working system after any failure or reset."""
 
 import itertools
 import shutil
@@ -35,10 +35,11 @@ class Board:
     def stage(self, kernel):
         self.call(write_files(self.root / "new", {"kernel8.img": kernel}))
 
-    def power_on(self, cut_at=None):
+    def power_on(self, reset_at=None):
         """Boot until no further reboot is requested, and return the text of the running kernel.
 
-        The power is cut once, before step number `cut_at`. None means that it is never cut.
+        The board is reset once, before step number `reset_at`, or never if that is None. All writes are kept.
+        The suite `emulated_board` tests power cuts that lose data.
         """
         tryboot = False
         for _ in range(8):
@@ -52,7 +53,7 @@ class Board:
             write_files(self.root, {"proc/cmdline": loaded.cmdline})
             for step in trial_gate.plan_resume(SystemFiles(self.root), self.boot, health=self.health):
                 self.steps += 1
-                if self.steps == cut_at:
+                if self.steps == reset_at:
                     break
                 if isinstance(step, RunCommand):
                     tryboot = step.argv[-1].endswith("=0 tryboot")
@@ -71,21 +72,21 @@ class Board:
     [("good", "good", 0), ("panics", OLD_KERNEL, 1), ("dead agent", OLD_KERNEL, 1)],
     ids=["good", "panics", "dead"],
 )
-def test_board_that_tries_a_new_kernel_boots_a_working_kernel_after_a_power_cut_at_any_step(
+def test_board_that_tries_a_new_kernel_boots_a_working_kernel_after_a_reset_at_any_step(
     tmp_path, kernel, ends_on, code
 ):
     staged = Board(tmp_path / "staged")
     staged.stage(kernel)
     assert staged.call("--status") == 3
-    for cut_at in itertools.count(1):
-        board = Board(shutil.copytree(staged.root, tmp_path / str(cut_at)))
-        assert board.power_on(cut_at) == ends_on
+    for reset_at in itertools.count(1):
+        board = Board(shutil.copytree(staged.root, tmp_path / str(reset_at)))
+        assert board.power_on(reset_at) == ends_on
         assert kernel in board.booted
         assert board.call("--status") == code
         board.booted.clear()
         board.power_on()
         assert board.booted == [ends_on]
-        if board.steps < cut_at:
+        if board.steps < reset_at:
             break
 
 
