@@ -34,6 +34,7 @@ jobs:
           - system-test SUITE=network
           - system-test SUITE=offline
           - system-test SUITE=packages DEBIAN_UPGRADE=yes
+          - system-test SUITE=power_cuts
           - system-test SUITE=quick_start
           - system-test SUITE=release
           - system-test SUITE=security

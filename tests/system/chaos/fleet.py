@@ -34,13 +34,13 @@ class NoRecovery(Exception):
     """The cluster did not reach the expected state in time."""
 
 
-def wait_until_none(problems):
-    """Wait until `problems()` returns an empty or false value.
+def wait_until_none(problems, *, seconds=RECOVERY_TIMEOUT_SECONDS, interval=0.5):
+    """Wait until `problems()` returns an empty or false value. It is called every `interval` seconds.
 
     Raises:
         NoRecovery: Problems remain after the timeout. The exception holds the last ones.
     """
-    deadline = time.monotonic() + RECOVERY_TIMEOUT_SECONDS
+    deadline = time.monotonic() + seconds
     while True:
         try:
             found = problems()
@@ -50,7 +50,7 @@ def wait_until_none(problems):
             return
         if time.monotonic() > deadline:
             raise NoRecovery(found)
-        time.sleep(0.5)
+        time.sleep(interval)
 
 
 class Fleet:
