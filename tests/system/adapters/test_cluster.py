@@ -135,6 +135,8 @@ def deploy_and_check(lab_cluster, aws, machine, disk):
             180,
         )
         if boots == 1:
+            # Container logs are not synced, but the test reads this one after the power cut.
+            lab.disk("node1").sync()
             lab.power("node1", "off")
     kubectl(lab_cluster, "wait", "pod/web", "--for=jsonpath={.status.containerStatuses[0].restartCount}=1")
     assert (
