@@ -55,7 +55,7 @@ def test_server_with_damaged_etcd_data_copies_it_from_the_others(control_plane, 
     lab = control_plane.lab
     expected = repairs(control_plane)
     expected[server] += 1
-    lab.run(server, ["sync"])
+    lab.disk(server).sync()
     lab.power(server, "off")
     damage(lab.paths_of(server).etcd / "member")
     lab.power(server, "on")

@@ -4,7 +4,6 @@ The cluster starts at the commit that PREVIOUS names (HEAD~1 by default). During
 versions of the server, the agent and the CLI all run against each other.
 """
 
-import contextlib
 import json
 import os
 import subprocess
@@ -20,7 +19,6 @@ from tests.support.e2e.harness import BIN, IMAGE, running_lab
 from tests.support.e2e.servers import CORE, ControlPlane
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
-from tests.system.high_availability.faults import small_disk
 from tests.system.high_availability.history import longest_gap, violations
 from tests.system.high_availability.workload import Workload
 
@@ -85,12 +83,8 @@ def control_plane(tmp_path, previous):
     for name in MACHINES:
         (tmp_path / f"{name}-program").symlink_to(previous)
     programs = {name: (str(tmp_path / f"{name}-program"),) for name in MACHINES}
-    with contextlib.ExitStack() as stack:
-        for name in MACHINES[:3]:
-            stack.enter_context(small_disk(tmp_path / name / "server"))
-        control_plane = ControlPlane(
-            stack.enter_context(running_lab(tmp_path, name="versions", servers=3, nodes=2, programs=programs))
-        )
+    with running_lab(tmp_path, name="versions", servers=3, nodes=2, programs=programs) as cluster:
+        control_plane = ControlPlane(cluster)
         control_plane.wait_healthy()
         control_plane.start_pods()
         yield control_plane
