@@ -8,7 +8,7 @@ import asyncio
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -23,6 +23,7 @@ from edgekube.board.base import Board
 from edgekube.control.recorded_times import RecordedTimes
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.lib.clock import Clock
+from edgekube.lib.problems import Problems
 from edgekube.node import shutdown
 from edgekube.node.admission.admitter import PodAdmission
 from edgekube.node.common.config import KubeletConfig
@@ -102,6 +103,8 @@ class KubeletHooks:
     """Excludes LAN traffic from the data budget."""
     prepare_claimed: PrepareClaimed | None = None
     """Prepares the board's own devices for resource claims."""
+    problems: Problems = field(default_factory=Problems)
+    """Receives the lasting problems and the repairs of the kubelet's components."""
 
 
 class Kubelet:
@@ -161,6 +164,7 @@ class Kubelet:
             config.images_dir,
             catalog_file=config.imported_images,
             on_loaded=self._images_loaded,
+            problems=hooks.problems,
         )
         self._images = NodeImages(runtime.images, pulled, imported=imported)
         self.devices = DeviceManager(config, self._plugins_changed, prepare_claimed=hooks.prepare_claimed)

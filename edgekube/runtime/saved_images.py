@@ -9,6 +9,7 @@ import bz2
 import gzip
 import hashlib
 import lzma
+import re
 import tarfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -32,6 +33,8 @@ DECOMPRESSORS: Mapping[bytes, Callable[[Path], BufferedIOBase]] = {
 """The function that opens each compression format, keyed by the format's magic bytes."""
 NAME_ANNOTATIONS = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 """The annotations that can hold an image's name, with the most complete name first."""
+DIGEST_IN_PATH = re.compile(r"([0-9a-f]{64})[^/]*$")
+"""Matches the name of a file in an archive that is named after the SHA-256 digest of its content."""
 
 
 class DockerImage(msgspec.Struct):
@@ -135,6 +138,31 @@ def read_images(path: Path) -> list[SavedImage]:
         raise ValueError(f"{path} is not an image archive: {reason}") from error
 
 
+def verify_layers(path: Path) -> None:
+    """Read a whole archive, and compare each file with the digest in its name, if it has one.
+
+    Raises:
+        ValueError: The archive is damaged.
+        OSError: The file cannot be read.
+    """
+    try:
+        with tarfile.open(path) as tar:
+            for member in tar:
+                file = tar.extractfile(member) if member.isfile() else None
+                if file is not None:
+                    digest = hashlib.sha256()
+                    while chunk := file.read(CHUNK_BYTES):
+                        digest.update(chunk)
+                    _check_digest(member.name, digest.hexdigest())
+    except (tarfile.TarError, EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
+        raise ValueError(f"{path} is damaged: {error}") from error
+
+
+def _check_digest(name: str, digest: str) -> None:
+    if (expected := DIGEST_IN_PATH.search(name)) and expected[1] != digest:
+        raise ValueError(f"the content of {name} does not match its digest")
+
+
 def _docker_images(tar: tarfile.TarFile, files: set[str]) -> Iterator[SavedImage]:
     for image in decode_json(_read(tar, "manifest.json"), list[DockerImage]):
         _require({image.config, *image.layers}, files)
@@ -169,4 +197,6 @@ def _read(tar: tarfile.TarFile, name: str) -> bytes:
     data = file.read(MAX_MANIFEST_BYTES + 1)
     if len(data) > MAX_MANIFEST_BYTES:
         raise ValueError(f"{name} has more than {MAX_MANIFEST_BYTES} bytes")
+    # A container runtime would accept a changed configuration as a different image.
+    _check_digest(name, hashlib.sha256(data).hexdigest())
     return data

@@ -226,6 +226,7 @@ async def serve(
         board_devices=board_devices,
         proxy=proxy,
         network=network,
+        problems=problems,
     )
     dns = DnsServer(
         link.cache,
@@ -322,6 +323,7 @@ def _compose_kubelet(
     board_devices: BoardDevices,
     proxy: ServiceProxy,
     network: NodeNetwork,
+    problems: Problems,
 ) -> tuple[Kubelet, Autonomy]:
     """Return the kubelet, and the part of the agent that keeps it working while the node is offline."""
     offline = Autonomy(link, config, facts=board.facts(), clock=time.time)
@@ -333,6 +335,7 @@ def _compose_kubelet(
         on_log_dropped=offline.backlog.record_log_gap,
         bytes_beyond_lan=network.bytes_beyond_lan,
         prepare_claimed=board_devices.prepare,
+        problems=problems,
     )
     kubelet = Kubelet(
         cache=link.cache,

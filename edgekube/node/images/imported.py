@@ -10,7 +10,9 @@ image. See docs/container-images.md for the rules that users rely on.
 
 import asyncio
 import contextlib
+import errno
 import logging
+import shlex
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
@@ -18,15 +20,18 @@ import msgspec
 
 from edgekube.lib.aio import Signal
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked, with_checksum
 from edgekube.lib.filesystem.files import sync_folder, write_changed
+from edgekube.lib.problems import Problem, Problems
 from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, ImageManager, ImageNotFound
 from edgekube.runtime.registry.reference import local_names, parse_reference
-from edgekube.runtime.saved_images import read_image_names
+from edgekube.runtime.saved_images import read_images, verify_layers
 
 log = logging.getLogger(__name__)
 
 ARCHIVE_PATTERNS = ("*.tar", "*.tar.gz", "*.tgz", "*.tar.xz", "*.tar.bz2")
 SCAN_PERIOD_SECONDS = 30.0
+ARCHIVE_DAMAGED = "ImageArchiveDamaged"
 
 FileVersion = tuple[int, int]
 """A file's modification time in nanoseconds and its size in bytes."""
@@ -79,13 +84,20 @@ class ImportedImages:
     """Loads the archives in `folder` and maps image references to the imported images."""
 
     def __init__(
-        self, runtime: ImageManager, folder: Path, *, catalog_file: Path, on_loaded: Callable[[], None]
+        self,
+        runtime: ImageManager,
+        folder: Path,
+        *,
+        catalog_file: Path,
+        on_loaded: Callable[[], None],
+        problems: Problems,
     ) -> None:
         self._runtime = runtime
         self._folder = folder
         self._catalog_file = catalog_file
         self._on_loaded = on_loaded
-        self._catalog = _read_catalog(catalog_file)
+        self._problems = problems
+        self._catalog = _read_catalog(catalog_file, problems)
         self._lock = asyncio.Lock()
         self._loaded = Signal()
         self._has_scanned = False
@@ -143,7 +155,12 @@ class ImportedImages:
         async with self._lock:
             files = await asyncio.to_thread(_list_archives, self._folder)
             before = self._catalog
-            self._catalog = tuple(archive for archive in before if archive.file in files)
+            # An image stays imported if its archive is lost, because the runtime still has it.
+            self._catalog = tuple(archive for archive in before if archive.file in files or archive.images)
+            for file, version in self._retry_at.keys() - files.items():
+                del self._retry_at[file, version]
+                self._backoff.forget((file, version))
+                self._problems.clear(ARCHIVE_DAMAGED, key=file)
             up_to_date = {(archive.file, archive.version) for archive in self._catalog}
             if restore:
                 present = {image.id for image in await self._runtime.list()}
@@ -218,17 +235,22 @@ class ImportedImages:
         if clock() < self._retry_at.get(key, 0.0):
             return
         try:
+            await asyncio.to_thread(read_images, self._folder / file)
             images = await self._load(self._folder / file)
             cataloged = next((each for each in self._catalog if (each.file, each.version) == key), None)
             if cataloged is not None:
                 images = await self._keep_only(images, cataloged.images)
-        except ContainerRuntimeError as error:
-            # If the archive itself is intact, the cause may be temporary, such as a full disk.
-            is_intact = await asyncio.to_thread(_is_intact, self._folder / file)
-            if key not in self._retry_at:
-                retry = "retrying" if is_intact else "retrying when the file changes"
-                log.warning("cannot load the image archive %s: %s (%s)", file, error, retry)
-            self._retry_at[key] = clock() + self._backoff.next(key) if is_intact else float("inf")
+        except (ContainerRuntimeError, OSError, ValueError) as error:
+            is_first_failure = key not in self._retry_at
+            self._retry_at[key] = clock() + self._backoff.next(key)
+            if not is_first_failure:
+                return
+            if damage := await asyncio.to_thread(_damage_of, self._folder / file):
+                self._retry_at[key] = float("inf")
+                self._problems.report(_damaged_archive(self._folder / file, damage), key=file)
+            else:
+                # The cause may be temporary, such as a full disk.
+                log.warning("cannot load the image archive %s, retrying: %s", file, error)
             return
         self._backoff.forget(key)
         self._retry_at.pop(key, None)
@@ -257,7 +279,8 @@ class ImportedImages:
         self._on_loaded()
 
     async def _save(self, catalog: Catalog) -> None:
-        await asyncio.to_thread(write_changed, self._catalog_file, msgspec.json.encode(catalog))
+        content = with_checksum(msgspec.json.encode(catalog))
+        await asyncio.to_thread(write_changed, self._catalog_file, content)
         self._catalog = catalog
 
     def _delete_empty_archives(self) -> None:
@@ -268,13 +291,13 @@ class ImportedImages:
                 sync_folder(self._folder)
 
 
-def _read_catalog(path: Path) -> Catalog:
+def _read_catalog(path: Path, problems: Problems) -> Catalog:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Catalog)
+        return msgspec.json.decode(read_checked(path), type=Catalog)
     except FileNotFoundError:
         return ()
-    except (OSError, msgspec.DecodeError) as error:
-        log.warning("cannot read %s, so all image archives are loaded again: %s", path, error)
+    except (OSError, DamagedFile, msgspec.DecodeError):
+        problems.repaired("ImageStoreRepaired", f"{path} is damaged, so all image archives are loaded again.")
         return ()
 
 
@@ -302,9 +325,23 @@ def _rename(source: Path, target: Path) -> FileVersion:
     return _version(target)
 
 
-def _is_intact(path: Path) -> bool:
+def _damage_of(archive: Path) -> str:
+    """Describe the damage to an image archive, or return "" if it is intact or cannot be checked now."""
     try:
-        read_image_names(path)
-    except (OSError, ValueError):
-        return False
-    return True
+        read_images(archive)
+        verify_layers(archive)
+    except ValueError as error:
+        return str(error)
+    except OSError as error:
+        return str(error) if error.errno in {None, errno.EIO} else ""
+    return ""
+
+
+def _damaged_archive(archive: Path, damage: str) -> Problem:
+    return Problem(
+        reason=ARCHIVE_DAMAGED,
+        message=f"The image archive {archive.name} cannot be loaded: {damage}",
+        remedy="Images that were already loaded from it stay in use, but the node cannot restore them. "
+        "Import the original file again with `edgekube image import`, and remove the damaged archive:",
+        command=f"sudo rm -f {shlex.quote(str(archive.absolute()))}",
+    )

@@ -196,3 +196,33 @@ async def test_image_gc_removes_the_old_version_of_a_reimported_image_and_keeps_
     await harness.kubelet._image_gc.delete_unused()
     assert list(harness.machine.images) == [newest]
     assert len(list(harness.config().images_dir.iterdir())) == 1
+
+
+@pytest.mark.parametrize("damage", ["emptied", "configuration changed", "deleted"])
+async def test_imported_image_stays_in_use_if_its_archive_is_damaged(harness, put, damage):
+    harness.start()
+    imported = await import_image(harness, "app:1", file="app.tar")
+    await harness.stop()
+    archive = harness.config().images_dir / "app.tar"
+    if damage == "deleted":
+        archive.unlink()
+    else:
+        archive.write_bytes(b"" if damage == "emptied" else archive.read_bytes().replace(b"=/bin", b"=/bim"))
+    harness.start()
+    assert await image_id_of(harness, put("app:1")) == imported
+    problems = harness.kubelet._images.imported._problems
+    commands = [problem.command for problem in problems.current]
+    assert commands == ([] if damage == "deleted" else [f"sudo rm -f {archive}"])
+    archive.unlink(missing_ok=True)
+    await harness.until(lambda: not problems.current, seconds=60)
+    assert await image_id_of(harness, put("app:1")) == imported
+
+
+async def test_flipped_bit_in_the_list_of_imports_is_detected(harness, put):
+    harness.start()
+    imported = await import_image(harness, "app:1")
+    await harness.stop()
+    catalog = harness.config().imported_images
+    catalog.write_bytes(catalog.read_bytes().replace(b"app:1", b"app:0"))
+    harness.start()
+    assert await image_id_of(harness, put("app:1")) == imported
