@@ -2,14 +2,15 @@
 
 import asyncio
 import base64
+import secrets
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
 
 import msgspec
 
-from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.files import sync_file_system, sync_folder, write_atomic, write_changed
 from edgekube.runtime.base import (
     ContainerRuntimeError,
     ImageInfo,
@@ -23,7 +24,7 @@ from edgekube.runtime.docker.connection import DockerSocket, json_lines
 from edgekube.runtime.docker.translate import image_info
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.registry.reference import parse_reference
-from edgekube.runtime.saved_images import read_decompressed
+from edgekube.runtime.saved_images import read_decompressed, read_image_names
 
 STALL_TIMEOUT_SECONDS = 600.0
 UNREACHABLE_PATTERNS = ("dial tcp", "Timeout exceeded", "timeout", "connection reset", "unexpected EOF")
@@ -34,14 +35,65 @@ class DockerImages:
     """Manages Docker images.
 
     The `records` directory has one file for each image that this node pulled or loaded.
+
+    Docker does not sync the layers that it unpacks. Each pull or load is therefore recorded before it starts,
+    and the record is deleted when the image has been synced. The next agent removes any image that still has
+    such a record.
     """
 
     def __init__(self, docker: DockerSocket, records: Path) -> None:
         self._docker = docker
         self._records = records
+        self._unfinished = records.with_name("unfinished-images")
+        self._interrupted = set(self._unfinished.glob("[!.]*"))
+        self._cleaning = asyncio.Lock()
 
     async def inspect(self, image: str) -> ImageInfo:
         """Return an image by name or ID."""
+        await self._remove_interrupted()
+        return await self._inspect(image)
+
+    async def _id_of(self, name: str) -> str:
+        with suppress(ImageNotFound):
+            return (await self._inspect(name)).id
+        return ""
+
+    async def _remove_interrupted(self) -> None:
+        """Remove the images that an earlier agent was adding, because their files may be empty."""
+        async with self._cleaning:
+            for record in tuple(self._interrupted):
+                with suppress(OSError, msgspec.DecodeError, EngineApiError):
+                    for name, old_id in msgspec.json.decode(record.read_bytes(), type=dict[str, str]).items():
+                        if await self._id_of(name) != old_id:
+                            await self._delete(name, force=True)
+                with suppress(OSError):
+                    record.unlink()
+                self._interrupted.discard(record)
+
+    @asynccontextmanager
+    async def _adding(self, names: Sequence[str]) -> AsyncIterator[None]:
+        """Protect the pull or load of the images with these names, inside the `with` block."""
+        await self._remove_interrupted()
+        old_ids = {name: await self._id_of(name) for name in names}
+        record = self._unfinished / secrets.token_hex(8)
+        data_root = Path((await self._docker.settings())["DockerRootDir"])
+
+        def finish() -> None:
+            # Docker's directory is not visible if dockerd runs in another mount namespace.
+            sync_file_system(data_root if data_root.is_dir() else self._unfinished)
+            record.unlink()
+            sync_folder(self._unfinished)
+
+        try:
+            await asyncio.to_thread(write_atomic, record, msgspec.json.encode(old_ids))
+            try:
+                yield
+            finally:
+                await asyncio.to_thread(finish)
+        except OSError as error:
+            raise ImagePullError(f"cannot save the image to the disk: {error}") from error
+
+    async def _inspect(self, image: str) -> ImageInfo:
         try:
             return image_info(await self._docker.request("GET", f"/images/{quote(image, safe='')}/json"))
         except EngineApiError as error:
@@ -74,6 +126,7 @@ class DockerImages:
         )
         try:
             async with (
+                self._adding((name,)),
                 aclosing(json_lines(response)) as reports,
                 asyncio.timeout(STALL_TIMEOUT_SECONDS) as stall,
             ):
@@ -114,7 +167,7 @@ class DockerImages:
 
     async def _delete(self, image: str, *, force: bool) -> None:
         with suppress(ImageNotFound):
-            found = await self.inspect(image)
+            found = await self._inspect(image)
             steps = await self._docker.request(
                 "DELETE", f"/images/{quote(image, safe='')}", params={"force": int(force)}
             )
@@ -134,8 +187,9 @@ class DockerImages:
 
         response = self._docker.stream("POST", "/images/load", params={"quiet": 1}, body=content())
         try:
-            lines = [report.get("stream", "").strip() async for report in json_lines(response)]
-        except EngineApiError as error:
+            async with self._adding(await asyncio.to_thread(read_image_names, archive)):
+                lines = [report.get("stream", "").strip() async for report in json_lines(response)]
+        except (EngineApiError, OSError, ValueError) as error:
             raise ContainerRuntimeError(f"{archive}: {error}") from error
         names = tuple(
             parse_reference(line.removeprefix(LOADED_PREFIX)).exact
