@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from edgekube.lib.filesystem.files import sync_file_system
 from edgekube.provision import signatures
 from edgekube.provision.apt import AptDownloader, debian_sources
 from edgekube.provision.steps import ProvisionError, output_of
@@ -90,6 +91,8 @@ def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None])
         seal(new)
         if contents.signing_key:
             signatures.sign(new / CHECKSUMS, contents.signing_key)
+        # apt, gpg and the copies above do not sync. A power cut must not leave only an incomplete bundle.
+        sync_file_system(new)
         if folder.exists():
             folder.rename(Path(work, "old"))
         new.rename(folder)
