@@ -3,7 +3,7 @@
 When a server starts, `credentials` creates or loads its CAs, certificates and tokens. `certificate_renewal`
 then keeps the server's certificates valid, and `node_certificates` does the same in the agent. `join_tokens`
 defines the token that a new node presents. `secrets_encryption` manages the keys that encrypt Secrets at
-rest. `identity_files` and `revocations` support snapshots: the first lists the files to include, and the
+rest. `server_files` and `revocations` support snapshots: the first lists the files to include, and the
 second keeps revoked credentials revoked after a restore.
 
 Read `credentials` first. The certificate primitives are in `edgekube.lib.pki`.
