@@ -97,6 +97,8 @@ SystemCallErrorNumber=EPERM
     AGENT: """\
 # Pods outlive the agent. They would inherit any restriction of system calls, capabilities
 # or mounts, so this unit sets none.
+LimitNOFILE=1048576
+LimitNPROC=infinity
 KillMode=process
 Delegate=yes
 """,

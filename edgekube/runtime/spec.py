@@ -59,6 +59,8 @@ class ContainerSecurityContext:
     groups: tuple[int, ...] = ()
     prefers_login_group: bool = False
     """If true, the GID in `user` applies only if the user is not in the image's /etc/passwd."""
+    has_image_groups: bool = True
+    """If true, the process is also a member of the groups that list its user in the image's /etc/group."""
     privileged: bool = False
     read_only_root: bool = False
     no_new_privileges: bool = False
@@ -103,8 +105,12 @@ class ContainerSpec:
     pid_of: str = ""
     """The ID of the container whose PID namespace to share, "host" for the host's, or "" for a private one.
     """
-    ipc_of: str = ""
+    ipcns: str = ""
+    """The path of the IPC namespace to join, "host" for the host's, or "" for a private one."""
+    utsns: str = ""
+    """The path of a UTS namespace to join, in which `hostname` is already set, or "" for a private one."""
     hostname: str = ""
+    """The hostname and the default value of HOSTNAME. If it is "", the host's UTS namespace is used."""
     cgroup_parent: str = ""
     log_path: Path
     """The file that receives stdout and stderr in the CRI log format (`<RFC3339Nano> stdout|stderr F|P

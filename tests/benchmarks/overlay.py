@@ -18,6 +18,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
+from edgekube.lib.process.namespaces import in_thread
 from edgekube.network import netns
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Peer, Transport
 from edgekube.network.config import NodeNetworkConfig
@@ -223,7 +224,7 @@ def main() -> None:
     seconds = float((sys.argv[2:] or ["2"])[0])
     with namespaces("many", "a", "b") as (many, one, two), tempfile.TemporaryDirectory() as state:
         netns.run_inside(many, lambda: asyncio.run(measure_peer_updates(many, Path(state), peers)))
-        netns.in_thread(lambda: asyncio.run(measure_traffic(one, two, Path(state), seconds)))
+        in_thread(lambda: asyncio.run(measure_traffic(one, two, Path(state), seconds)))
 
 
 if __name__ == "__main__":

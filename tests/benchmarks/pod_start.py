@@ -24,6 +24,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).parents[2]))
 
 from edgekube.api.kinds import core_v1 as core
+from edgekube.runtime.kubernetes_defaults import NodeDefaults
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.runtime import open_runtime
 from edgekube.runtime.podman.translate import create_body
@@ -85,7 +86,7 @@ async def serve_baseline(machine):
             security=ContainerSecurityContext(seccomp="unconfined"),
         )
         start = time.perf_counter()
-        await podman.send(ApiRequest("POST", "/containers/create", body=create_body(spec)))
+        await podman.send(ApiRequest("POST", "/containers/create", body=create_body(spec, NodeDefaults())))
         await podman.send(ApiRequest("POST", f"/containers/{name}/start"))
         seconds = time.perf_counter() - start
         await runtime.containers.remove(name)

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
+from edgekube.lib.process.namespaces import is_namespace
 from edgekube.network import netns
 from edgekube.network.base import (
     ANY_IPV4,
@@ -450,7 +451,7 @@ class TestLinuxPodNetwork:
             netns.remove(Path(pod.netns))
             Path(pod.netns).touch()
             assert await network.attach("uid", "web", sysctls={}) == pod
-            assert netns.exists(Path(pod.netns))
+            assert is_namespace(Path(pod.netns))
             assert list(await network.list()) == [pod]
             assert held
         await network.clear()

@@ -331,13 +331,13 @@ async def test_container_gets_the_configured_environment_user_and_hostname(harne
     spec = harness.spec(
         "sh",
         "-c",
-        'echo "$GREETING"; id -u; id -g; hostname',
+        'echo "$GREETING"; id -u; id -g; hostname; echo $HOSTNAME',
         env={"GREETING": "hello there = $X"},
         security=ContainerSecurityContext(user="1234:56"),
         hostname="pod-name",
     )
     _, log = await harness.run_to_exit(spec)
-    assert log == b"hello there = $X\n1234\n56\npod-name"
+    assert log == b"hello there = $X\n1234\n56\npod-name\npod-name"
 
 
 async def test_container_mounts_are_writable_unless_marked_read_only(

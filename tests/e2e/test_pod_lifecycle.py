@@ -209,7 +209,7 @@ def test_pod_volumes_groups_capabilities_and_sidecar_take_effect_in_container(k)
     k("delete", "pod", "probe", "--wait=true")
 
 
-def test_containers_in_pod_share_dev_shm(k):
+def test_containers_in_pod_share_dev_shm_and_ipc_and_uts_namespaces(k):
     other = {
         "name": "other",
         "image": IMAGE,
@@ -225,6 +225,11 @@ def test_containers_in_pod_share_dev_shm(k):
     ready(k, "pair")
     read = ("exec", "pair", "-c", "other", "--", "cat", "/dev/shm/word")
     eventually(lambda: k(*read, check=False) == "shared\n", "the other container reads the file")
+    script = ("--", "sh", "-c", "hostname; readlink /proc/1/ns/ipc; readlink /proc/1/ns/uts")
+    first = tree["spec"]["containers"][0]["name"]
+    namespaces = k("exec", "pair", "-c", first, *script)
+    assert namespaces.split()[0] == "pair"
+    assert k("exec", "pair", "-c", "other", *script) == namespaces
     k("delete", "pod", "pair", "--wait=true")
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 MS_RDONLY = 1
 MS_NOSUID = 2
 MS_NODEV = 4
+MS_NOEXEC = 8
 MS_BIND = 1 << 12
 MS_REC = 1 << 14
 MS_PRIVATE = 1 << 18
@@ -26,18 +27,20 @@ With any other mode, a bind mount shares mounts with its source.
 """
 
 
-def mount_tmpfs(folder: Path, *, size: int = 0) -> None:
+def mount_tmpfs(folder: Path, *, size: int = 0, executable: bool = True) -> None:
     """Mount a tmpfs at `folder`, unless something is already mounted there.
 
     `size` is in bytes, and 0 selects the kernel's default of half the memory. On Linux 6.4 and newer, the
-    contents are never swapped to flash (`noswap` in tmpfs(5)).
+    contents are never swapped to flash (`noswap` in tmpfs(5)). If `executable` is False, programs in the
+    file system cannot be run.
     """
     folder.mkdir(parents=True, exist_ok=True)
     if folder.is_mount():
         return
     options = f"mode=0777{f',size={size}' if size else ''}"
+    flags = MS_NOSUID | MS_NODEV | (0 if executable else MS_NOEXEC)
     for each in (f"{options},noswap", options):
-        result = _libc().mount(b"tmpfs", os.fsencode(folder), b"tmpfs", MS_NOSUID | MS_NODEV, each.encode())
+        result = _libc().mount(b"tmpfs", os.fsencode(folder), b"tmpfs", flags, each.encode())
         if result == 0 or ctypes.get_errno() != errno.EINVAL:
             break
     _check(result, folder)
@@ -135,7 +138,12 @@ def _unescaped(name: bytes) -> bytes:
 def unmount(folder: Path) -> None:
     """Unmount `folder`, even if it is in use. Do nothing if it is not a mount point."""
     if folder.is_mount():
-        _check(_libc().umount2(os.fsencode(folder), MNT_DETACH), folder)
+        unmount_file(folder)
+
+
+def unmount_file(path: Path) -> None:
+    """Unmount a file or directory, even if it is in use. Raise OSError if it is not a mount point."""
+    _check(_libc().umount2(os.fsencode(path), MNT_DETACH), path)
 
 
 def unmount_bind(folder: Path) -> None:

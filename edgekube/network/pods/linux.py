@@ -17,6 +17,7 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import TypeVar
 
+from edgekube.lib.process.namespaces import is_namespace
 from edgekube.network import netns
 from edgekube.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, Peer, TrafficCounters
 from edgekube.network.config import NodeNetworkConfig
@@ -378,7 +379,7 @@ class LinuxPodNetwork:
         attached = {item.interface: Path(item.netns) for item in self._list()} if self._mtu else {}
         for outer in await kernel.links() if attached else ():
             path = attached.get(outer.name)
-            if path is None or outer.mtu == self._mtu or not netns.exists(path):
+            if path is None or outer.mtu == self._mtu or not is_namespace(path):
                 continue
             sock = await self._in_thread(lambda path=path: netns.run_inside(path, open_socket))  # type: ignore[misc]  # the default binds it
             async with Rtnetlink(sock) as pod:

@@ -45,12 +45,6 @@ def has_loopback_host_port(pod: core_v1.Pod) -> bool:
     )
 
 
-def shares_memory(pod: core_v1.Pod) -> bool:
-    """Return whether the pod has several long-running containers that need a shared /dev/shm."""
-    long_running = len(pod.spec.containers) + sum(map(is_sidecar, pod.spec.init_containers))
-    return long_running > 1 and not pod.spec.host_ipc
-
-
 def target_of(pod: core_v1.Pod, name: str) -> str:
     """Return the targetContainerName of the ephemeral container `name`, or "" if it has none."""
     found = (item.target_container_name for item in pod.spec.ephemeral_containers if item.name == name)

@@ -7,6 +7,7 @@ from edgekube.api.edge.node_conditions import has_memory_limit
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts
+from edgekube.lib.process.namespaces import Namespace
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.container_labels import IMAGE_ID, container_labels, runtime_name
 from edgekube.node.common.pod_folder import PodFolder
@@ -24,15 +25,13 @@ from edgekube.node.pod.state import WorkerState
 from edgekube.node.status.allocatable import NodeResources
 from edgekube.node.status.network_state import NetworkState
 from edgekube.node.volumes.base import VolumeError
-from edgekube.node.volumes.etc import pod_fqdn, pod_hostname
+from edgekube.node.volumes.etc import HOST_NAME_MAX, kernel_hostname
 from edgekube.node.volumes.manager import VolumeManager
+from edgekube.node.volumes.pod_namespaces import pod_namespace
 from edgekube.node_state.cluster_cache import ClusterCache, NotLoaded
 from edgekube.runtime.base import ImageInfo
 from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.spec import ContainerSpec
-
-HOST_NAME_MAX = 64
-"""The maximum length of a Linux hostname (sethostname(2))."""
 
 MAX_IMAGE_LABEL_BYTES = 256 << 10
 """The maximum total size of an image's labels. Every container list repeats them for each container."""
@@ -125,7 +124,7 @@ class ContainerSpecBuilder:
             image_id=image.id,
             command=command or None,
             args=args or None,
-            env={"HOSTNAME": _hostname(pod, config), **allocated.env, **env},
+            env={**allocated.env, **env},
             working_dir=container.working_dir,
             labels=container_labels(
                 pod, container, attempt=attempt, boot_id=self._facts.boot_id, log_path=str(log_path)
@@ -141,7 +140,8 @@ class ContainerSpecBuilder:
             tty=bool(container.tty),
             netns="" if worker_state.attachment is None else worker_state.attachment.netns,
             pid_of=pid_of,
-            ipc_of="host" if spec.host_ipc else "",
+            ipcns="host" if spec.host_ipc else pod_namespace(folder, Namespace.IPC),
+            utsns=pod_namespace(folder, Namespace.UTS),
             hostname="" if spec.host_network else _hostname(pod, config),
             cgroup_parent=pod_cgroup(config, pod),
             log_path=log_path,
@@ -207,11 +207,10 @@ def pod_cgroup(config: KubeletConfig, pod: core_v1.Pod) -> str:
 
 
 def _hostname(pod: core_v1.Pod, config: KubeletConfig) -> str:
-    if pod.spec.set_hostname_as_fqdn and (full := pod_fqdn(pod, config.cluster_domain)):
-        if len(full) > HOST_NAME_MAX:
-            raise ConfigError(
-                f"failed to construct FQDN from pod hostname and cluster domain, FQDN {full} is too long "
-                f"({HOST_NAME_MAX} characters is the max, {len(full)} characters requested)"
-            )
-        return full
-    return pod_hostname(pod, config.node_name)
+    name = kernel_hostname(pod, config)
+    if len(name) > HOST_NAME_MAX:
+        raise ConfigError(
+            f"failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too long "
+            f"({HOST_NAME_MAX} characters is the max, {len(name)} characters requested)"
+        )
+    return name

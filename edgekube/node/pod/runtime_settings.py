@@ -110,7 +110,8 @@ def security_of(
     )
     if non_root:
         _check_non_root(container.name, image, user)
-    capabilities = container_context.capabilities or core_v1.Capabilities()
+    cap_add, cap_drop = _capabilities(container_context.capabilities or core_v1.Capabilities())
+    seccomp = container_context.seccomp_profile or pod_context.seccomp_profile
     groups = (
         *pod_context.supplemental_groups,
         *((pod_context.fs_group,) if pod_context.fs_group is not None else ()),
@@ -123,13 +124,14 @@ def security_of(
         user=_user(user, group, image),
         groups=groups,
         prefers_login_group=needs_group and ":" not in image.user,
+        has_image_groups=pod_context.supplemental_groups_policy != "Strict",
         privileged=bool(container_context.privileged),
         read_only_root=bool(container_context.read_only_root_filesystem),
         no_new_privileges=container_context.allow_privilege_escalation is False
         and not container_context.privileged,
-        cap_add=capabilities.add,
-        cap_drop=capabilities.drop,
-        seccomp=_seccomp(container_context.seccomp_profile or pod_context.seccomp_profile, profiles),
+        cap_add=cap_add,
+        cap_drop=cap_drop,
+        seccomp=_seccomp(None if container_context.privileged else seccomp, profiles),
         apparmor=_apparmor(container_context.app_armor_profile or pod_context.app_armor_profile),
         # Network sysctls are set when the pod's network namespace is created.
         sysctls={
@@ -139,6 +141,15 @@ def security_of(
         },
         mask_proc=container_context.proc_mount != "Unmasked",
     )
+
+
+def _capabilities(capabilities: core_v1.Capabilities) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the capabilities to add and to drop, with no name in both lists.
+
+    As in containerd, a name in both lists is dropped. Podman would reject it, and Docker would add it.
+    """
+    dropped = tuple(name.upper() for name in capabilities.drop)
+    return tuple(name.upper() for name in capabilities.add if name.upper() not in dropped), dropped
 
 
 def _user(user: int | None, group: int | None, image: ImageInfo) -> str:

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from edgekube.api.types import core_v1
 from edgekube.node.common.config import KubeletConfig
 
+HOST_NAME_MAX = 64
+"""The maximum length of a Linux hostname (sethostname(2))."""
 MAX_NAMESERVERS = 3
 MAX_SEARCHES = 32
 HEADER = "# Kubernetes-managed hosts file."
@@ -52,6 +54,12 @@ def pod_fqdn(pod: core_v1.Pod, domain: str) -> str:
     if not pod.spec.subdomain or pod.spec.host_network or pod.spec.hostname_override:
         return ""
     return f"{pod_hostname(pod, '')}.{pod.spec.subdomain}.{pod.metadata.namespace}.svc.{domain}"
+
+
+def kernel_hostname(pod: core_v1.Pod, config: KubeletConfig) -> str:
+    """Return the name that hostname(1) prints in a pod. It may be longer than HOST_NAME_MAX."""
+    full = pod_fqdn(pod, config.cluster_domain) if pod.spec.set_hostname_as_fqdn else ""
+    return full or pod_hostname(pod, config.node_name)
 
 
 def hosts(pod: core_v1.Pod, addresses: str, config: KubeletConfig, *, node_hosts: str = "") -> str:

@@ -15,11 +15,9 @@ from edgekube.api.types import core_v1
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.beneath import read_beneath, remove_tree
-from edgekube.lib.filesystem.mounts import mount_tmpfs
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.pod_folder import PodFolder
-from edgekube.node.common.pod_spec import shares_memory
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.env.env_file import MAX_ENV_FILE_BYTES, InvalidEnvFile, parse
 from edgekube.node.env.environment import ConfigError
@@ -28,6 +26,7 @@ from edgekube.node.log.pod_logs import remove_pod_logs
 from edgekube.node.volumes import claim, etc
 from edgekube.node.volumes.base import TokenSource, VolumeContext, VolumeError, on_disk
 from edgekube.node.volumes.pod_certificates import PodCertificates
+from edgekube.node.volumes.pod_namespaces import create_pod_namespaces, shared_memory
 from edgekube.node.volumes.sub_path import SubPath, SubPathMounts
 from edgekube.node.volumes.volume_types import KINDS, READ_ONLY, kind_of
 from edgekube.node_state.cluster_cache import ClusterCache, NotLoaded
@@ -40,13 +39,6 @@ MAX_CONCURRENT_REMOVALS = 2
 """The maximum number of pods whose volumes are removed at the same time."""
 MAX_HUNG_DISK_OPERATIONS = 64
 """The maximum number of disk operations that may hang at once. Further operations are rejected."""
-SHM_DIR_NAME = ".shm"
-"""The directory name for a pod's shared memory.
-
-It cannot collide with a volume name, which starts with a letter or a digit.
-"""
-SHM_SIZE_BYTES = 64 << 20
-"""The size of a pod's /dev/shm, which is the same as in containerd."""
 PATH_MAX = 4096
 PROPAGATION = {"HostToContainer": "rslave", "Bidirectional": "rshared"}
 
@@ -131,8 +123,10 @@ class VolumeManager:
                 raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}" : {error}') from error
             refresh_at = min(refresh_at, mounted.refresh_at)
         self._write_etc(pod, folder, place.pod_ips or place.pod_ip)
-        if self._tmpfs and shares_memory(pod):
-            _mount_shared_memory(folder.volume(SHM_DIR_NAME))
+        if self._tmpfs:
+            # A hostname that is too long is reported when the container is created.
+            hostname = etc.kernel_hostname(pod, self._config)[: etc.HOST_NAME_MAX]
+            create_pod_namespaces(pod, folder, hostname=hostname)
         return refresh_at
 
     def in_use(self) -> tuple[str, ...]:
@@ -154,7 +148,7 @@ class VolumeManager:
         node_hosts = _read(Path("/etc/hosts")) if pod.spec.host_network else ""
         texts = {
             "hosts": etc.hosts(pod, address, self._config, node_hosts=node_hosts),
-            "hostname": etc.pod_hostname(pod, self._config.node_name) + "\n",
+            "hostname": etc.kernel_hostname(pod, self._config) + "\n",
             "resolv.conf": etc.resolv_conf(
                 pod,
                 self._config,
@@ -188,9 +182,13 @@ class VolumeManager:
             mount.mount_path: self._mount(pod, volumes, mount, env) for mount in container.volume_mounts
         }
         await self._mount_sub_paths(pod, container, mounts)
+        security = container.security_context or core_v1.SecurityContext()
         for name in ("hosts", "hostname", "resolv.conf"):
-            mounts.setdefault(f"/etc/{name}", Mount(source=str(folder.etc(name)), target=f"/etc/{name}"))
-        if shares_memory(pod) and (shared := folder.volume(SHM_DIR_NAME)).is_mount():
+            # The kubelet always mounts /etc/hosts writable. containerd mounts the other two like the root.
+            read_only = name != "hosts" and bool(security.read_only_root_filesystem)
+            target = f"/etc/{name}"
+            mounts.setdefault(target, Mount(source=str(folder.etc(name)), target=target, read_only=read_only))
+        if (shared := shared_memory(folder)).is_mount():
             mounts.setdefault("/dev/shm", Mount(source=str(shared), target="/dev/shm"))  # noqa: S108 - a container path
         message = folder.termination(container.name, attempt)
         message.parent.mkdir(parents=True, exist_ok=True)
@@ -361,17 +359,6 @@ def _network_mounts(
     from edgekube.node.volumes.network.mounts import NetworkMounts  # noqa: PLC0415 - rarely needed
 
     return NetworkMounts(config, drivers, boot_id=boot_id, changed=changed)
-
-
-def _mount_shared_memory(folder: Path) -> None:
-    """Mount the tmpfs that all containers of a pod share as /dev/shm (shm_overview(7))."""
-    if folder.is_mount():
-        return
-    try:
-        mount_tmpfs(folder, size=SHM_SIZE_BYTES)
-        folder.chmod(0o1777)
-    except OSError as error:
-        raise VolumeError(f"cannot mount the pod's shared memory: {error}") from error
 
 
 def _read_only(volume: core_v1.Volume) -> bool:

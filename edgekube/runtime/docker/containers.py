@@ -33,6 +33,7 @@ from edgekube.runtime.docker.translate import (
     strip_internal_labels,
 )
 from edgekube.runtime.engine.connection import EngineApiError
+from edgekube.runtime.kubernetes_defaults import read_node_defaults
 from edgekube.runtime.podman.oom import SIGKILLED
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
 from edgekube.runtime.spec import ContainerSpec, ResourceLimits
@@ -66,6 +67,7 @@ class DockerContainers:
             clamp_oom_score(spec, self._oom_score_floor),
             owner=self._owner,
             seccomp=_read_seccomp_profile(spec.security.seccomp),
+            defaults=read_node_defaults(self._cgroups),
         )
         with suppress(ContainerNotFound):
             if (await self._docker.inspect(spec.name))["State"]["Status"] == "created":
@@ -87,6 +89,10 @@ class DockerContainers:
         if item["State"]["Status"] == "created":
             async with self._helpers.running_for(item):
                 await self._docker.post(container, "start")
+            # Docker's API cannot set these files. They do not exist if the container has already exited.
+            for name, value in read_node_defaults(self._cgroups).cgroup_files.items():
+                with suppress(OSError):
+                    (self._cgroups.folder("memory", _cgroup_path(item)) / name).write_text(value)
         await self.inspect(container)
 
     async def stop(self, container: str, *, grace: float) -> None:

@@ -1,4 +1,4 @@
-"""Lets a Docker container join a pod's network namespace.
+"""Lets a Docker container join a pod's network and IPC namespaces.
 
 Docker cannot join a namespace by its path. It can only join the namespace of another container's process. A
 helper container therefore enters the namespace with the host's nsenter(1), and runs until the real container
@@ -13,7 +13,7 @@ from pathlib import Path
 from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerRuntimeError
 from edgekube.runtime.docker.connection import DockerSocket, json_lines
-from edgekube.runtime.docker.translate import HOSTNAME, NETNS, bind_mount, helper_name
+from edgekube.runtime.docker.translate import HOSTNAME, IPCNS, NETNS, bind_mount, helper_name
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.engine.session import EngineSession
 from edgekube.runtime.spec import Mount
@@ -45,7 +45,7 @@ class NetnsHelpers:
         Raises:
             ContainerRuntimeError: The helper container could not enter the network namespace.
         """
-        if not container["Config"]["Labels"].get(NETNS):
+        if not _namespaces(container):
             yield
             return
         name = helper_name(container["Name"])
@@ -97,16 +97,23 @@ class NetnsHelpers:
                         pass
 
 
+def _namespaces(container: JsonObject) -> dict[str, str]:
+    """Return the paths of the namespaces that a container joins, by the name of nsenter's option."""
+    labels = container["Config"]["Labels"]
+    return {kind: labels[label] for kind, label in (("net", NETNS), ("ipc", IPCNS)) if labels.get(label)}
+
+
 def _helper_create_body(container: JsonObject) -> JsonObject:
     labels = container["Config"]["Labels"]
+    namespaces = _namespaces(container)
     sources = {folder: folder for folder in PROGRAM_FOLDERS if Path(folder).exists()} | {
-        "/netns": labels[NETNS]
+        f"/{kind}ns": path for kind, path in namespaces.items()
     }
     return {
         "Image": IMAGE,
         "Entrypoint": [
             "nsenter",
-            "--net=/netns",
+            *(f"--{kind}=/{kind}ns" for kind in namespaces),
             "sh",
             "-c",
             f"echo {ENTERED}; exec sleep {HELPER_LIFETIME_SECONDS}",
@@ -119,6 +126,7 @@ def _helper_create_body(container: JsonObject) -> JsonObject:
                 for target, source in sources.items()
             ],
             "NetworkMode": "none",
+            "IpcMode": "shareable",
             "CapDrop": ["ALL"],
             "CapAdd": ["SYS_ADMIN"],
             "AutoRemove": True,

@@ -8,12 +8,13 @@ from collections.abc import Mapping
 from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo, InvalidContainerSpec
+from edgekube.runtime.kubernetes_defaults import TUN_MAJOR, TUN_MINOR, NodeDefaults
 from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 
 PREFIX = "docker.edgekube.io/"
-OWNER_LABEL, IMAGE, LOG_PATH, NETNS, HOSTNAME = (
-    PREFIX + name for name in ("owner", "image", "log-path", "netns", "hostname")
+OWNER_LABEL, IMAGE, LOG_PATH, NETNS, IPCNS, HOSTNAME = (
+    PREFIX + name for name in ("owner", "image", "log-path", "netns", "ipcns", "hostname")
 )
 """The labels that this backend uses internally.
 
@@ -28,13 +29,11 @@ PHASES = {
     "removing": ContainerPhase.EXITED,
     "dead": ContainerPhase.EXITED,
 }
-DEFAULT_PIDS_LIMIT = 2048
-"""The default process limit of a container, which is the same as podman's. Docker sets no limit by itself."""
 LOG_CONFIG = {"Type": "local", "Config": {"max-size": "2m", "max-file": "2", "compress": "false"}}
 """Docker's own log retention settings. They cover periods in which no agent is copying the log."""
 
 
-def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
+def create_body(spec: ContainerSpec, *, owner: str, seccomp: str, defaults: NodeDefaults) -> JsonObject:
     """Build the request body for POST /containers/create.
 
     Args:
@@ -44,11 +43,13 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
     Raises:
         InvalidContainerSpec: Docker does not support the specification.
     """
+    ipcns = "" if spec.ipcns == "host" else spec.ipcns
     internal_labels = {
         OWNER_LABEL: owner,
         IMAGE: spec.image,
         LOG_PATH: str(spec.log_path),
         NETNS: spec.netns,
+        IPCNS: ipcns,
         HOSTNAME: spec.hostname,
     }
     host = {
@@ -63,7 +64,10 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
         ],
         "NetworkMode": f"container:{helper_name(spec.name)}" if spec.netns else "host",
         "PidMode": _namespace(spec.pid_of),
-        "IpcMode": _namespace(spec.ipc_of) or "shareable",
+        "IpcMode": f"container:{helper_name(spec.name)}" if ipcns else spec.ipcns or "private",
+        "UTSMode": "" if spec.hostname else "host",
+        "CgroupnsMode": defaults.cgroup_namespace(spec.security),
+        "DeviceCgroupRules": [f"c {TUN_MAJOR}:{TUN_MINOR} rwm"],
         "CgroupParent": spec.cgroup_parent,
         "OomScoreAdj": spec.limits.oom_score_adj,
         "Runtime": spec.handler,
@@ -85,15 +89,12 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
         "Tty": spec.tty,
         "StopSignal": spec.stop_signal,
         "Healthcheck": {"Test": ["NONE"]},
-        "HostConfig": host
-        | resources(spec.limits)
-        | {"PidsLimit": spec.limits.pids or DEFAULT_PIDS_LIMIT}
-        | _security(spec.security, seccomp),
+        "HostConfig": host | resources(spec.limits) | _security(spec.security, seccomp, defaults),
     }
 
 
 def helper_name(container_name: str) -> str:
-    """Return the name of the helper container that a container uses to join its pod's network."""
+    """Return the name of the helper container that a container uses to join its pod's namespaces."""
     return f"{container_name.lstrip('/')}_netns"
 
 
@@ -178,8 +179,11 @@ def image_info(item: JsonObject) -> ImageInfo:
     )
 
 
-def _security(security: ContainerSecurityContext, seccomp: str) -> JsonObject:
+def _security(security: ContainerSecurityContext, seccomp: str, defaults: NodeDefaults) -> JsonObject:
     options = {
+        # This is the default SELinux type. Without a label, Docker would copy the label of the helper
+        # container that provides the IPC namespace, which does not exist yet.
+        "label": "" if security.privileged else "type:container_t",
         "seccomp": seccomp,
         "apparmor": security.apparmor,
         "no-new-privileges": "true" if security.no_new_privileges else "",
@@ -192,7 +196,11 @@ def _security(security: ContainerSecurityContext, seccomp: str) -> JsonObject:
         "CapDrop": security.cap_drop,
         "Sysctls": dict(security.sysctls),
         "SecurityOpt": [f"{name}={value}" for name, value in options.items() if value],
-        **({} if security.mask_proc else {"MaskedPaths": [], "ReadonlyPaths": []}),
+        **(
+            {"MaskedPaths": defaults.masked_paths}
+            if security.mask_proc and not security.privileged
+            else {"MaskedPaths": [], "ReadonlyPaths": []}
+        ),
     }
 
 

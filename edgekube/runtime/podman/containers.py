@@ -24,6 +24,7 @@ from edgekube.runtime.base import (
 )
 from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.engine.connection import EngineApiError
+from edgekube.runtime.kubernetes_defaults import read_node_defaults
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.errors import to_runtime_error
 from edgekube.runtime.podman.exec.oci_exec import OciExecutor
@@ -101,10 +102,10 @@ class PodmanContainers:
         """Create a container and return its ID. The image must already be on the node."""
         await self._check_handler(spec.handler)
         spec = clamp_oom_score(
-            await self._image_mounts.resolve(await self._resolve_namespaces(spec)), self._oom_score_floor
+            await self._image_mounts.resolve(await self._resolve_pid_namespace(spec)), self._oom_score_floor
         )
         try:
-            body = create_body(spec)
+            body = create_body(spec, read_node_defaults(self._cgroups))
         except (ValueError, KeyError) as error:
             raise InvalidContainerSpec(str(error)) from error
         try:
@@ -297,29 +298,20 @@ class PodmanContainers:
         if handler != self._handler:
             raise RuntimeHandlerNotFound(handler)
 
-    async def _resolve_namespaces(self, spec: ContainerSpec) -> ContainerSpec:
-        """Return `spec` with the container IDs in `pid_of` and `ipc_of` replaced by namespace paths.
+    async def _resolve_pid_namespace(self, spec: ContainerSpec) -> ContainerSpec:
+        """Return `spec` with the container ID in `pid_of` replaced by the path of its PID namespace.
 
         Raises:
-            InvalidContainerSpec: The container that owns a shared namespace is not running.
+            InvalidContainerSpec: The container that owns the namespace is not running.
         """
-        pid = await self._namespace(spec.pid_of, "pid")
-        ipc = await self._namespace(spec.ipc_of, "ipc")
-        return spec if (pid, ipc) == (spec.pid_of, spec.ipc_of) else replace(spec, pid_of=pid, ipc_of=ipc)
-
-    async def _namespace(self, other: str, kind: str) -> str:
-        """Return the path of a Linux namespace of the container `other`.
-
-        If `other` is "" or "host" instead of a container, it is returned unchanged.
-        """
-        if other in {"", "host"}:
-            return other
-        info = await self.inspect(other)
+        if spec.pid_of in {"", "host"}:
+            return spec
+        info = await self.inspect(spec.pid_of)
         if not info.pid:
             raise InvalidContainerSpec(
-                f"cannot join the {kind} namespace of container {other}, which is not running"
+                f"cannot join the pid namespace of container {spec.pid_of}, which is not running"
             )
-        return f"/proc/{info.pid}/ns/{kind}"
+        return replace(spec, pid_of=f"/proc/{info.pid}/ns/pid")
 
     async def _create(self, body: dict[str, Any]) -> str:
         # The create() method of podman-py is not used. It lacks options that pods need, and it makes a second

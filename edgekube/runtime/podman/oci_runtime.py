@@ -3,6 +3,14 @@
 Podman records a start only after the process is running. If the podman service dies in between, podman treats
 the container as never started. The script's records show which containers really started, and allow podman to
 safely repeat a start that it missed.
+
+The script also corrects two settings in a new container's config.json that podman's API cannot change:
+
+- Podman makes added capabilities ambient, so they would take effect for users other than root. In Kubernetes,
+  such users get capabilities only from the file capabilities of a program.
+- Podman 5 mounts /dev read-only if the root file system is read-only.
+
+Each correction overwrites one byte in place, so the script needs no JSON parser.
 """
 
 import contextlib
@@ -31,11 +39,24 @@ _MOUNTED_OVER_PATTERN = (
 /proc, including through symbolic links. crun would mistake the pod's files for the kernel's and leave the
 real /proc/sys writable, as in CVE-2019-16884 and CVE-2019-19921.
 """
+_CORRECTIONS_PATTERN = r'''"(ambient|inheritable)":\[|"destination":"/dev","type":"tmpfs"[^]]*"ro"'''
+"""A grep pattern for the settings to correct. It cannot match inside a JSON string, where quotes are escaped.
+
+The script turns "ro" into "rw". It renames the capability sets, and OCI runtimes ignore unknown fields.
+"""
 
 _SCRIPT = """\
 #!/bin/sh
 for container; do :; done
 case " $* " in *" create "*)
+    bundle="${{*#*--bundle }}"; config="${{bundle%% --*}}/config.json"
+    grep -boE '{corrections}' "$config" | while IFS=: read -r offset found; do
+        case "$found" in
+        *'"ro"') byte=w; offset=$((offset + ${{#found}} - 2)) ;;
+        *) byte=_; offset=$((offset + 1)) ;;
+        esac
+        printf $byte | dd of="$config" bs=1 seek=$offset conv=notrunc status=none || exit
+    done || exit
     timeout --foreground --verbose --signal KILL {seconds} {program} "$@" || exit
     read -r pid <{bundles}/"$container"/userdata/pidfile
     awk '{covered} {{ exit 3 }}' "/proc/$pid/mountinfo" 2>/dev/null
@@ -88,7 +109,11 @@ def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
     bundles = shlex.quote(str(run / BUNDLES))
     script.parent.mkdir(parents=True, exist_ok=True)
     text = _SCRIPT.format(
-        program=program, bundles=bundles, seconds=CREATE_TIMEOUT_SECONDS, covered=_MOUNTED_OVER_PATTERN
+        program=program,
+        bundles=bundles,
+        seconds=CREATE_TIMEOUT_SECONDS,
+        covered=_MOUNTED_OVER_PATTERN,
+        corrections=_CORRECTIONS_PATTERN,
     )
     write_changed(script, text.encode(), mode=0o755)
 

@@ -34,6 +34,8 @@ _CONFIGURATION = """\
 # Soft and hard limits are equal, because podman 4.3 swaps them for containers created through its API.
 default_ulimits = ["nofile={files}:{files}", "nproc={processes}:{processes}"]
 default_sysctls = []
+# As in Kubernetes, a container has no process limit of its own.
+pids_limit = 0
 # The default capabilities in Kubernetes (containerd and CRI). Podman's own list is shorter.
 default_capabilities = [
   "CHOWN", "DAC_OVERRIDE", "FSETID", "FOWNER", "MKNOD", "NET_RAW", "SETGID", "SETUID", "SETFCAP", "SETPCAP",
@@ -49,10 +51,13 @@ exit_command_delay = 5
 [network]
 network_backend = "netavark"
 """
-OPEN_FILES = 65536
-"""The default RLIMIT_NOFILE of a container, unless the agent's own hard limit is lower."""
-PROCESSES = 32768
-"""The default RLIMIT_NPROC of a container, unless the agent's own hard limit is lower."""
+OPEN_FILES = 1 << 20
+"""The default RLIMIT_NOFILE of a container, as in k3s, unless the agent's own hard limit is lower."""
+PROCESSES = 1 << 22
+"""The default RLIMIT_NPROC of a container, unless the agent's own hard limit is lower.
+
+It is the kernel's maximum number of process IDs, so it does not limit anything.
+"""
 HEALTHY_UPTIME_SECONDS = 10.0
 """The restart backoff is reset once the service has run for this long."""
 PING_TIMEOUT_SECONDS = 5.0
@@ -222,6 +227,9 @@ class PodmanService:
             str(paths.run / "networks"),
             "--runtime",
             str(oci_runtime_path(paths.data, self._oci_runtime)),
+            # containerd does not apply the node's OCI hooks or /etc/containers/mounts.conf to pods.
+            f"--hooks-dir={paths.run / 'no-hooks'}",
+            "--default-mounts-file=/dev/null",
             "--log-level",
             "warn",
             # Any other driver would keep its layers on the tmpfs.

@@ -4,12 +4,14 @@ Create requests use the format of libpod's SpecGenerator. The functions in this 
 """
 
 import posixpath
+import re
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 
 from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
+from edgekube.runtime.kubernetes_defaults import TUN_MAJOR, TUN_MINOR, NodeDefaults
 from edgekube.runtime.podman.conmon import LEAVE_STDIN_OPEN
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 
@@ -41,42 +43,65 @@ Each volume takes one of the 2,048 locks that podman has for all volumes and con
 """
 MAX_USER_LENGTH = 256
 HEALTH_CHECK_TIMEOUT_NANOSECONDS = 1_000_000_000
+PODMAN_VARIABLES = ("container", "TERM")
+"""The environment variables that podman sets in every container, but containerd does not."""
+PODMAN_MASKED_PATHS = ("/sys/dev/block", "/sys/fs/selinux")
+"""The paths that podman hides, but Kubernetes does not. For example, lsblk(8) reads /sys/dev/block."""
 PROPAGATIONS = {"private": "rprivate", "rslave": "rslave", "rshared": "rshared"}
 
 
-def create_body(spec: ContainerSpec) -> JsonObject:
-    """Return the JSON body for podman's POST /containers/create request."""
+def create_body(spec: ContainerSpec, defaults: NodeDefaults) -> JsonObject:
+    """Return the JSON body for podman's POST /containers/create request.
+
+    The body overrides each of podman's defaults that differs from Kubernetes, as far as the API allows.
+    """
+    # Podman 4.3 ignores the devices of a privileged container, which needs no permission to open them.
+    bound = [device for device in spec.devices if spec.security.privileged and not device.is_cdi]
+    mounts = (*spec.mounts, *(Mount(source=device.source, target=device.target) for device in bound))
     body: JsonObject = {
         "name": spec.name,
         "image": spec.image_id or spec.image,
         "env": dict(spec.env),
+        "unsetenv": list(PODMAN_VARIABLES),
         "labels": dict(spec.labels),
-        "mounts": [_mount(mount) for mount in spec.mounts if not mount.image],
+        "mounts": [_mount(mount) for mount in mounts if not mount.image],
         "image_volumes": [{"source": m.source, "destination": m.target} for m in spec.mounts if m.image],
         "devices": [
-            {"path": d.source if d.is_cdi else f"{d.source}:{d.target}:{d.permissions}"} for d in spec.devices
+            {"path": d.source if d.is_cdi else f"{d.source}:{d.target}:{d.permissions}"}
+            for d in spec.devices
+            if d not in bound
+        ],
+        "device_cgroup_rule": [
+            {"allow": True, "type": "c", "major": TUN_MAJOR, "minor": TUN_MINOR, "access": "rwm"}
         ],
         "stdin": spec.stdin,
         "terminal": spec.tty,
         "netns": {"nsmode": "path", "value": spec.netns} if spec.netns else {"nsmode": "host"},
+        "cgroupns": {"nsmode": defaults.cgroup_namespace(spec.security)},
+        "create_working_dir": True,
+        "umask": "0022",
         "log_configuration": {"driver": "k8s-file", "path": str(spec.log_path)},
         # Kubernetes has its own probes, and does not give special treatment to containers that run systemd.
         # Podman 5.4 refuses to update a container whose health check has no timeout, even if it is disabled.
         "healthconfig": {"Test": ["NONE"], "Timeout": HEALTH_CHECK_TIMEOUT_NANOSECONDS},
         "systemd": "false",
         "httpproxy": False,
-        # For an unknown user, podman would generate a passwd file that hides the pod's own file.
-        "manage_password": not any(_target(mount) in USER_FILES for mount in spec.mounts),
-        "resource_limits": _limits(spec.limits),
+        # For an unknown user, podman would add an entry to /etc/passwd.
+        "manage_password": False,
+        "resource_limits": {
+            **_limits(spec.limits),
+            **({"unified": dict(defaults.cgroup_files)} if defaults.cgroup_files else {}),
+        },
         **_process(spec),
-        **_security(spec.security),
+        **_security(spec.security, defaults),
     }
     optional: JsonObject = {
         "work_dir": spec.working_dir,
-        "hostname": spec.hostname,
+        "hostname": "" if spec.utsns else spec.hostname,
+        "utsns": _namespace(spec.utsns if spec.hostname else "host"),
         "cgroup_parent": spec.cgroup_parent,
         "pidns": _namespace(spec.pid_of),
-        "ipcns": _namespace(spec.ipc_of),
+        "ipcns": _namespace(spec.ipcns),
         "stop_signal": signal_number(spec.stop_signal) if spec.stop_signal else 0,
         "oom_score_adj": spec.limits.oom_score_adj,
         "annotations": {LEAVE_STDIN_OPEN: "true"} if spec.stdin and not spec.stdin_once else {},
@@ -90,16 +115,16 @@ def update_body(limits: ResourceLimits) -> JsonObject:
 
 
 def signal_number(name: str) -> int:
-    """Return the number of a signal such as "SIGTERM", "TERM", "15" or "SIGRTMIN+3".
+    """Return the number of a signal such as "SIGTERM", "TERM", "15", "SIGRTMIN+3" or "SIGRTMAX-1".
 
     Raises:
         ValueError: The signal is unknown.
     """
     if name.isdigit():
         return int(name)
-    base, _, offset = name.upper().removeprefix("SIG").partition("+")
+    base, *offset = re.split(r"(?=[+-])", name.upper().removeprefix("SIG"), maxsplit=1)
     try:
-        return signal.Signals[f"SIG{base}"].value + int(offset or 0)
+        return signal.Signals[f"SIG{base}"].value + sum(map(int, offset))
     except KeyError as error:
         raise ValueError(f"unknown signal {name}") from error
 
@@ -213,7 +238,7 @@ def _process(spec: ContainerSpec) -> JsonObject:
     return entrypoint | ({"command": list(spec.args)} if spec.args else {})
 
 
-def _security(security: ContainerSecurityContext) -> JsonObject:
+def _security(security: ContainerSecurityContext, defaults: NodeDefaults) -> JsonObject:
     desired: JsonObject = {
         "user": security.user,
         "groups": [str(group) for group in security.groups],
@@ -225,7 +250,12 @@ def _security(security: ContainerSecurityContext) -> JsonObject:
         "seccomp_profile_path": security.seccomp,
         "apparmor_profile": security.apparmor,
         "sysctl": dict(security.sysctls),
-        "unmask": [] if security.mask_proc else ["ALL"],
+        "mask": list(defaults.masked_paths) if security.mask_proc and not security.privileged else [],
+        # Unmasking "ALL" would also make the cgroup file system writable.
+        "unmask": [
+            *PODMAN_MASKED_PATHS,
+            *(() if security.mask_proc else ("/proc/*", *defaults.masked_paths)),
+        ],
     }
     return {key: value for key, value in desired.items() if value}
 

@@ -275,7 +275,7 @@ def process_context(spec: ContainerSpec, image: ImageInfo) -> ProcessContext:
     """Return the environment, user, mounts and limits for a process in the container `spec`."""
     mounts: Mapping[str, tuple[Path, bool]] = {m.target: (Path(m.source), m.read_only) for m in spec.mounts}
     return ProcessContext(
-        env=spec.env,
+        env={"HOSTNAME": spec.hostname or spec.name, **spec.env},
         user=spec.security.user or image.user,
         hostname=spec.hostname or spec.name,
         read_only_root=spec.security.read_only_root,

@@ -103,7 +103,7 @@ class PodmanMachine:
         # there.
         work = self.paths.run / "work"
         work.mkdir(parents=True)
-        self.enter = ("nsenter", "-t", str(self.pid1), "-m", "-n", "-p", "-u", "-i", f"--wd={work}", "--")
+        self.enter = ("nsenter", "-t", str(self.pid1), "-m", "-n", "-p", "-u", "-i", f"--wdns={work}", "--")
         self.service = PodmanService(self.paths, oci_runtime=self.oci_runtime, enter=self.enter)
         self._process: subprocess.Popen[bytes] | None = None
 

@@ -8,7 +8,7 @@ from edgekube.runtime import docker
 from edgekube.runtime.base import POD_UID_LABEL, ContainerRuntimeError, ImagePullError
 from edgekube.runtime.docker.translate import LOG_PATH
 from edgekube.runtime.image_archive import write_archive
-from edgekube.runtime.spec import ContainerSecurityContext
+from edgekube.runtime.spec import ContainerSecurityContext, Mount
 from tests.contract.test_runtime import *  # noqa: F403 - runs the contract tests here
 from tests.contract.test_runtime import RuntimeHarness, records, service_harness, until
 from tests.support.runtime.machine import IMAGE, make_image
@@ -49,6 +49,30 @@ async def test_docker_container_joins_pod_network_without_leaving_an_extra_conta
     assert machine.docker("ps", "--all", "--format={{.Names}}").split() == [spec.name]
     with pytest.raises(ContainerRuntimeError, match="cannot enter"):
         await harness.run(harness.spec(netns="/etc/passwd"))
+
+
+@pytest.mark.parametrize("netns", ["", "/run/netns/ipc-pod"])
+async def test_docker_container_gets_the_ipc_namespace_and_the_defaults_of_kubernetes(
+    harness: RuntimeHarness, machine, netns
+):
+    create = "cd /run/netns; ip netns add ipc-pod; touch ipc; unshare --ipc=ipc true; stat -c %i ipc"
+    inode = int(subprocess.check_output([*machine.enter, "sh", "-c", create]))
+    script = (
+        "readlink /proc/1/ns/ipc; wc -c </proc/interrupts; busybox mknod /dev/tun c 10 200; true </dev/tun; "
+        "cat /sys/fs/cgroup/pids/pids.max 2>/dev/null || cat /sys/fs/cgroup/pids.max"
+    )
+    shm = Mount(source=str(harness.folder), target="/dev/shm")
+    spec = harness.spec(
+        "sh",
+        "-c",
+        script,
+        ipcns="/run/netns/ipc",
+        netns=netns,
+        hostname="web" if netns else "",
+        mounts=(shm,),
+    )
+    _, log = await harness.run_to_exit(spec)
+    assert log == b"ipc:[%d]\n0\nmax" % inode
 
 
 @pytest.mark.parametrize("tty", [False, True])

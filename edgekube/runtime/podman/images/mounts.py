@@ -15,6 +15,7 @@ from edgekube.runtime.base import InvalidContainerSpec
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import PodmanClientPool
 from edgekube.runtime.podman.errors import to_runtime_error
+from edgekube.runtime.podman.image_defaults import ImageDefaults, image_defaults, with_image_defaults
 from edgekube.runtime.podman.images.users import Account, account_of
 from edgekube.runtime.spec import ContainerSpec, Mount
 
@@ -27,31 +28,25 @@ class ImageMounts:
     def __init__(self, podman: PodmanClientPool, folder: Path) -> None:
         self._podman = podman
         self._folder = folder
-        self._accounts: dict[tuple[str, str], Account] = {}
-        """A cache of accounts by image ID and user. The home directory is empty if the image sets HOME."""
+        self._accounts: dict[tuple[str, str], ImageDefaults] = {}
+        """A cache of accounts and related settings, by image ID and user."""
 
     async def resolve(self, spec: ContainerSpec) -> ContainerSpec:
         """Return the spec with the settings that depend on the contents of images filled in.
 
-        This adds HOME and the login group, and turns image volumes with a subPath into bind mounts.
+        This adds the default environment and groups, and turns image volumes with a subPath into bind mounts.
 
         Raises:
             InvalidContainerSpec: An image cannot be read, or a subPath does not exist.
             ImageNotFound: The container's image is not on the node.
         """
-        account = await self._account(spec)
-        security = spec.security
-        if security.prefers_login_group and account.gid:
-            security = replace(security, user=f"{security.user.partition(':')[0]}:{account.gid}")
-        spec = replace(
-            spec, security=security, env={"HOME": account.home, **spec.env} if account.home else spec.env
-        )
+        spec = with_image_defaults(spec, await self._image_defaults(spec))
         if not any(mount.sub_path for mount in spec.mounts):
             return spec
         found = [await self._bind_mount(mount) if mount.sub_path else mount for mount in spec.mounts]
         return replace(spec, mounts=tuple(found))
 
-    async def _account(self, spec: ContainerSpec) -> Account:
+    async def _image_defaults(self, spec: ContainerSpec) -> ImageDefaults:
         user = spec.security.user
         if (cached := self._accounts.get((spec.image_id, user))) is not None:
             return cached
@@ -60,7 +55,7 @@ class ImageMounts:
                 lambda client: client.images.get(spec.image_id or spec.image).attrs
             )
             if item["GraphDriver"]["Name"] != "overlay":
-                return Account("")  # This podman is managed externally.
+                return image_defaults(item, Account(""))  # This podman is managed externally.
             found = await asyncio.to_thread(
                 self._read_account, item["GraphDriver"]["Data"], user or item["User"]
             )
@@ -72,10 +67,7 @@ class ImageMounts:
             ) from error
         if len(self._accounts) >= MAX_CACHED_ACCOUNTS:
             self._accounts.clear()
-        image_sets_home = any(entry.startswith("HOME=") for entry in item["Config"].get("Env") or ())
-        return self._accounts.setdefault(
-            (item["Id"], user), found._replace(home="") if image_sets_home else found
-        )
+        return self._accounts.setdefault((item["Id"], user), image_defaults(item, found))
 
     def _read_account(self, layers: Mapping[str, str], user: str) -> Account:
         folders = _layer_folders(layers)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from edgekube.lib.filesystem.beneath import MAX_LINKS
+from edgekube.runtime.podman.process_users import MAX_GROUPS
 
 MAX_BYTES = 1 << 20
 LINK_ADDED_BY_PODMAN = "mtab"
@@ -23,10 +24,14 @@ LINK_ADDED_BY_PODMAN = "mtab"
 
 
 class Account(NamedTuple):
-    """A user's entry in /etc/passwd. `gid` is "" for an unknown user."""
+    """A user's entry in /etc/passwd. `gid` is "" for an unknown user.
+
+    `groups` holds the IDs of the groups that list the user as a member in /etc/group.
+    """
 
     home: str = "/"
     gid: str = ""
+    groups: tuple[int, ...] = ()
 
 
 def account_of(root: Path, user: str) -> Account:
@@ -36,15 +41,24 @@ def account_of(root: Path, user: str) -> Account:
         OSError: /etc/passwd or /etc/group is not safe to read.
     """
     passwd = _read(root, "/etc/passwd")
-    _ = _read(root, "/etc/group")
+    group = _read(root, "/etc/group")
     name = user.partition(":")[0] or "0"
     for line in passwd.decode(errors="replace").splitlines():
         fields = line.strip().split(":")
         if len(fields) > 5 and fields[2 if name.isdecimal() else 0] == name:
-            return Account(
-                fields[5][:4096] or "/", fields[3] if re.fullmatch("[0-9]{1,9}", fields[3]) else ""
-            )
+            gid = fields[3] if _is_id(fields[3]) else ""
+            return Account(fields[5][:4096] or "/", gid, _groups_of(fields[0], group))
     return Account()
+
+
+def _groups_of(name: str, group_file: bytes) -> tuple[int, ...]:
+    entries = (line.strip().split(":") for line in group_file.decode(errors="replace").splitlines())
+    found = [int(e[2]) for e in entries if len(e) > 3 and name in e[3].split(",") and _is_id(e[2])]
+    return tuple(found[:MAX_GROUPS])
+
+
+def _is_id(text: str) -> bool:
+    return re.fullmatch("[0-9]{1,9}", text) is not None
 
 
 def _read(root: Path, path: str) -> bytes:

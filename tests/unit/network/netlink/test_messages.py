@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.lib.process.namespaces import is_namespace
 from edgekube.network import netns
 from edgekube.network.base import NetworkError
 from edgekube.network.netlink.messages import (
@@ -91,7 +92,7 @@ class TestTransaction:
 class TestNamespaces:
     def test_creating_and_removing_network_namespace_is_idempotent(self):
         path = Path(f"/run/netns/ekt-{uuid.uuid4().hex[:8]}")
-        assert not netns.exists(path)
+        assert not is_namespace(path)
         netns.remove(path)
         netns.create(path)
         inode = path.stat().st_ino

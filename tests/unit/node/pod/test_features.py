@@ -577,7 +577,7 @@ async def test_security_context_is_translated_into_runtime_settings(
     ("spec", "expected"),
     [
         ({"hostPID": True}, {"pid_of": "host"}),
-        ({"hostIPC": True}, {"ipc_of": "host"}),
+        ({"hostIPC": True}, {"ipcns": "host"}),
         ({"hostNetwork": True}, {"netns": "", "hostname": ""}),
     ],
 )

@@ -169,3 +169,20 @@ def test_qos_class_calculation_does_not_replace_a_cpu_request_of_zero_with_the_l
     )
     spec = core_v1.PodSpec(containers=(core_v1.Container(name="app", resources=resources),))
     assert qos_class(core_v1.Pod(metadata=meta_v1.ObjectMeta(name="web"), spec=spec)) == expected
+
+
+def test_capability_that_is_both_added_and_dropped_is_dropped(pod_factory):
+    capabilities = {"add": ["ALL", "net_raw", "NET_ADMIN"], "drop": ["NET_RAW", "ALL"]}
+    found = security(pod_factory, {"capabilities": capabilities})
+    assert (found.cap_add, found.cap_drop) == (("NET_ADMIN",), ("NET_RAW", "ALL"))
+
+
+@pytest.mark.parametrize(("privileged", "expected"), [(True, "unconfined"), (False, f"{PROFILES}/strict")])
+def test_privileged_container_ignores_its_seccomp_profile(pod_factory, privileged, expected):
+    profile = {"seccompProfile": {"type": "Localhost", "localhostProfile": "strict"}}
+    assert security(pod_factory, {"privileged": privileged}, profile).seccomp == expected
+
+
+@pytest.mark.parametrize(("policy", "expected"), [("Merge", True), ("Strict", False)])
+def test_only_the_merge_policy_adds_the_groups_of_the_image(pod_factory, policy, expected):
+    assert security(pod_factory, {}, {"supplementalGroupsPolicy": policy}).has_image_groups is expected

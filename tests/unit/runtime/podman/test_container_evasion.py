@@ -9,9 +9,8 @@ import pytest
 
 from edgekube.runtime.base import ContainerRuntimeError
 from edgekube.runtime.cgroups import Cgroups
-from edgekube.runtime.docker.translate import create_body
 from edgekube.runtime.image_archive import ArchiveEntry, write_archive
-from edgekube.runtime.spec import ContainerSpec, Mount
+from edgekube.runtime.spec import Mount
 from tests.support.runtime.podman_node import node
 
 pytestmark = pytest.mark.attack("pod", "hides its files, its processes or /proc from the node")
@@ -57,8 +56,3 @@ async def test_image_symlink_cannot_redirect_volume_mount_over_root_or_proc(node
     with pytest.raises(ContainerRuntimeError):
         await node.run("busybox", "true", image=name, mounts=(Mount(source=str(volume), target=target),))
     await node.run("busybox", "true", image=name, mounts=(Mount(source=str(volume), target="/up/data"),))
-
-
-def test_docker_containers_get_same_default_pid_limit_as_podman(tmp_path):
-    body = create_body(ContainerSpec(name="a", image="b", log_path=tmp_path), owner="c", seccomp="")
-    assert body["HostConfig"]["PidsLimit"] == 2048

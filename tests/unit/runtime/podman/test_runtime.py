@@ -208,17 +208,6 @@ async def test_container_can_share_pid_namespace_of_another_container(node):
     assert "sleep 12345" not in log
 
 
-async def test_container_can_share_ipc_namespace_of_another_container(node):
-    first, _ = await node.run(*SLEEP)
-    command = ("readlink", "/proc/self/ns/ipc")
-    namespace = node.machine.podman("exec", first, *command).strip()
-    _, shared = await node.run_to_exit(*command, ipc_of=first)
-    assert shared.strip() == namespace
-    _, private = await node.run_to_exit(*command)
-    assert private.startswith("ipc:[")
-    assert private.strip() != namespace
-
-
 async def test_agent_environment_does_not_leak_into_containers(node, monkeypatch):
     # The service inherits the agent's environment. By default, Podman passes proxy variables to containers.
     monkeypatch.setenv("AGENT_SECRET", "hunter2")
@@ -229,7 +218,7 @@ async def test_agent_environment_does_not_leak_into_containers(node, monkeypatch
     _, log = await node.run_to_exit("env")
     names = {line.partition("=")[0] for line in log.splitlines()}
     assert "PATH" in names
-    assert names <= {"PATH", "TERM", "HOME", "HOSTNAME", "container"}
+    assert names == {"PATH", "HOME", "HOSTNAME"}
 
 
 async def test_container_with_a_missing_executable_fails_to_start_and_stays_in_the_created_state(node):

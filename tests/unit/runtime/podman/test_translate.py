@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from edgekube.runtime.base import ContainerPhase
+from edgekube.runtime.kubernetes_defaults import NodeDefaults
 from edgekube.runtime.podman.translate import (
     create_body,
     image,
@@ -19,7 +20,7 @@ LOG = Path("/var/log/x")
 
 
 def body(**changes):
-    return create_body(ContainerSpec(name="n", image="i", log_path=LOG, **changes))
+    return create_body(ContainerSpec(name="n", image="i", log_path=LOG, **changes), NodeDefaults())
 
 
 @pytest.mark.parametrize(
@@ -68,7 +69,8 @@ def test_security_context_maps_to_podman_create_request():
     assert request["read_only_filesystem"] is request["no_new_privileges"] is True
     assert request["seccomp_profile_path"] == "unconfined"
     assert request["sysctl"] == {"net.ipv4.ip_forward": "1"}
-    assert request["unmask"] == ["ALL"]
+    assert "/proc/*" in request["unmask"]
+    assert "mask" not in request
     assert "privileged" not in request
     assert body(security=ContainerSecurityContext(privileged=True))["privileged"] is True
 
@@ -77,7 +79,7 @@ def test_namespaces_mounts_and_devices_map_to_podman_create_request():
     request = body(
         netns="/run/netns/p",
         pid_of="abc",
-        ipc_of="host",
+        ipcns="host",
         mounts=(Mount(source="/a", target="/b", read_only=True, propagation="rslave"),),
         devices=(Device(source="/dev/x", target="/dev/y", permissions="r"),),
         stop_signal="SIGRTMIN+3",
@@ -94,7 +96,9 @@ def test_namespaces_mounts_and_devices_map_to_podman_create_request():
     assert "pidns" not in body()
 
 
-@pytest.mark.parametrize(("name", "number"), [("SIGTERM", 15), ("TERM", 15), ("9", 9), ("sigint", 2)])
+@pytest.mark.parametrize(
+    ("name", "number"), [("SIGTERM", 15), ("TERM", 15), ("9", 9), ("sigint", 2), ("SIGRTMAX-1", 63)]
+)
 def test_signal_names_are_converted_to_numbers(name, number):
     assert signal_number(name) == number
 

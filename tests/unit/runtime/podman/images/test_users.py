@@ -47,7 +47,7 @@ def test_container_home_directory_is_found_by_user_name_or_uid_across_symlinks_a
     (layers[-1] / "users").write_text("root:x:0:0::/root:\napp:x:7:7::/app:\n")
     mount_overlay(tmp_path / "root", list(map(str, layers)))
     try:
-        homes = [account_of(tmp_path / "root", user) for user in ("", "app:x", "7", "8")]
+        homes = [account_of(tmp_path / "root", user)[:2] for user in ("", "app:x", "7", "8")]
     finally:
         unmount(tmp_path / "root")
     assert homes == [("/root", "0"), ("/app", "7"), ("/app", "7"), ("/", "")]
@@ -121,6 +121,8 @@ async def test_strict_supplemental_groups_policy_takes_only_the_primary_group_fr
         "sh", "-c", "echo app:x:7:8::/: >> /etc/passwd; echo more:x:50:app >> /etc/group"
     )
     node.machine.podman("commit", "-q", container.id, "localhost/groups:1")
-    strict = ContainerSecurityContext(user="7:0", groups=(9,), prefers_login_group=True)
+    strict = ContainerSecurityContext(
+        user="7:0", groups=(9,), prefers_login_group=True, has_image_groups=False
+    )
     info, output = await node.run_to_exit("id", "-G", image="localhost/groups:1", security=strict)
     assert (output, info.user.uid, info.user.gid) == ("8 9\n", 7, 8)
