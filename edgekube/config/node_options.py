@@ -15,11 +15,17 @@ from edgekube.lib.formats.duration import parse_duration
 from edgekube.node.common.config import ImageGcSettings
 from edgekube.node.common.eviction_settings import BadThreshold, EvictionSettings, parse_amount
 
-SHARED_DISK_FLAGS = ("--eviction-hard", "memory.available<100Mi", "--image-gc-high-threshold", "100")
+SHARED_DISK_FLAGS = ("--eviction-hard", "memory.available<50Mi", "--image-gc-high-threshold", "100")
 """Agent flags for nodes that run in a sandbox.
 
 These nodes share the host's disk, so they must not evict pods or delete images when that disk is full.
 """
+AGENT_RESERVED_MIB = 112
+"""The memory reserved for the agent, podman and conmon, which use 92 MiB with 10 pods (measurements.md)."""
+SERVER_RESERVED_MIB = 112
+"""The memory reserved for the server and the broker, which use 89 MiB with one node (measurements.md)."""
+SYSTEM_RESERVED: Mapping[str, str] = {"memory": "96Mi", "pid": "1000"}
+"""The default reservation for the operating system."""
 KUBELET_DEFAULTS: Mapping[str, Any] = {
     "pod_logs_dir": Path("/var/log/pods"),
     "root_dir": Path("/var/lib/kubelet"),
@@ -41,6 +47,7 @@ class NodeOptions:
     oom_score_adj: int = -999
     """The OOM score adjustment of the agent itself. Containers get theirs from the pod's QoS class."""
     kube_reserved: Mapping[str, str] = field(default_factory=dict)
+    """The reservations that the user set. `reservations` adds the defaults for the other resources."""
     system_reserved: Mapping[str, str] = field(default_factory=dict)
     eviction: EvictionSettings = field(default_factory=EvictionSettings)
     image_gc: ImageGcSettings = field(default_factory=ImageGcSettings)
@@ -63,6 +70,19 @@ class NodeOptions:
     """
     kubelet: Mapping[str, Any] = field(default_factory=lambda: dict(KUBELET_DEFAULTS))
     """Additional KubeletConfig values, keyed by field name."""
+
+
+def reservations(options: NodeOptions, *, runs_server: bool) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the node's kubeReserved and systemReserved, with defaults for resources that the user omitted.
+
+    The kubelet reserves nothing by default. On a small board, it would offer pods the memory that edgekube
+    and the operating system already use.
+
+    Args:
+        runs_server: Whether a server runs on the same machine.
+    """
+    memory = AGENT_RESERVED_MIB + (SERVER_RESERVED_MIB if runs_server else 0)
+    return {"memory": f"{memory}Mi", **options.kube_reserved}, {**SYSTEM_RESERVED, **options.system_reserved}
 
 
 def labels(text: str) -> dict[str, str]:

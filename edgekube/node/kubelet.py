@@ -200,7 +200,9 @@ class Kubelet:
         self._prober = Prober(lambda probe, target: check(probe, target, runtime.sessions), clock=clock)
         self._status_checkpoint = StatusCheckpoint(config.status_dir)
         self._allocations = Allocations(config.pods_dir)
-        self._cgroups = PodCgroups(config)
+        self._cgroups = PodCgroups(
+            config, cpus=self._facts.cpus, max_pids=board.stats(sensors=False).processes_limit
+        )
 
         self._container_gc = ContainerGc(
             runtime=runtime.containers, containers=self._containers, is_terminated=self._is_terminated

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from edgekube.api import quantity
 from tests.support.e2e.harness import IMAGE, Cluster, running_cluster
 from tests.support.e2e.manifests import IDLE_COMMAND
 from tests.support.pods import pod_manifest
@@ -141,6 +142,9 @@ def test_reserved_cpu_is_subtracted_from_the_allocatable_cpu_of_a_node(board):
     status = board.json("get", "node", "edge1")["status"]
     cores = int(status["capacity"]["cpu"])
     assert status["allocatable"]["cpu"] == f"{cores * 1000 - 100}m"
+    # The memory of the agent, the server and the operating system is still reserved by default.
+    capacity, allocatable = (quantity.value(status[part]["memory"]) for part in ("capacity", "allocatable"))
+    assert capacity - allocatable == (112 + 112 + 96) << 20
     put(board, {**pod("huge", IDLE_COMMAND, resources={"requests": {"cpu": str(cores)}})})
     eventually(
         lambda: (

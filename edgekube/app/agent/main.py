@@ -28,6 +28,7 @@ from edgekube.board.clock import LinuxClock
 from edgekube.board.linux import LinuxBoard
 from edgekube.board.system_files import SystemFiles
 from edgekube.config.membership import ClusterFacts, Membership
+from edgekube.config.node_options import reservations
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, create_private_directories
 from edgekube.joining.node.credential_repair import CredentialRepair, repair_credentials, report_repairs
@@ -502,6 +503,9 @@ def _kubelet_config(
     options: AgentOptions, facts: ClusterFacts, name: str, node_ips: tuple[str, str]
 ) -> KubeletConfig:
     node = options.node
+    # A server on the same machine has created its directory before the agent can join it.
+    runs_server = (options.data_dir.parent / "server").is_dir()
+    kube_reserved, system_reserved = reservations(node, runs_server=runs_server)
     config = KubeletConfig(
         node_name=name,
         node_ip=node_ips[0],
@@ -513,8 +517,8 @@ def _kubelet_config(
         service_cidr=facts.service_cidr,
         run_dir=options.run_dir,
         max_pods=node.max_pods,
-        kube_reserved=node.kube_reserved,
-        system_reserved=node.system_reserved,
+        kube_reserved=kube_reserved,
+        system_reserved=system_reserved,
         eviction=node.eviction,
         image_gc=node.image_gc,
         manifests=node.manifests,

@@ -1,7 +1,7 @@
 """Define the flags of `edgekube agent` that correspond to the kubelet's flags."""
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,24 +14,40 @@ from edgekube.node.common.eviction_settings import BadThreshold, EvictionSetting
 
 DEFAULT = NodeOptions()
 Parse = Callable[[str], Any]
+
+
+def _join(amounts: Mapping[str, str], separator: str) -> str:
+    return ",".join(f"{name}{separator}{amount}" for name, amount in amounts.items())
+
+
 FLAGS: tuple[tuple[str, Parse, str, str], ...] = (
     (
         "--kube-reserved",
         node_options.resources,
         "cpu=100m,memory=100Mi",
-        "resources reserved for the agent and Podman",
+        (
+            "resources reserved for edgekube and Podman "
+            f"(default: memory={node_options.AGENT_RESERVED_MIB}Mi, "
+            f"plus {node_options.SERVER_RESERVED_MIB}Mi if this machine also runs the server)"
+        ),
     ),
     (
         "--system-reserved",
         node_options.resources,
         "cpu=100m,memory=100Mi",
-        "resources reserved for the operating system and other programs outside Kubernetes",
+        (
+            "resources reserved for the operating system and other programs outside Kubernetes "
+            f"(default: {_join(node_options.SYSTEM_RESERVED, '=')})"
+        ),
     ),
     (
         "--eviction-hard",
         node_options.thresholds,
         "memory.available<100Mi,...",
-        "evict pods immediately when an available resource falls below one of these thresholds",
+        (
+            "evict pods immediately when an available resource falls below one of these thresholds "
+            f"(default: {_join(DEFAULT.eviction.hard, '<')})"
+        ),
     ),
     (
         "--eviction-soft",
@@ -165,6 +181,13 @@ KUBELET_FLAGS: tuple[tuple[str, str, Parse, str, str], ...] = (
         node_options.sysctls,
         "NAME,PREFIX*,...",
         "the unsafe sysctls that pods may set",
+    ),
+    (
+        "--pod-max-pids",
+        "pod_max_pids",
+        int,
+        "NUMBER",
+        "the maximum number of processes and threads in each pod (default: -1, which means no limit)",
     ),
     (
         "--container-log-max-size",

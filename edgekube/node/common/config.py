@@ -60,6 +60,8 @@ class KubeletConfig:
     )
     """The files in which local stub resolvers list their upstream DNS servers."""
     max_pods: int = 110
+    pod_max_pids: int = -1
+    """The maximum number of processes and threads in each pod. Zero or less means no limit."""
     kube_reserved: Mapping[str, str] = field(default_factory=dict)
     """The cpu, memory and ephemeral-storage to subtract from the capacity to get the allocatable resources.
     """

@@ -23,13 +23,17 @@ SIGNALS: Mapping[str, tuple[str, str]] = {
 }
 """The node condition and the resource name for each eviction signal, in the order of handling."""
 DEFAULT_HARD_THRESHOLDS: Mapping[str, str] = {
-    "memory.available": "100Mi",
-    "nodefs.available": "10%",
+    "memory.available": "50Mi",
+    "nodefs.available": "5%",
     "nodefs.inodesFree": "5%",
-    "imagefs.available": "15%",
+    "imagefs.available": "5%",
     "imagefs.inodesFree": "5%",
 }
-"""The kubelet's default hard eviction thresholds."""
+"""The default hard eviction thresholds.
+
+The disk space thresholds are those of k3s, and the inode thresholds are the kubelet's. The memory threshold
+is half of the kubelet's 100Mi, which would be a quarter of the usable memory of a 512 MB board.
+"""
 
 
 class BadThreshold(EdgekubeError):

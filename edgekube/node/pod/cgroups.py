@@ -1,4 +1,4 @@
-"""Sets the CPU weight, CPU quota and memory limit on the cgroups of pods and QoS classes.
+"""Sets the CPU weight and the limits on the cgroups of pods, of QoS classes and of all pods together.
 
 As in the kubelet's cm package, a Guaranteed pod uses `<root>/pod<uid>`. Other pods use
 `<root>/burstable/pod<uid>` or `<root>/besteffort/pod<uid>`.
@@ -6,12 +6,13 @@ As in the kubelet's cm package, a Guaranteed pod uses `<root>/pod<uid>`. Other p
 
 import logging
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from pathlib import Path
 
 import msgspec
 
+from edgekube.api import quantity
 from edgekube.api.helpers.pod_resources import of_pod
 from edgekube.api.types import core_v1
 from edgekube.node.common.config import KubeletConfig
@@ -36,12 +37,13 @@ class CgroupResources:
     """The resource settings of a cgroup.
 
     `shares` is the CPU shares, `quota` is the CPU time in microseconds per 100 ms, and `memory` is in bytes.
-    None means no limit.
+    `pids` is the number of processes and threads. None means no limit.
     """
 
     shares: int
     quota: int | None = None
     memory: int | None = None
+    pids: int | None = None
 
     def max_with(self, other: "CgroupResources") -> "CgroupResources":
         """Return cgroup settings in which each field is the larger of this value and `other`'s."""
@@ -49,6 +51,7 @@ class CgroupResources:
             max(self.shares, other.shares),
             _larger_limit(self.quota, other.quota),
             _larger_limit(self.memory, other.memory),
+            _larger_limit(self.pids, other.pids),
         )
 
 
@@ -73,6 +76,21 @@ def cgroup_resources(pod: core_v1.Pod) -> CgroupResources:
     return CgroupResources(_shares(int(requests.get("cpu", Decimal(0)) * 1000)), quota, memory)
 
 
+def root_resources(config: KubeletConfig, *, cpus: int, max_pids: int) -> CgroupResources:
+    """Return the settings for the cgroup that contains all pods, which exclude the node's reservations.
+
+    The process limit keeps a fork bomb from using the process IDs that the agent needs. The kubelet limits
+    memory here too. edgekube does not, so that pods are evicted in order before the kernel kills them.
+
+    Args:
+        max_pids: The kernel's limit on processes and threads, or 0 if it is unknown.
+    """
+    reserved = (config.kube_reserved, config.system_reserved)
+    milli = 1000 * cpus - sum(quantity.milli(amounts.get("cpu", "0")) for amounts in reserved)
+    pids = max_pids - sum(quantity.value(amounts.get("pid", "0")) for amounts in reserved)
+    return CgroupResources(_shares(milli), pids=pids if pids > 0 else None)
+
+
 def _shares(milli: int) -> int:
     return min(max(milli * SHARES_PER_CPU // 1000, MIN_SHARES), MAX_SHARES)
 
@@ -84,7 +102,9 @@ def _larger_limit(one: int | None, other: int | None) -> int | None:
 class PodCgroups:
     """Writes the cgroup settings of pods and QoS classes, and skips settings that have not changed."""
 
-    def __init__(self, config: KubeletConfig) -> None:
+    def __init__(self, config: KubeletConfig, *, cpus: int, max_pids: int) -> None:
+        self._root_resources = root_resources(config, cpus=cpus, max_pids=max_pids)
+        self._pod_pids = config.pod_max_pids if config.pod_max_pids > 0 else None
         self._root = config.cgroup_root
         self._mount = config.cgroup_mount
         self._written: dict[str, CgroupResources] = {}
@@ -99,7 +119,8 @@ class PodCgroups:
         if not path:
             return
         qos = qos_class(pod)
-        self._set(path, resources)
+        self._set(self._root, self._root_resources)
+        self._set(path, replace(resources, pids=self._pod_pids))
         if qos == "Burstable":
             self._burstable[pod.metadata.uid] = resources.shares
             self._set(
@@ -137,6 +158,7 @@ def _write_v1(mount: Path, relative: str, resources: CgroupResources) -> None:
             "cpu.cfs_quota_us": str(-1 if resources.quota is None else resources.quota),
         },
         "memory": {"memory.limit_in_bytes": str(-1 if resources.memory is None else resources.memory)},
+        "pids": {"pids.max": str(resources.pids or "max")},
     }
     for controller, files in values.items():
         if not (mount / controller).is_dir():
@@ -163,6 +185,7 @@ def _write_v2(mount: Path, relative: str, resources: CgroupResources) -> None:
         f"{'max' if resources.quota is None else resources.quota} {CPU_PERIOD_MICROSECONDS}",
     )
     _write(folder / "memory.max", "max" if resources.memory is None else str(resources.memory))
+    _write(folder / "pids.max", str(resources.pids or "max"))
 
 
 def weight(shares: int) -> int:

@@ -28,6 +28,7 @@ def configz(config: KubeletConfig) -> bytes:
         "resolvConf": str(config.resolv_conf),
         "cgroupRoot": config.cgroup_root,
         "maxPods": config.max_pods,
+        "podPidsLimit": config.pod_max_pids,
         "kubeReserved": config.kube_reserved,
         "systemReserved": config.system_reserved,
         "evictionHard": eviction.hard,

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.looptime, pytest.mark.timeout(180)]
 async def evicted(run):
     harness = run.harness
     await run_until_stable(run, PLAIN, ["one-0", "two-0"])
-    low_memory = replace(USAGE, memory_available=50 << 20)
+    low_memory = replace(USAGE, memory_available=25 << 20)
     # The pressure ends when the first container exits, but the eviction must still complete.
     harness.board.stats = lambda **_: low_memory if _running(harness) == 2 else USAGE
     await run.until(lambda: harness.reporter.last().phase == "Failed")

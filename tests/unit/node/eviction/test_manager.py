@@ -17,7 +17,7 @@ pytestmark = pytest.mark.looptime
 
 MI = 1 << 20
 GI = 1 << 30
-LOW_MEMORY = {"memory_available": 50 * MI}
+LOW_MEMORY = {"memory_available": 25 * MI}
 
 
 async def run_pod(harness, pod):
@@ -66,7 +66,7 @@ async def test_memory_pressure_evicts_one_pod_and_node_recovers(harness, pod_fac
     status = harness.reporter.last("uid-hungry")
     assert status.reason == "Evicted"
     assert status.message == (
-        "The node was low on resource: memory. Threshold quantity: 100Mi, available: 50Mi. "
+        "The node was low on resource: memory. Threshold quantity: 50Mi, available: 25Mi. "
         "Container main was using 40Mi, request is 0, has larger consumption of memory. "
     )
     disrupted = next(c for c in status.conditions if c.type == "DisruptionTarget")
@@ -246,7 +246,7 @@ async def test_eviction_check_does_not_measure_container_layer_sizes_without_dis
             "OutOfmemory",
             (
                 f"Pod was rejected: Node didn't have enough resource: "
-                f"memory, requested: {5 * GI}, used: 0, capacity: {4 * GI - 100 * MI}"
+                f"memory, requested: {5 * GI}, used: 0, capacity: {4 * GI - 50 * MI}"
             ),
         ),
         (
@@ -367,7 +367,7 @@ async def test_next_eviction_waits_until_previous_pod_has_freed_disk_space(harne
     ]
     for size, path in enumerate(files, 1):
         path.write_bytes(bytes(size * MI))
-    free = {3: GI, 2: 2 * GI, 1: 8 * GI}
+    free = {3: GI // 2, 2: GI, 1: 8 * GI}
     harness.board.stats = lambda **_: replace(
         USAGE, disk_available=free.get(sum(f.exists() for f in files), 20 * GI)
     )

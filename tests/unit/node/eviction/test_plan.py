@@ -299,4 +299,4 @@ def test_allocatable_excludes_reserved_resources_and_eviction_thresholds():
     found = allocatable_resources(
         capacity, [{"cpu": "250m", "memory": "100Mi"}, {"cpu": "250m"}], EvictionSettings().thresholds()
     )
-    assert found == {"cpu": "3500m", "memory": "824Mi", "ephemeral-storage": "900000Ki", "pods": "110"}
+    assert found == {"cpu": "3500m", "memory": "874Mi", "ephemeral-storage": "950000Ki", "pods": "110"}

@@ -75,7 +75,7 @@ def values(tree, path):
 
 def test_pod_and_qos_class_limits_are_written_to_cgroup_files(tree, tmp_path, pod_factory):
     config = KubeletConfig(node_name="pi", node_ip="10.0.0.1", data_dir=tmp_path, cgroup_mount=tree[1])
-    cgroups = PodCgroups(config)
+    cgroups = PodCgroups(config, cpus=4, max_pids=0)
     pod = pod_factory({"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]})
     cgroups.apply(pod, "/edgekube/burstable/poduid-web", CgroupResources(1024, 50_000, 64 * MIB))
     expected = {"v1": ["1024", "50000", str(64 * MIB)], "v2": ["39", "50000 100000", str(64 * MIB)]}[tree[0]]
@@ -88,3 +88,25 @@ def test_pod_and_qos_class_limits_are_written_to_cgroup_files(tree, tmp_path, po
     assert values(tree, "edgekube/burstable")[0] == {"v1": "2", "v2": "1"}[tree[0]]
     if tree[0] == "v2":
         assert (tree[1] / "edgekube/burstable/cgroup.subtree_control").read_text().startswith("+")
+
+
+@pytest.mark.parametrize(("pod_max_pids", "expected"), [(-1, "max"), (500, "500")])
+def test_pods_together_get_the_unreserved_cpu_and_process_ids(
+    tree, tmp_path, pod_factory, pod_max_pids, expected
+):
+    version, mount = tree
+    pids = mount / "pids" if version == "v1" else mount
+    pids.mkdir(exist_ok=True)
+    config = KubeletConfig(
+        node_name="pi",
+        node_ip="10.0.0.1",
+        data_dir=tmp_path,
+        cgroup_mount=mount,
+        kube_reserved={"cpu": "1", "pid": "200"},
+        system_reserved={"pid": "1000"},
+        pod_max_pids=pod_max_pids,
+    )
+    PodCgroups(config, cpus=4, max_pids=3200).apply(pod_factory(), "/edgekube/poda", CgroupResources(2))
+    assert values(tree, "edgekube")[0] == {"v1": "3072", "v2": "118"}[version]
+    assert (pids / "edgekube/pids.max").read_text() == "2000"
+    assert (pids / "edgekube/poda/pids.max").read_text() == expected
