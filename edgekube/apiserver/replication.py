@@ -29,6 +29,8 @@ from edgekube.store.peers import PeerConnection, PeerMethods
 from edgekube.store.replicated import ReplicatedStore
 
 READS = frozenset({"get", "list", "watch"})
+HEALTH_RESOURCES = frozenset({"componentstatuses", "serverproblems"})
+"""The resources that must also be readable while etcd is unavailable."""
 DEFINITION_TRIES = 20
 DEFINITION_SECONDS = 0.05
 """The interval between checks for a custom resource that another server may already serve."""
@@ -162,7 +164,7 @@ def _must_catch_up(request: Request, access: AccessRequest) -> bool:
     from this server's watch caches.
     """
     if access.verb in READS:
-        return request.query.get("resourceVersion") != "0" and access.plural != "componentstatuses"
+        return request.query.get("resourceVersion") != "0" and access.plural not in HEALTH_RESOURCES
     return not request.is_in_process
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network, IPv6Network
 
 from edgekube.api.kinds.core_v1 import SERVICES
+from edgekube.api.kinds.edgekube_v1 import ServerProblem
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
 from edgekube.api.scheme import ALTERNATE_VERSIONS, Scheme
@@ -113,6 +114,10 @@ class Monitoring:
     """Checks for ComponentStatuses, by name. Each returns an error message, or "" if it is healthy."""
     collectors: Sequence[Collector] = ()
     """Sources for /metrics."""
+    server_problems: Callable[[], Awaitable[Sequence[ServerProblem]]] = lambda: asyncio.sleep(0, ())
+    """The source of the ServerProblems resource."""
+    write_failure: Callable[[], str] = lambda: ""
+    """Returns why the store cannot be written, or "" if no fault is known."""
 
 
 class ApiServer:
@@ -312,10 +317,13 @@ class ApiServer:
             versions=self._versions,
             tokens=tokens,
             components={"etcd-0": self._store_health, **self._monitoring.components},
+            server_problems=self._monitoring.server_problems,
         )
 
     async def _store_health(self) -> str:
-        """Read from the store as a health check. Return the error message, or "" on success."""
+        """Return why the store cannot be written or read, or "" if it works."""
+        if failure := self._monitoring.write_failure():
+            return failure
         try:
             await self.caches.store.list("/health", limit=1)
         except StoreError as error:
@@ -323,10 +331,15 @@ class ApiServer:
         return ""
 
     def _non_resource_paths(self) -> NonResourcePaths:
-        # Monitoring tools query the `etcd` check by name. The embedded store is up as long as this process
-        # is. A replicated server replaces the readiness check with a real one.
+        # Monitoring tools query the `etcd` check by name. A failed store does not fail /livez, because a
+        # restart would not repair the disk, and it would end the reads that the caches can still serve.
         alive = {"ping": lambda: True, "etcd": lambda: True}
-        ready = {**alive, "caches": self.ready.is_set, **self._monitoring.readiness}
+        ready = {
+            **alive,
+            "etcd": lambda: not self._monitoring.write_failure(),
+            "caches": self.ready.is_set,
+            **self._monitoring.readiness,
+        }
         discovery = non_resource_paths.discovery_page(self._discover)
         documents = OpenApiHandler(
             self.services.codec.schemas,

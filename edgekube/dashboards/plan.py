@@ -4,6 +4,7 @@ The inputs are the Node object, the node's pods and its statistics. The result i
 `Board` (edgekube.io/v1). The functions in this module do no I/O.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import get_args
@@ -19,14 +20,19 @@ from edgekube.api.edge.board_annotations import (
 )
 from edgekube.api.edge.budgets import read_budgets
 from edgekube.api.edge.labels import BOARD_MODEL
-from edgekube.api.edge.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, NODE_NOT_READY
+from edgekube.api.edge.node_conditions import (
+    AGENT_PROBLEM_PREFIX,
+    KUBELET_STOPPED,
+    LINK_FLAPPING,
+    NODE_NOT_READY,
+)
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.dashboards.pod_failures import MAX_MESSAGE, not_ready_since, printable, workload_of
-from edgekube.dashboards.remedies import CONDITIONS, OTHER_CONDITION, STATES, describe
+from edgekube.dashboards.remedies import AGENT_PROBLEM, CONDITIONS, OTHER_CONDITION, STATES, describe
 from edgekube.dashboards.usage import StatsSample, usage_of
 from edgekube.lib.clock import parse_time
 
@@ -37,6 +43,7 @@ MAX_PROBLEMS = 8
 """The maximum number of problems in a Board. A node controls this list, and every dashboard receives it."""
 MAX_WORKLOADS = 110
 """The maximum number of workloads in a Board."""
+REASON = re.compile(r"[A-Z][A-Za-z0-9]{0,62}")
 OFFLINE_MESSAGES = {
     "Offline": "It stopped responding. It reported no problem before that.",
     "NoLink": (
@@ -170,21 +177,37 @@ def _problems(
             if is_zone_offline
             else status
         )
-        had_under_voltage = kind == "Offline" and "UnderVoltage" in active_conditions
-        message = (
-            "Its supply voltage was too low before it went offline."
-            if had_under_voltage
-            else OFFLINE_MESSAGES[kind]
-        )
+        reported = [
+            _agent_reason(each) for each in active_conditions if each.startswith(AGENT_PROBLEM_PREFIX)
+        ]
+        message = OFFLINE_MESSAGES[kind]
+        if kind == "Offline" and "UnderVoltage" in active_conditions:
+            message = "Its supply voltage was too low before it went offline."
+        elif kind == "Offline" and reported:
+            message = f"It stopped responding. Before that, it reported {reported[0]}."
         yield problem(kind, STATES[kind], since=since, message=message)
         return
     if status == "NotReady" and (ready := _ready(node)):
         yield problem(status, STATES[status], since=since, message=printable(ready.message, MAX_MESSAGE))
     for kind, each in active_conditions.items():
-        if kind not in STATES:
-            remedy = CONDITIONS.get(kind, OTHER_CONDITION)
-            message = printable(each.message, MAX_MESSAGE)
-            yield problem(kind, remedy, since=each.last_transition_time or since, message=message)
+        details = {
+            "since": each.last_transition_time or since,
+            "message": printable(each.message, MAX_MESSAGE),
+        }
+        if kind.startswith(AGENT_PROBLEM_PREFIX):
+            yield problem(_agent_reason(kind), AGENT_PROBLEM, **details)
+        elif kind not in STATES:
+            yield problem(kind, CONDITIONS.get(kind, OTHER_CONDITION), **details)
+
+
+def _agent_reason(condition_type: str) -> str:
+    """Return the reason of an agent's problem, given the type of its condition.
+
+    The reason appears in headings. A node must not put a sentence there or imitate another type of problem.
+    """
+    reason = condition_type.removeprefix(AGENT_PROBLEM_PREFIX)
+    is_valid = REASON.fullmatch(reason) and reason not in STATES and reason not in CONDITIONS
+    return reason if is_valid else "AgentProblem"
 
 
 def _rank(problem: BoardProblem) -> int:

@@ -27,6 +27,7 @@ class Remedy:
 
 
 DOCTOR = "sudo edgekube doctor"
+STATUS = "sudo edgekube status"
 DRAIN = "kubectl drain {name} --ignore-daemonsets"
 PODS = "kubectl get pods -A --field-selector spec.nodeName={name}"
 
@@ -233,6 +234,17 @@ CONDITIONS: Mapping[str, Remedy] = {
     ),
 }
 """The remedies for Node conditions that indicate a problem while their status is True."""
+
+AGENT_PROBLEM = Remedy(
+    "Critical",
+    "",
+    "{type}",
+    "reports {type}",
+    "boards report {type}",
+    "Run this command on the node to see how to fix the problem:",
+    STATUS,
+)
+"""The remedy for all problems that an agent reports. The agent's own remedy is shown only on its node."""
 
 OTHER_CONDITION = Remedy(
     "Warning",

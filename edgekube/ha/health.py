@@ -1,14 +1,20 @@
-"""Exchange health information between servers for `edgekube etcd member-list`."""
+"""Exchange health information between servers, such as their problems and their clocks."""
 
+import asyncio
 import time
+from collections.abc import Sequence
 from datetime import timedelta
+from typing import TypeVar
 
 import msgspec
 
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.ha.joining import call_server
+from edgekube.lib.problems import Problem
+from edgekube.store.etcd.election import ServerIdentity
 
+T = TypeVar("T")
 MAX_SKEW_SECONDS = 60
 
 
@@ -21,6 +27,7 @@ class ServerHealth(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
     is_ready: bool
     time: float
+    problems: tuple[Problem, ...] = ()
 
     def clock_problem(self, now: float, name: str) -> str:
         """Describe this server's clock skew, or return "" if it is within MAX_SKEW_SECONDS.
@@ -33,6 +40,34 @@ class ServerHealth(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         if abs(skew) <= MAX_SKEW_SECONDS:
             return ""
         return f"its clock is {timedelta(seconds=abs(skew))} {'ahead of' if skew > 0 else 'behind'} {name}'s"
+
+
+async def problems_of(
+    options: ServerOptions, servers: Sequence[ServerIdentity]
+) -> dict[str, tuple[Problem, ...] | None]:
+    """Request the problems of other servers. The result is None for a server that does not respond."""
+    responses = await _call_all(options, servers, method="health", returns=ServerHealth)
+    return {
+        server.name: health.problems if health else None
+        for server, health in zip(servers, responses, strict=True)
+    }
+
+
+async def can_any_write(options: ServerOptions, servers: Sequence[ServerIdentity]) -> bool:
+    """Make other servers test a write to etcd, and return whether one of them succeeded."""
+    return "" in await _call_all(options, servers, method="probe-store", returns=str)
+
+
+async def _call_all(
+    options: ServerOptions, servers: Sequence[ServerIdentity], *, method: str, returns: type[T]
+) -> list[T | None]:
+    paths = ServerPaths(options.data_dir)
+    return await asyncio.gather(
+        *(
+            call_server(paths, (each.address, options.peer_port), method=method, returns=returns)
+            for each in servers
+        )
+    )
 
 
 async def health_of(options: ServerOptions, address: str) -> ServerHealth:

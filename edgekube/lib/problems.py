@@ -102,8 +102,8 @@ class Problems:
     def __init__(self) -> None:
         self.changed = Signal()
         """Notified when a problem begins, changes or ends, and when a repair is recorded."""
-        self.is_started = False
-        """Whether the process has finished starting."""
+        self.name = ""
+        """The name of the node or the server. It is empty until the process has started."""
         self.checks: tuple[HealthCheck, ...] = ()
         self._current: dict[tuple[str, str], Problem] = {}
         self._repairs: deque[Repair] = deque(maxlen=MAX_REPAIRS)
@@ -113,9 +113,19 @@ class Problems:
         """The problems that have not been cleared, oldest first."""
         return tuple(self._current.values())
 
-    def mark_started(self, *checks: HealthCheck) -> None:
-        """Record that the process has finished starting, and that `checks` should pass from now on."""
-        self.is_started = True
+    @property
+    def is_started(self) -> bool:
+        """Whether the process has finished starting."""
+        return bool(self.name)
+
+    @property
+    def has_repairs(self) -> bool:
+        """Whether `take_repairs` would return a repair."""
+        return bool(self._repairs)
+
+    def mark_started(self, name: str, *checks: HealthCheck) -> None:
+        """Record that the node or server `name` has started, and that `checks` should pass from now on."""
+        self.name = name
         self.checks = checks
         self.changed.notify()
 

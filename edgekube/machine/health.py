@@ -15,7 +15,19 @@ from edgekube.provision.settings import AGENT, SERVER, Settings
 
 NOT_STARTED = "NotStarted"
 NOT_RESPONDING = "NotResponding"
-SYMPTOMS = frozenset({NOT_STARTED, NOT_RESPONDING, CRASH_LOOP, "RepeatedError", "NotConnected"})
+SYMPTOMS = frozenset(
+    {
+        NOT_STARTED,
+        NOT_RESPONDING,
+        CRASH_LOOP,
+        "RepeatedError",
+        "StoreNotWritable",
+        "BrokerNotDelivering",
+        "NotConnected",
+        "RuntimeFailing",
+        "DnsFailing",
+    }
+)
 """The reasons that are often the consequence of another problem, and are therefore listed last."""
 
 
@@ -32,6 +44,8 @@ class ServiceHealth:
     """The state of the "server" or "agent" (`service`). `is_serving` means that it started and responds."""
 
     service: str
+    name: str
+    """The name of the server or the node, or "" if it is unknown."""
     is_serving: bool
     problems: tuple[Problem, ...]
 
@@ -117,6 +131,7 @@ def _check(service: LocalService) -> ServiceHealth:
         problems = tuple(dict.fromkeys((last.problem, *problems) if last else problems)) or (fallback,)
     return ServiceHealth(
         service=name,
+        name=response.name if response else "",
         is_serving=is_serving,
         problems=tuple(_with_log_command(each, service) for each in problems),
     )

@@ -7,7 +7,7 @@ containers keep running after that, and the agent adopts them when it starts aga
 import asyncio
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -23,7 +23,7 @@ from edgekube.board.base import Board
 from edgekube.control.recorded_times import RecordedTimes
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.lib.clock import Clock
-from edgekube.lib.problems import Problems
+from edgekube.lib.problems import Problem, Problems
 from edgekube.node import shutdown
 from edgekube.node.admission.admitter import PodAdmission
 from edgekube.node.common.config import KubeletConfig
@@ -260,6 +260,7 @@ class Kubelet:
             budget=self.budget,
             hardware=lambda: self._hardware,
             pressure=lambda: self._evictor.conditions,
+            containers_problem=self._containers.problem,
         )
         self._node_status = self._new_status_loop()
         self._stats = self._new_stats_loop()
@@ -505,6 +506,11 @@ class Kubelet:
                 self.events.node_event(
                     reason, message if is_true else f"The condition {kind} no longer applies", warning=is_true
                 )
+
+    def set_problems(self, problems: Sequence[Problem]) -> None:
+        """Report the agent's current problems as node conditions."""
+        self._conditions.set_problems(problems)
+        self._status_changed.set()
 
     def set_network_problem(self, problem: str) -> None:
         """Report why other nodes cannot reach this node's pods, as a node condition and an event.

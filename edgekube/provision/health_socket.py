@@ -58,9 +58,10 @@ class ExitRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HealthResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a running process."""
+    """The state of a running process. `name` is the name of its node or server."""
 
     is_started: bool
+    name: str
     problems: tuple[Problem, ...]
 
 
@@ -219,11 +220,13 @@ class HealthPublisher:
         problems = self._problems
         if self._loop is None or not (problems.is_started and run_checks):
             return HealthResponse(
-                is_started=problems.is_started and self._loop is not None, problems=problems.current
+                is_started=problems.is_started and self._loop is not None,
+                name=problems.name,
+                problems=problems.current,
             )
         # If the event loop hangs, the client times out and reports that.
         checked = asyncio.run_coroutine_threadsafe(health_checks.check_now(problems), self._loop)
-        return HealthResponse(is_started=True, problems=checked.result())
+        return HealthResponse(is_started=True, name=problems.name, problems=checked.result())
 
     async def _report_previous_exit(self) -> None:
         """Delete the previous error once this process has started, and report it if it was a crash."""

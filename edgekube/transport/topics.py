@@ -35,6 +35,10 @@ class Topics:
         """Return the MQTT topic on which a node sends the frames of a stream, such as logs or exec."""
         return f"ek/{self.cluster}/n/{node}/s/{stream}/out"
 
+    def echo(self, sender: str) -> str:
+        """Return the MQTT topic on which a server sends test messages to itself."""
+        return f"ek/{self.cluster}/echo/{sender}"
+
     @property
     def broadcast(self) -> str:
         """The MQTT topic on which the server sends messages to all nodes."""

@@ -33,6 +33,7 @@ from edgekube.store.base import (
 from edgekube.store.encryption import EncryptedStore, ValueCipher
 from edgekube.store.memory import MemoryStore
 from edgekube.store.sqlite import SqliteStore
+from edgekube.store.write_monitor import WriteMonitor
 from tests.support.etcd_cluster import running_etcd
 
 HISTORY = 20
@@ -50,7 +51,11 @@ def encrypted(folder):
     return EncryptedStore(sqlite(folder), ValueCipher({"new": bytes(32), "old": bytes(range(32))}), ("/",))
 
 
-ADAPTERS = {"memory": memory, "sqlite": sqlite, "encrypted": encrypted}
+def monitored(folder):
+    return WriteMonitor(memory(folder), key="/health", disk=folder)
+
+
+ADAPTERS = {"memory": memory, "monitored": monitored, "sqlite": sqlite, "encrypted": encrypted}
 
 
 @pytest.fixture(scope="module")

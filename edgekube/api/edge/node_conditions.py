@@ -8,6 +8,11 @@ from edgekube.api.types import core_v1
 
 MEMORY_CGROUP_MISSING = "MemoryCgroupMissing"
 CLOCK_UNSYNCHRONIZED = "ClockUnsynchronized"
+AGENT_PROBLEM_PREFIX = "agent.edgekube.io/"
+"""The start of the type of a condition that reports a problem of the agent. The problem's reason follows.
+
+Such a condition exists only while the problem lasts.
+"""
 KUBELET_STOPPED = "KubeletStopped"
 """The reason of the Ready condition after the agent has stopped."""
 LINK_FLAPPING = "LinkFlapping"

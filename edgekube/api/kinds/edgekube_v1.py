@@ -1,4 +1,4 @@
-"""The resources and types of the edgekube.io group, which describe the health of nodes and workloads.
+"""The resources and types of the edgekube.io group, which describe the health of the cluster.
 
 All kinds are read-only and kept in memory. The server derives them from other objects and from metrics.
 """
@@ -158,6 +158,24 @@ class WorkloadProblem(_Value, frozen=True, kw_only=True):
     command: str
 
 
+class ServerProblem(_Value, frozen=True, kw_only=True):
+    """A current problem of a server, and how to fix it."""
+
+    metadata: meta_v1.ObjectMeta
+    server: str
+    type: str
+    """The kind of problem in CamelCase, for example StoreNotWritable."""
+    severity: Health
+    summary: str
+    """The words that follow the server's name, for example "does not respond"."""
+    message: str
+    remedy: str
+    command: str
+    """A shell command to run on that server, or "" if there is none."""
+
+
+SERVER_NOT_RESPONDING = "ServerNotResponding"
+"""The type of the ServerProblem of a server that the other servers cannot reach."""
 READ_VERBS = ("get", "list", "watch")
 BOARDS = Resource(
     "edgekube.io",
@@ -192,5 +210,16 @@ WORKLOAD_PROBLEMS = Resource(
     verbs=READ_VERBS,
     durability=Durability.VOLATILE,
 )
+SERVER_PROBLEMS = Resource(
+    "edgekube.io",
+    "v1",
+    "ServerProblem",
+    "serverproblems",
+    ServerProblem,
+    scope=Scope.CLUSTER,
+    singular="serverproblem",
+    verbs=("get", "list"),
+)
+"""This resource is built for each request and never stored, so it is not in RESOURCES."""
 
 RESOURCES = (BOARDS, INTERRUPTIONS, WORKLOAD_PROBLEMS)

@@ -1,10 +1,11 @@
 """Defines the context of an authorized request and the dependencies of API verb handlers."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
 
+from edgekube.api.kinds.edgekube_v1 import ServerProblem
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.authn.authenticator import AuthenticatorChain
@@ -47,6 +48,8 @@ class ApiServices:
     tokens: ServiceAccountTokens | None = None
     components: dict[str, Callable[[], Awaitable[str]]] = field(default_factory=dict)
     """The health checks for ComponentStatuses. Each returns a problem description, or "" if healthy."""
+    server_problems: Callable[[], Awaitable[Sequence[ServerProblem]]]
+    """Returns the current problems of all servers."""
     summaries: Callable[[str], bytes | Awaitable[bytes | None] | None] = field(default=lambda _node: None)
     """Returns the latest statistics of a node, as JSON in the format of the kubelet summary API."""
     histories: dict[AnyResource, Callable[[str], bytes | None]] = field(default_factory=dict)

@@ -67,6 +67,11 @@ def workload_problem_cells(problem: JsonObject, now: datetime) -> list[Any]:
     ]
 
 
+def server_problem_cells(problem: JsonObject, _now: datetime) -> list[Any]:
+    """Return the table row for a ServerProblem."""
+    return [name(problem), problem.get("type", ""), problem.get("message", "")]
+
+
 PRINTERS = {
     "boards.edgekube.io": Printer(
         columns(
@@ -85,5 +90,6 @@ PRINTERS = {
         board_cells,
     ),
     "interruptions.edgekube.io": Printer(columns("Board", "Type", "Duration", AGE), interruption_cells),
+    "serverproblems.edgekube.io": Printer(columns("Type", "Message"), server_problem_cells),
     "workloadproblems.edgekube.io": Printer(columns("Type", "Ready", AGE, "Message"), workload_problem_cells),
 }

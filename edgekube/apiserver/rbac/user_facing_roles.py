@@ -19,7 +19,7 @@ READ policy poddisruptionbudgets,poddisruptionbudgets/status
 READ networking.k8s.io ingresses,ingresses/status,networkpolicies
 READ resource.k8s.io resourceclaims,resourceclaims/status,resourceclaimtemplates
 READ metrics.k8s.io pods,nodes
-READ edgekube.io boards,boards/history,interruptions,workloadproblems
+READ edgekube.io boards,boards/history,interruptions,serverproblems,workloadproblems
 """
 EDIT = """
 READ core pods/attach,pods/exec,pods/portforward,pods/proxy,secrets,services/proxy

@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from edgekube.api.edge.offline_policy import FENCING_LABEL
-from edgekube.app.agent import autonomy, nameservers
+from edgekube.app.agent import autonomy, health, nameservers
 from edgekube.app.agent.broker_list import KEEP_ALIVE_SECONDS, BrokerList
 from edgekube.app.agent.network import NetworkOptions, NodeNetwork, current_node_ips
 from edgekube.app.agent.removal import RemovalNotice
@@ -98,12 +98,12 @@ FINAL_REPORT_POLLS = 50
 def run(options: AgentOptions) -> int:
     """Join the cluster if necessary, run the agent until SIGTERM or SIGINT, and return the exit code."""
     problems = Problems()
-    health = HealthPublisher(HealthFiles("agent", options.data_dir), problems)
-    with health.publishing():
-        return _run(options, problems, health)
+    publisher = HealthPublisher(HealthFiles("agent", options.data_dir), problems)
+    with publisher.publishing():
+        return _run(options, problems, publisher)
 
 
-def _run(options: AgentOptions, problems: Problems, health: HealthPublisher) -> int:
+def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) -> int:
     paths = AgentPaths(options.data_dir)
     # A pod's files must be readable by any user in its containers. The private parent directory protects them
     # from other users of the machine.
@@ -124,7 +124,7 @@ def _run(options: AgentOptions, problems: Problems, health: HealthPublisher) -> 
     # scanning the modules each time would stall the event loop.
     gc.collect()
     gc.freeze()
-    asyncio.run(health.monitor(_run_until_signal(options, paths, member, notifier, problems)))
+    asyncio.run(publisher.monitor(_run_until_signal(options, paths, member, notifier, problems)))
     leave_if_copied(options, paths)
     return 0
 
@@ -280,7 +280,14 @@ async def serve(
         group.create_task(
             keep_running(partial(network.follow_address, kubelet, transport), "address"), name="address"
         )
-        problems.mark_started()
+        problems.mark_started(
+            name,
+            health.disk_check(options.data_dir),
+            health.runtime_check(runtime),
+            health.connection_check(link, transport, brokers=_brokers(options, facts)),
+            health.dns_check(facts.cluster_dns, facts.cluster_domain),
+        )
+        group.create_task(health.publish(problems, kubelet), name="problems")
         await network.wait_until_open()
         group.create_task(
             network.follow_nodes(kubelet, AgentParts(link=link, transport=transport, proxy=proxy)),

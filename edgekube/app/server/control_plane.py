@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import socket
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from edgekube.app.server.config import (
     tls_context,
 )
 from edgekube.app.server.dashboards.page import DashboardPage
+from edgekube.app.server.health import PeerProblems, ServerHealthMonitor
 from edgekube.app.server.leader import Leader
 from edgekube.app.server.signing import board_renewer
 from edgekube.app.server.store_damage import QuarantineReporter
@@ -61,6 +63,7 @@ from edgekube.snapshots.archive import Snapshots
 from edgekube.snapshots.recovery import keep_files_repaired
 from edgekube.snapshots.scheduled import ScheduledSnapshots
 from edgekube.transport.base import StreamGateway, Transport
+from edgekube.transport.echo import BrokerEcho
 
 log = logging.getLogger(__name__)
 
@@ -77,6 +80,9 @@ class ReplicaHooks:
     """Returns whether this server can reach both etcd and the leader."""
     summaries: SummarySource
     """Returns a node's metrics summary from the leader's hub."""
+    name: str
+    """The name of this server."""
+    peer_problems: PeerProblems
 
 
 class ControlPlane:
@@ -121,18 +127,27 @@ class ControlPlane:
         self._routes[f"POST {SNAPSHOT_PATH}"] = self._scheduled.handle_save
         self._routes[f"GET {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.handle_list
         self._routes[f"POST {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.handle_prune
+        self.health = health = ServerHealthMonitor(
+            encryption.store,
+            problems,
+            name=replica.name if replica else socket.gethostname().lower(),
+            data_dir=paths.root,
+            peers=replica.peer_problems if replica else None,
+        )
         monitoring = Monitoring(
-            readiness={"etcd": replica.is_etcd_ready} if replica else {},
+            readiness={"etcd": lambda: replica.is_etcd_ready() and not health.store.failure}
+            if replica
+            else {},
+            server_problems=health.server_problems,
+            write_failure=lambda: health.store.failure,
             components={
                 "scheduler": lambda: self.leader.scheduler_health() if self.leader else _standby_health(),
-                "controller-manager": lambda: (
-                    self.leader.controllers_health() if self.leader else _standby_health()
-                ),
+                "controller-manager": self._controllers_health,
             },
             collectors=[lambda: self.leader.collect_metrics() if self.leader else ()],
         )
         self.api: ApiServer = ApiServer(
-            encryption.store,
+            health.store,
             Schemas.load(),
             api_config(options, secret, paths),
             gateway=gateway,
@@ -185,14 +200,24 @@ class ControlPlane:
         """
         return self.leader.hub.summaries.current(node) if self.leader else None
 
+    async def _controllers_health(self) -> str:
+        return await self.leader.controllers_health() if self.leader else ""
+
     async def create_default_objects(self) -> None:
         """Create the objects that every cluster has. The API server must be ready."""
         await _create_default_objects(self.manager, self.options, self.secret)
 
-    async def start(self, group: asyncio.TaskGroup, routes: Mapping[str, Extra] | None = None) -> None:
+    async def start(
+        self, group: asyncio.TaskGroup, echo: BrokerEcho, *, routes: Mapping[str, Extra] | None = None
+    ) -> None:
         """Start the HTTP server and this server's background work as tasks in `group`.
 
-        `routes` holds additional HTTP routes to serve. The API server must already be ready.
+        The API server must already be ready.
+
+        Args:
+            group: The task group.
+            echo: The test of this server's MQTT broker.
+            routes: Additional HTTP routes to serve.
         """
         self._routes.update(routes or {})
         options = self.options
@@ -224,7 +249,12 @@ class ControlPlane:
                 self._scheduled.run, options.snapshot_schedule, has_node=lambda: len(nodes) > 0
             )
             group.create_task(keep_running(scheduled, "snapshots"), name="snapshots")
-        self.problems.mark_started()
+        group.create_task(self.health.run(self.manager), name="health")
+        self.health.mark_started(
+            broker=echo.check,
+            broker_log=self.paths.broker / "mosquitto.log",
+            controllers=self._controllers_health,
+        )
         log.info("serving %s:%d", options.advertise, options.port)
 
     async def run_broker(self) -> None:

@@ -28,6 +28,7 @@ from edgekube.store.open import open_store
 from edgekube.store.sqlite import SqliteStore
 from edgekube.store.sqlite.database_file import path_of
 from edgekube.store.sqlite.integrity import check_not_lost
+from edgekube.transport.echo import BrokerEcho
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.streams import NodeStreamGateway
 from edgekube.transport.topics import Topics
@@ -103,6 +104,8 @@ async def _run_standalone(
 ) -> None:
     transport = open_transport(hub_transport(options, paths))
     downward = open_transport(downward_transport(options, paths))
+    echo = BrokerEcho(Topics(options.cluster))
+    echo.attach(transport)
 
     def is_connected(node: str) -> bool:
         # The hub does not exist yet. It needs the API server, which in turn needs this gateway.
@@ -118,7 +121,7 @@ async def _run_standalone(
         group.create_task(encryption.run(), name="secrets-encryption")
         await plane.api.ready.wait()
         await plane.create_default_objects()
-        await plane.start(group)
+        await plane.start(group, echo)
         group.create_task(plane.run_broker(), name="broker")
         group.create_task(transport.run(), name="transport")
         group.create_task(downward.run(), name="transport-down")

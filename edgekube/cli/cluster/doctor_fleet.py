@@ -13,6 +13,10 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX
+from edgekube.api.errors import StatusError
+from edgekube.api.kinds.edgekube_v1 import SERVER_NOT_RESPONDING, ServerProblem
+from edgekube.api.types import meta_v1
 from edgekube.board.base import PreflightFailure
 from edgekube.cli.cluster import etcd
 from edgekube.cli.session import Session, open_server_session, open_session
@@ -34,7 +38,7 @@ def run(options: argparse.Namespace) -> int:
     """Print the problems of all nodes. Return 1 if one is fatal or a node does not respond."""
     with open_server_session(options) as session:
         nodes = session.get("/api/v1/nodes", labelSelector=options.selector)["items"]
-        servers = check_servers(session)
+        servers = list(map(_failure_of, server_problems(session)))
     with ThreadPoolExecutor(MAX_PARALLEL_CHECKS) as pool:
         results = dict(
             zip(
@@ -55,7 +59,7 @@ def run(options: argparse.Namespace) -> int:
         )
     else:
         print("\n".join((*(each.describe() for each in servers), *summary(results))))
-    return int(any(failure.fatal for failures in results.values() for failure in failures))
+    return int(any(failure.fatal for failures in (servers, *results.values()) for failure in failures))
 
 
 def summary(results: Mapping[str, Sequence[PreflightFailure]]) -> Iterator[str]:
@@ -81,26 +85,55 @@ def _one_line(text: str) -> str:
     return "".join(filter(str.isprintable, " ".join(text.split())))
 
 
-def check_servers(session: Session) -> list[PreflightFailure]:
-    """Return the problems of the servers in a multi-server control plane.
+def server_problems(session: Session) -> list[ServerProblem]:
+    """Return the problems that the servers report, and those of their etcd members.
 
-    These problems are not fatal, because the nodes are unaffected until a second server fails.
+    The result is empty if the user may not read them.
+
+    Raises:
+        Unreachable: The server cannot be reached.
     """
+    try:
+        items = session.get("/apis/edgekube.io/v1/serverproblems")["items"]
+    except StatusError:
+        return []
+    members = _member_problems(session)
+    # The problem of an etcd member says more than that its server does not respond.
+    explained = {(each.server, SERVER_NOT_RESPONDING) for each in members}
+    reported = msgspec.convert(items, list[ServerProblem])
+    return [*(each for each in reported if (each.server, each.type) not in explained), *members]
+
+
+def _member_problems(session: Session) -> list[ServerProblem]:
+    """Return the problems of etcd's members. They are warnings, because one server may fail."""
     try:
         members = etcd.call(session)["members"]
     except EdgekubeError:
         # The cluster has a single server, or the user is not an administrator.
         return []
     return [
-        PreflightFailure(
-            f"server {each['name'] or each['address']}: {each['problem']}",
-            "see: edgekube etcd member-list",
-            fatal=False,
-            reason="ServerProblem",
+        ServerProblem(
+            metadata=meta_v1.ObjectMeta(),
+            server=each["name"] or each["address"],
+            type="ServerProblem",
+            severity="Warning",
+            summary="has a problem",
+            message=each["problem"],
+            remedy="Run `sudo edgekube status` on that server. List the states of all servers:",
+            command="edgekube etcd member-list",
         )
         for each in members
         if each["problem"]
     ]
+
+
+def _failure_of(problem: ServerProblem) -> PreflightFailure:
+    return PreflightFailure(
+        f"server {problem.server}: {problem.message}",
+        f"{problem.remedy} {problem.command}".rstrip(),
+        fatal=problem.severity != "Warning",
+        reason=problem.type,
+    )
 
 
 def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
@@ -125,7 +158,7 @@ def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
         PreflightFailure(
             each.get("message", ""),
             "to see how to fix this, run: edgekube get boards -o wide",
-            fatal=each["type"] == "Ready",
+            fatal=each["type"] == "Ready" or each["type"].startswith(AGENT_PROBLEM_PREFIX),
             reason=each.get("reason", ""),
             condition=each["type"],
         )

@@ -19,7 +19,7 @@ from edgekube.cli.commands import BY_NAME
 from edgekube.cli.hints import pasteable
 from edgekube.cli.parsing import UsageError, add_api_options
 from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
-from edgekube.cli.status.cluster import check_cluster
+from edgekube.cli.status.cluster import check_cluster, check_servers
 from edgekube.cli.status.connection import explain, is_loopback, unauthorized
 from edgekube.cli.status.report import Problem, StatusReport
 from edgekube.client.errors import Unreachable
@@ -104,11 +104,14 @@ def _checks_machine(options: argparse.Namespace) -> bool:
 
 
 def _check_cluster(report: StatusReport, options: argparse.Namespace, *, sudo: bool) -> None:
-    first = len(report.problems)
     with open_session(options) as session:
         server = session.client.config.server
         report.rows.setdefault("API server", server)
+        first = len(report.problems)
         try:
+            check_servers(report, session)
+            # The commands of the problems so far run on a server, so they do not get this user's kubeconfig.
+            first = len(report.problems)
             check_cluster(report, session, namespace=options.namespace)
         except (Unreachable, StatusError) as error:
             is_rejected = _rejects_certificate(session.client.config, error)

@@ -16,10 +16,10 @@ import msgspec
 from edgekube.api.edge.node_conditions import NODE_NOT_READY
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, WorkloadProblem
-from edgekube.cli.cluster.doctor_fleet import check_servers
+from edgekube.cli.cluster.doctor_fleet import server_problems
 from edgekube.cli.session import Session
 from edgekube.cli.status.report import Count, Problem, StatusReport
-from edgekube.dashboards.remedies import STATES
+from edgekube.dashboards.remedies import AGENT_PROBLEM, STATES
 from edgekube.lib.clock import parse_time
 
 MIN_GROUP_SIZE = 3
@@ -57,10 +57,27 @@ def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> 
         StatusError: The server rejected a request.
         Unreachable: The server cannot be reached.
     """
-    state = _read(session, namespace)
-    add_state(report, state, now=time.time())
-    for each in check_servers(session):
-        report.fail(each.reason, each.problem, fix=each.fix, fatal=each.fatal)
+    add_state(report, _read(session, namespace), now=time.time())
+
+
+def check_servers(report: StatusReport, session: Session) -> None:
+    """Add the problems of the servers to a report. This works even if the cluster's store has failed.
+
+    Raises:
+        Unreachable: The server cannot be reached.
+    """
+    report.problems += [
+        Problem(
+            reason=each.type,
+            problem=f"Server {each.server} {each.summary}.",
+            fatal=each.severity != "Warning",
+            cause=each.message,
+            fix=each.remedy,
+            command=each.command,
+        )
+        for each in server_problems(session)
+        if each.server != report.local_names.get("server")
+    ]
 
 
 def _read(session: Session, namespace: str) -> ClusterState:
@@ -121,7 +138,7 @@ def add_state(report: StatusReport, state: ClusterState, *, now: float) -> None:
         )
     waiting = [each for each in state.problems if each.type == NODE_NOT_READY]
     explained: set[str] = set()
-    for names, problem in _node_problems(state.boards or ()):
+    for names, problem in _node_problems(state.boards or (), local_node=report.local_names.get("agent")):
         affected = [each for each in waiting if problem.type in STATES and set(names) & set(each.nodes)]
         explained.update(map(_title_of, affected))
         report.problems.append(_describe_nodes(names, problem, affected=affected, now=now))
@@ -160,12 +177,18 @@ def _add_counts(report: StatusReport, state: ClusterState) -> None:
         report.is_settled = False
 
 
-def _node_problems(boards: Sequence[Board]) -> Iterator[tuple[list[str], BoardProblem]]:
-    """Yield each node problem that requires manual action, with the affected nodes' names."""
+def _node_problems(
+    boards: Sequence[Board], *, local_node: str | None
+) -> Iterator[tuple[list[str], BoardProblem]]:
+    """Yield each node problem that requires manual action, with the affected nodes' names.
+
+    The problems of the agent on `local_node` are skipped, because that agent has reported them directly.
+    """
     groups: dict[tuple[str, str], list[tuple[str, BoardProblem]]] = {}
     for board in boards:
         for problem in board.problems:
-            if problem.remedy:
+            is_listed = board.metadata.name == local_node and problem.remedy == AGENT_PROBLEM.remedy
+            if problem.remedy and not is_listed:
                 groups.setdefault((problem.type, problem.remedy), []).append((board.metadata.name, problem))
     for group in groups.values():
         if len(group) >= MIN_GROUP_SIZE:

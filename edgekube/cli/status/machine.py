@@ -48,6 +48,7 @@ def check_machine(report: StatusReport, data_dir: Path | None) -> Path | None:
         report.add_reported(error.problem)
         return None
     results = health.check(health.services_of(cluster, installed))
+    report.local_names = {each.service: each.name for each in results}
     reported = health.problems_of(results)
     report.add_reported(*(each for each in reported if each.reason not in health.SYMPTOMS))
     if installed.role:

@@ -61,6 +61,7 @@ class StatusReport:
     Attributes:
         rows: The summary at the top of the output, by label.
         counts: The counts of "nodes" and "workloads", if the user may read them.
+        local_names: The names of this machine's "server" and "agent", whose problems are already listed.
         is_settled: False if some workloads are still starting, although no problem is known.
         is_cluster_unknown: True if the cluster should have been checked but could not be.
     """
@@ -68,6 +69,7 @@ class StatusReport:
     rows: dict[str, str] = field(default_factory=dict)
     counts: dict[str, Count] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
+    local_names: dict[str, str] = field(default_factory=dict)
     is_settled: bool = True
     is_cluster_unknown: bool = False
 

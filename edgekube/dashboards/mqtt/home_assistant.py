@@ -58,6 +58,7 @@ BOARD_MEASUREMENTS = {
 FLEET_STATES = {
     "problem": _flag("Problem", "problem"),
     "summary": _sensor("Health", icon="mdi:heart-pulse"),
+    "remedy": _sensor("What to do", icon="mdi:wrench"),
     "boards": _measurement("Boards", icon="mdi:raspberry-pi"),
     "ready": _measurement("Boards ready", icon="mdi:check"),
 }

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.kinds.edgekube_v1 import Board
+from edgekube.api.kinds.edgekube_v1 import Board, ServerProblem
 from edgekube.dashboards.mqtt.home_assistant import board_device, fleet_device, workload_device
 from edgekube.dashboards.mqtt.topics import FLEET, NODE, OFFLINE, ONLINE, DashboardTopics, TopicSubject
 from edgekube.lib.json_types import JsonObject
@@ -73,18 +73,29 @@ def plan_workload(subject: TopicSubject, workload: Any, *, topics: DashboardTopi
     )
 
 
-def plan_fleet(boards: Sequence[Board], topics: DashboardTopics) -> Retained:
-    """Return the retained MQTT messages that summarize the health of all nodes."""
+def plan_fleet(
+    boards: Sequence[Board], servers: Sequence[ServerProblem], *, topics: DashboardTopics
+) -> Retained:
+    """Return the retained MQTT messages that summarize the health of all servers and nodes."""
     troubled = sorted(
         filter(_has_problem, boards), key=lambda board: (board.health != "Critical", board.metadata.name)
     )
-    summaries = [f"{board.metadata.name} {board.problems[0].singular}" for board in troubled[:2]]
-    more = f" and {len(troubled) - 2} more need attention" if len(troubled) > 2 else ""
+    worst = {each.server: each for each in reversed(servers)}
+    summaries = [
+        *(f"server {each.server} {each.summary}" for each in servers if worst[each.server] is each),
+        *(f"{board.metadata.name} {board.problems[0].singular}" for board in troubled),
+    ]
+    more = f" and {len(summaries) - 2} more need attention" if len(summaries) > 2 else ""
     state = {
         "boards": len(boards),
         "ready": sum(board.status == "Ready" for board in boards),
-        "problem": bool(troubled),
-        "summary": (", ".join(summaries) + more)[:MAX_STATE] or "All boards are healthy",
+        "problem": bool(summaries),
+        "summary": (", ".join(summaries[:2]) + more)[:MAX_STATE] or "All boards are healthy",
+        "serverProblems": ",".join(dict.fromkeys(each.type for each in servers))[:MAX_STATE],
+        # The server's own command is not used, because truncating a command could change its effect.
+        "remedy": "Run this command to see how to fix the problems: edgekube status"
+        if summaries
+        else "Nothing",
     }
     return _messages(FLEET, topics, device=fleet_device(topics), availability=ONLINE, state=state)
 

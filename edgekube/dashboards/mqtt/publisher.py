@@ -1,9 +1,10 @@
 """Keep the retained messages on an MQTT broker in sync with the state of nodes and workloads."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from edgekube.api.kinds.edgekube_v1 import ServerProblem
 from edgekube.api.resource import Key, key_of
 from edgekube.control.object_cache import Lister
 from edgekube.control.reconcile import Controller
@@ -63,6 +64,7 @@ class RetainedPublisher:
         """The hashes of the payloads that the broker has, by subject and topic."""
         self._controller: Controller[TopicSubject] = Controller("mqtt-dashboard", self, workers=WORKERS)
         self._is_withdrawn = False
+        self._server_problems: Sequence[ServerProblem] = ()
         self.is_connected = False
         transport.on_connection_change(self._connection_changed)
         transport.subscribe(topics.of(TopicSubject("+", "+"), "availability"), self._availability_received)
@@ -74,6 +76,12 @@ class RetainedPublisher:
         if self.is_connected:
             self._controller.queue.add(subject)
             self._controller.queue.add_after(FLEET, BATCH_SECONDS)
+
+    def set_server_problems(self, problems: Sequence[ServerProblem]) -> None:
+        """Update the problems of the servers, which are part of the fleet's summary."""
+        if problems != self._server_problems:
+            self._server_problems = problems
+            self.changed(FLEET)
 
     async def run(self) -> None:
         """Publish changes of nodes and workloads to the MQTT broker until canceled."""
@@ -117,7 +125,7 @@ class RetainedPublisher:
 
     def _plan(self, subject: TopicSubject) -> plan.Retained:
         if subject == FLEET and not self._is_withdrawn:
-            return plan.plan_fleet(tuple(self._caches[NODE]), self._topics)
+            return plan.plan_fleet(tuple(self._caches[NODE]), self._server_problems, topics=self._topics)
         found = None if self._is_withdrawn else self._caches[subject.kind].get(subject.key)
         if found is None:
             return plan.plan_removal(subject, self._topics)

@@ -18,7 +18,7 @@ _NAME = r"[a-z0-9][a-z0-9.-]*"
 _REQUESTS = r"/apis/certificates\.k8s\.io/v1/certificatesigningrequests"
 _QUERY = r"(\?[\w%=&.,+*~-]*)?"
 ALLOWED: Mapping[str, str] = {
-    "GET": rf"(/apis/edgekube\.io/v1/(boards|interruptions|workloadproblems|boards/{_NAME}/history)"
+    "GET": rf"(/apis/edgekube\.io/v1/(boards|interruptions|(server|workload)problems|boards/{_NAME}/history)"
     rf"|{_REQUESTS}"
     r"|/apis/apps/v1/(deployments|statefulsets|daemonsets)"
     rf"|/api/v1/pods|/api/v1/namespaces/{_NAME}/(events|pods|pods/{_NAME}/log)){_QUERY}",

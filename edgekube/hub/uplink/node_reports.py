@@ -6,7 +6,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from edgekube.api.edge.node_conditions import AGENT_STOPPED, KUBELET_STOPPED, LINK_FLAPPING, SHUTTING_DOWN
+from edgekube.api.edge.node_conditions import (
+    AGENT_PROBLEM_PREFIX,
+    AGENT_STOPPED,
+    KUBELET_STOPPED,
+    LINK_FLAPPING,
+    SHUTTING_DOWN,
+)
 from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.kinds import core_v1 as core
@@ -280,7 +286,11 @@ def node_status_patch(current: Mapping[str, Any], report: Mapping[str, Any], now
     types = {c["type"] for c in reported_conditions}
     desired["conditions"] = [
         *reported_conditions,
-        *(c for t, c in current_conditions.items() if t not in types),
+        *(
+            c
+            for t, c in current_conditions.items()
+            if t not in types and not t.startswith(AGENT_PROBLEM_PREFIX)
+        ),
     ]
     patch: dict[str, Any] = {}
     for name, value in desired.items():

@@ -36,6 +36,8 @@ RELIST_DELAY_SECONDS = 1.0
 
 The relist is needed because events between the previous list and the connection are lost.
 """
+MAX_LIST_OUTAGE_SECONDS = 180.0
+"""The time for which listing may fail before the node is NotReady. This is the kubelet's relistThreshold."""
 
 
 class ContainerCache:
@@ -64,7 +66,15 @@ class ContainerCache:
         self._relist = asyncio.Event()
         self._deferred: dict[str, list[ContainerEvent]] = {}
         """Events that are held back while a worker creates or starts a container, by pod UID."""
+        self._list_failure: tuple[float, str] | None = None
+        """The time since which listing has failed, and the first error."""
         self.synced = asyncio.Event()
+
+    def problem(self) -> str:
+        """Return why the containers could not be listed for a long time, or "" if that is not the case."""
+        now = asyncio.get_running_loop().time()
+        since, error = self._list_failure or (now, "")
+        return f"the runtime cannot list containers: {error}" if now - since > MAX_LIST_OUTAGE_SECONDS else ""
 
     def of_pod(self, uid: str) -> tuple[ContainerInfo, ...]:
         """Return all containers of a pod, in any phase."""
@@ -142,9 +152,11 @@ class ContainerCache:
             try:
                 await self._list()
                 backoff.forget("list")
+                self._list_failure = None
                 delay = self._period
             except ContainerRuntimeError as error:
                 log.warning("cannot list containers, retrying: %s", error)
+                self._list_failure = self._list_failure or (asyncio.get_running_loop().time(), str(error))
                 delay = backoff.next("list")
             try:
                 async with asyncio.timeout(delay):

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import msgspec
 
+from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX
 from edgekube.api.helpers.node_features import DECLARED_FEATURES
 from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.resource import Key
@@ -18,6 +19,7 @@ from edgekube.board.base import Board, BoardFacts
 from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.problems import Problem
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.eviction_settings import DISK, MEMORY, PIDS
@@ -30,7 +32,7 @@ from edgekube.node.status.hardware import HardwareStatus
 from edgekube.node.status.network_state import NetworkState
 from edgekube.node.status.preflight_conditions import check_verdicts, check_warnings
 from edgekube.node.volumes.manager import VolumeManager
-from edgekube.node_state.reporter import Reporter
+from edgekube.node_state.reporter import MAX_MESSAGE_LENGTH, Reporter
 from edgekube.runtime.base import ContainerRuntime, ContainerRuntimeError, ImageInfo, RuntimeInfo
 
 log = logging.getLogger(__name__)
@@ -102,6 +104,20 @@ def connectivity(problem: str) -> Verdict:
     if problem:
         return True, "NoRouteCreated", problem
     return False, "RouteCreated", "routes to the other nodes are configured"
+
+
+def problem_verdicts(problems: Sequence[Problem]) -> dict[str, Verdict]:
+    """Return one true condition for each reason among the agent's problems.
+
+    The remedies are left out. A node is not trusted, so no dashboard may show a command that it suggests.
+    """
+    messages: dict[str, list[str]] = {}
+    for problem in problems:
+        messages.setdefault(problem.reason, []).append(problem.message)
+    return {
+        AGENT_PROBLEM_PREFIX + reason: (True, reason, " ".join(texts)[:MAX_MESSAGE_LENGTH])
+        for reason, texts in messages.items()
+    }
 
 
 def conditions(
@@ -177,7 +193,11 @@ def node_info(
 
 
 class NodeConditions:
-    """Collects the node's conditions. `pressure()` returns the pressure conditions that are true now."""
+    """Collects the node's conditions.
+
+    `pressure()` returns the pressure conditions that are true now. `containers_problem()` returns why the
+    containers cannot be listed, or "" if they can.
+    """
 
     def __init__(
         self,
@@ -187,13 +207,20 @@ class NodeConditions:
         budget: BudgetMeter,
         hardware: Callable[[], HardwareStatus],
         pressure: Callable[[], frozenset[str]],
+        containers_problem: Callable[[], str],
     ) -> None:
+        self._containers_problem = containers_problem
+        self._problems: dict[str, Verdict] = {}
         self._board = board
         self._network = network
         self._budget = budget
         self._hardware = hardware
         self._pressure = pressure
         self._not_ready_message = ""
+
+    def set_problems(self, problems: Sequence[Problem]) -> None:
+        """Replace the conditions that report the agent's problems."""
+        self._problems = problem_verdicts(problems)
 
     def set_not_ready(self, message: str) -> None:
         """Make the Ready condition false from now on, with the given message."""
@@ -210,11 +237,13 @@ class NodeConditions:
         `runtime` is None if the container runtime is down.
         """
         has_network = self._network.pod_network is not None
+        other_problem = self._not_ready_message or (self._containers_problem() if runtime else "")
         return pressures(self._pressure()) | {
             **check_verdicts(self._board.condition_failures()),
             **self._hardware().conditions,
             **self._budget.status.conditions,
-            "Ready": readiness(runtime, network=has_network, other_problem=self._not_ready_message),
+            **self._problems,
+            "Ready": readiness(runtime, network=has_network, other_problem=other_problem),
             "NetworkUnavailable": connectivity(self._network.problem),
         }
 

@@ -96,6 +96,11 @@ class Election:
         return self._servers_under(ALIVE_PREFIX)
 
     @property
+    def others(self) -> list[ServerIdentity]:
+        """All known servers except this one."""
+        return [each for each in self.known if each != self.identity]
+
+    @property
     def leader(self) -> ServerIdentity | None:
         """The leading server that this server last observed in etcd, or None if there is none."""
         return next(iter(self._servers_under(LEADER_KEY)), None)

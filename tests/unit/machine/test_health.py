@@ -31,7 +31,7 @@ def reported(service):
 def exit_with(service, error, *, after_start=False):
     problems = Problems()
     if after_start:
-        problems.mark_started()
+        problems.mark_started("pi")
     with pytest.raises(type(error)), HealthPublisher(service.files, problems).publishing():
         raise error
 
@@ -40,7 +40,7 @@ def start_and_query(service, problems, *checks):
     found = []
 
     async def main():
-        problems.mark_started(*checks)
+        problems.mark_started("pi", *checks)
         found.extend(await asyncio.to_thread(reported, service))
 
     publisher = HealthPublisher(service.files, problems)

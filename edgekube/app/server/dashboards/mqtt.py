@@ -15,7 +15,7 @@ from typing import Any
 
 from edgekube.api.errors import NotFound, StatusError
 from edgekube.api.kinds.core_v1 import EVENTS, SECRETS
-from edgekube.api.kinds.edgekube_v1 import Board
+from edgekube.api.kinds.edgekube_v1 import SERVER_PROBLEMS, Board
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.app.server.dashboards.broker import DashboardBroker
@@ -44,6 +44,8 @@ BUILTIN_BROKER = ""
 """The work queue key of the built-in broker. External brokers use the names of their Secrets."""
 WITHDRAW_TIMEOUT_SECONDS = 20.0
 RECONNECT_SECONDS = 8.0
+SERVER_PROBLEMS_SECONDS = 10.0
+"""The interval at which ServerProblems are listed. They cannot be watched."""
 POLL_SECONDS = 0.5
 POLLS_PER_REPORT = 1200
 """The number of polls after which an unchanged connection state is reported again.
@@ -183,6 +185,7 @@ class MqttDashboards:
 
         loops: list[Loop] = [
             partial(self._report_state_changes, sources, state),
+            partial(self._follow_server_problems, publisher),
             commands.run,
             publisher.run,
             transport.run,
@@ -191,6 +194,11 @@ class MqttDashboards:
         self._bridges[key] = _Bridge(
             publisher, [self._group.create_task(keep_running(each, self.name)) for each in loops]
         )
+
+    async def _follow_server_problems(self, publisher: RetainedPublisher) -> None:
+        while True:
+            publisher.set_server_problems((await self._client.list(SERVER_PROBLEMS)).items)
+            await asyncio.sleep(SERVER_PROBLEMS_SECONDS)
 
     def _changed(self, kind: str, old: Any, new: Any) -> None:
         for bridge in self._bridges.values():

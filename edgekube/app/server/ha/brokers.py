@@ -13,7 +13,8 @@ from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import race
 from edgekube.lib.net.hosts import url_host
 from edgekube.store.etcd.election import Election, ServerIdentity, Term
-from edgekube.transport.base import Message
+from edgekube.transport.base import Message, Transport
+from edgekube.transport.echo import BrokerEcho
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.multi_broker import MultiBrokerTransport, NodeRoute
 from edgekube.transport.options import TransportOptions
@@ -31,6 +32,8 @@ class BrokerLinks:
         self._election = election
         self._paths = ServerPaths(options.data_dir)
         self._topics = Topics(options.cluster)
+        self.echo = BrokerEcho(self._topics)
+        """The test of this server's own broker."""
         prefix = secrets.token_hex(4)
         tls = self._paths.tls
         self._streams = self._open(
@@ -40,7 +43,8 @@ class BrokerLinks:
                 certificate=tls / "streams.crt",
                 key=tls / "streams.key",
                 will=Message(self._topics.hub_will, prefix.encode()),
-            )
+            ),
+            echo=self.echo,
         )
         self.gateway = NodeStreamGateway(self._streams, self._topics, prefix=prefix)
         self._streams.on_node_unreachable(self.gateway.node_disconnected)
@@ -88,10 +92,18 @@ class BrokerLinks:
         *,
         term: Term | None = None,
         routes: dict[str, NodeRoute] | None = None,
+        echo: BrokerEcho | None = None,
     ) -> MultiBrokerTransport:
         options = replace(options, keep_alive_seconds=KEEP_ALIVE_SECONDS)
+
+        def connect(url: str) -> Transport:
+            transport = open_transport(replace(options, brokers=(url,)))
+            if echo is not None and url == self.url_of(self._election.identity):
+                echo.attach(transport)
+            return transport
+
         return MultiBrokerTransport(
-            lambda url: open_transport(replace(options, brokers=(url,))),
+            connect,
             self._topics,
             routes=routes,
             is_entitled=lambda: term is None or term.is_valid(),

@@ -14,6 +14,7 @@ from edgekube.app.server.control_plane import ControlPlane
 from edgekube.app.server.ha.brokers import BrokerLinks
 from edgekube.config.options import ServerOptions
 from edgekube.control.informer import Informers
+from edgekube.ha.health import can_any_write
 from edgekube.ha.member_manager import Roster
 from edgekube.lib.aio import keep_running
 from edgekube.network.neighbors import virtual_ip
@@ -24,6 +25,7 @@ from edgekube.store.replicated import ReplicatedStore
 log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 0.5
+WRITE_CHECK_SECONDS = 5.0
 
 
 class Leadership:
@@ -78,7 +80,7 @@ class Leadership:
                 group.create_task(self._brokers.run(upward), name="transport")
                 group.create_task(self._brokers.run(downward), name="transport-down")
                 group.create_task(leader.run(), name="lead")
-                await asyncio.Event().wait()
+                await self._resign_if_unable_to_write()
         except* StatusError as errors:
             # An API error due to an unavailable store must end only the term, not the server.
             raise StoreUnavailable(str(errors.exceptions[0])) from errors
@@ -88,6 +90,20 @@ class Leadership:
                 "this server is no longer the leader of the control plane (election term %d)",
                 term.token.revision,
             )
+
+    async def _resign_if_unable_to_write(self) -> None:
+        """Raise StoreUnavailable when this server cannot write to etcd but another server can.
+
+        Renewing a lease needs no disk. A leader with a hanging disk would otherwise keep its role and the
+        virtual IP address. If no server can write, the leader stays, so that reads continue.
+        """
+        store = self._plane.health.store
+        while True:
+            await asyncio.sleep(WRITE_CHECK_SECONDS)
+            can_hand_over = store.failure and await can_any_write(self._plane.options, self._election.others)
+            # Test again, because the fault may have ended for all servers in the meantime.
+            if can_hand_over and (failure := await store.probe()):
+                raise StoreUnavailable(f"another server must lead, because this one cannot write: {failure}")
 
     async def _advertise(self) -> None:
         """Keep the endpoints of the `kubernetes` Service in sync with the running API servers."""

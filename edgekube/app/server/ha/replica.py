@@ -25,7 +25,7 @@ from edgekube.broker.mosquitto import limit_connections
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.ha import joining
-from edgekube.ha.health import ServerHealth
+from edgekube.ha.health import ServerHealth, problems_of
 from edgekube.ha.member_manager import Roster
 from edgekube.ha.peer_service import PeerService
 from edgekube.ha.routes import server_routes
@@ -96,6 +96,8 @@ class Replica:
             middleware=partial(ReplicationMiddleware, store=store, catch_up=self._catch_up),
             is_etcd_ready=self._is_etcd_ready,
             summaries=self._summary_of,
+            name=state.name,
+            peer_problems=lambda: problems_of(options, election.others),
         )
         self._plane = plane = ControlPlane(
             options,
@@ -117,6 +119,7 @@ class Replica:
             **self._cell.methods,
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
             "health": (None, lambda _peer, _nothing: self._health()),
+            "probe-store": (None, lambda _peer, _nothing: plane.health.store.probe()),
             "join": (joining.ServerJoinRequest, lambda _peer, request: roster.admit(request)),
             "leave": (str, lambda _peer, name: roster.remove(name)),
             "summary": (str, lambda _peer, node: self._summary_of(node)),
@@ -181,7 +184,7 @@ class Replica:
                 await self._plane.create_default_objects()
                 await self._store.sync()
                 await self._plane.api.services.registry.storage.adopt_events()
-                await self._plane.start(group, self._routes)
+                await self._plane.start(group, self._brokers.echo, routes=self._routes)
             except (StatusError, StoreUnavailable) as error:
                 log.warning("cannot start the API server yet, retrying: %s", error)
                 await asyncio.sleep(1)
@@ -199,7 +202,8 @@ class Replica:
         return self._store.has_leader and self._election.has_lease
 
     async def _health(self) -> ServerHealth:
-        return ServerHealth(is_ready=self._is_etcd_ready(), time=time.time())
+        is_ready = self._is_etcd_ready() and not self._plane.health.store.failure
+        return ServerHealth(is_ready=is_ready, time=time.time(), problems=self._plane.problems.current)
 
     async def _summary_of(self, node: str) -> bytes | None:
         try:
@@ -238,7 +242,7 @@ class Replica:
         plane = self._plane
         while True:
             known = election.known
-            others = [each for each in known if each != election.identity]
+            others = election.others
             brokers = tuple(map(self._brokers.url_of, (election.identity, *others)))
             plane.joining.facts = msgspec.structs.replace(plane.joining.facts, brokers=brokers)
             plane.broker.set_servers([each.address for each in known])

@@ -47,6 +47,7 @@ export class Source {
   version = "";
   isListed = false;
   isDenied = false;
+  isWatchable = true;
 
   constructor(path, query = {}, convert = (object) => object) { Object.assign(this, { path, query, convert }); }
 
@@ -110,7 +111,7 @@ export class Watch {
   async follow(signal, progress, alive) {
     await Promise.all(this.sources.filter((source) => !source.version).map((source) => source.list(signal, progress)));
     this.changed();
-    const allowed = this.sources.filter((source) => !source.isDenied);
+    const allowed = this.sources.filter((source) => !source.isDenied && source.isWatchable);
     let hasResponded = false;
     for await (const lines of linesOf(await call(url("/watch", allowed.map((source) => ["of", source.watchUrl])), { signal }))) {
       progress();

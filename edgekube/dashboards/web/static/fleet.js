@@ -26,7 +26,7 @@ export function Fleet() {
     return html`<h1 tabindex="-1">You do not have permission to view boards.</h1><p>An administrator can grant it with this command:</p>
       <${Command} text="kubectl create clusterrolebinding NAME-view --clusterrole view --user NAME" />`;
   }
-  if (!boards.length) return html`<${Joining} />`;
+  if (!boards.length && !tasks.length) return html`<${Joining} />`;
   return html`<section class="verdict">
       <${StatusLight} level=${LEVELS[worst(tasks)]} />
       <div><h1 tabindex="-1" aria-live="polite">${verdict(tasks)}</h1><${Summary} tasks=${tasks} /></div>
@@ -47,7 +47,7 @@ function Summary({ tasks }) {
   const share = (n, all, noun, verb) => (n < all ? `${count(n)} of ${plural(all, noun)} ${verb}${n === 1 ? "s" : ""}` : all === 1 ? `The ${noun} ${verb}s` : `${all === 2 ? "Both" : `All ${count(all)}`} ${noun}s ${verb}`);
   const worn = boards.filter((b) => b.usage.flashWearPercent >= 50).reduce((a, b) => (a?.usage.flashWearPercent > b.usage.flashWearPercent ? a : b), null);
   const interruptions = recentInterruptions(1).length;
-  return html`<p>${share(working, boards.length, "board", "work")}${autonomous > 0 && `, ${autonomous} of them offline and autonomous`}.${" "}
+  return html`<p>${boards.length ? share(working, boards.length, "board", "work") : "No board has joined yet"}${autonomous > 0 && `, ${autonomous} of them offline and autonomous`}.${" "}
       ${!tasks.length && !autonomous && wanted.length > 0 && `${share(running, wanted.length, "workload", "run")}. `}
       ${interruptions > 0 && html`<a href="#/history" onClick=${() => set({ period: 1 })}>${plural(interruptions, "interruption")} in 24 hours</a>`}</p>
     ${!tasks.length && worn && html`<p>Plan to replace the SD card of <a href="#/board/${worn.name}">${worn.name}</a>. ${nonBreaking(`${worn.usage.flashWearPercent} %`)} of its lifetime is used.</p>`}`;

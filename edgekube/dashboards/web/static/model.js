@@ -29,6 +29,11 @@ export function workloadProblemOf({ metadata: { namespace }, workloadKind: kind,
   };
 }
 
+/* Convert a ServerProblem into a task. */
+export const serverProblemOf = ({ metadata: { uid }, server, severity, summary, message, remedy, command }) => ({
+  problem: { type: uid }, level: LEVEL_OF[severity], title: `Server ${server} ${summary}`, href: "#/", why: message, fix: remedy, run: command,
+});
+
 /* Convert a join request. Ignore requests that the server did not create, because their annotations could be forged. */
 export function joinRequestOf(request) {
   const { metadata, spec, status } = request, note = (name) => metadata.annotations?.[`edgekube.io/${name}`] || "";
@@ -69,7 +74,7 @@ function workloadsOf(sources, boards) {
 export function fleetOf(sources) {
   const boards = sources.boards.all, workloads = workloadsOf(sources, boards), joinRequests = sources.joinRequests.all.filter(Boolean);
   return {
-    boards, workloads, joinRequests, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads),
+    boards, workloads, joinRequests, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads, sources.serverProblems.all),
     waiting: joinRequests.filter((a) => !a.decision).length, isLarge: boards.length > 24, board: (name) => boards.find((b) => b.name === name),
   };
 }

@@ -1,15 +1,17 @@
 // The state of the page. Changes are batched and rendered once per animation frame.
 
 import { Source, Watch } from "./api.js";
-import { joinRequestOf, boardOf, fleetOf, interruptionOf, workloadProblemOf, workloadOf } from "./model.js";
+import { joinRequestOf, boardOf, fleetOf, interruptionOf, serverProblemOf, workloadProblemOf, workloadOf } from "./model.js";
 
 export const REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests", SIGNER = "edgekube.io/board";
+const HEARTBEATS_PER_POLL = 3;
 const workloads = (kind) => new Source(`/apis/apps/v1/${kind.toLowerCase()}s`, {}, (object) => workloadOf(kind, object));
 
 export const sources = {
   boards: new Source("/apis/edgekube.io/v1/boards", {}, boardOf),
   interruptions: new Source("/apis/edgekube.io/v1/interruptions", {}, interruptionOf),
   workloadProblems: new Source("/apis/edgekube.io/v1/workloadproblems", {}, workloadProblemOf),
+  serverProblems: Object.assign(new Source("/apis/edgekube.io/v1/serverproblems", {}, serverProblemOf), { isWatchable: false }),
   deployments: workloads("Deployment"),
   statefulSets: workloads("StatefulSet"),
   daemonSets: workloads("DaemonSet"),
@@ -49,6 +51,8 @@ export function connect() {
     alive() {
       // A server that has just restarted needs a moment to rebuild its Board objects. Wait for the next heartbeat.
       if (!heartbeats++ && sources.boards.items.size < state.fleet.boards.length) return;
+      // ServerProblems cannot be watched. A failed request is ignored, because the heartbeat detects a lost server.
+      if (heartbeats % HEARTBEATS_PER_POLL === 0) sources.serverProblems.list(AbortSignal.timeout(8000), () => {}).then(this.changed, () => {});
       hasChanges = true;
       set({ connection: "live", now: new Date(), hasData: true });
     },

@@ -1,0 +1,37 @@
+"""Tests when the periodic health checks of a process report a problem."""
+
+import asyncio
+
+import pytest
+
+from edgekube.lib.health_checks import check_now, check_periodically
+from edgekube.lib.problems import HealthCheck, Problem, Problems
+from tests.support.tasks import running
+
+pytestmark = pytest.mark.looptime
+PROBLEM = Problem(reason="Broken", message="It is broken.", remedy="")
+
+
+async def test_periodic_check_tolerates_a_short_failure_and_reports_a_long_one_until_it_ends():
+    cause = "no response"
+    problems = Problems()
+    problems.mark_started(
+        "pi", HealthCheck(run=lambda: asyncio.sleep(0, cause), problem=PROBLEM, is_periodic=True)
+    )
+    async with running(check_periodically(problems)):
+        await asyncio.sleep(65)
+        assert problems.current == ()
+        await asyncio.sleep(30)
+        assert [each.message for each in problems.current] == ["It is broken: no response"]
+        cause = ""
+        await asyncio.sleep(30)
+        assert problems.current == ()
+
+
+async def test_hanging_check_fails_on_request_and_does_not_run_in_the_background():
+    problems = Problems()
+    problems.mark_started("pi", HealthCheck(run=asyncio.Event().wait, problem=PROBLEM))
+    async with running(check_periodically(problems)):
+        await asyncio.sleep(600)
+    assert problems.current == ()
+    assert [each.message for each in await check_now(problems)] == ["It is broken: the check timed out"]
