@@ -240,3 +240,8 @@ def from_tree(status: dict[str, Any]) -> StatusError:
         ],
         retry_after=details.get("retryAfterSeconds", 0),
     )
+
+
+def is_rejection(error: Exception) -> bool:
+    """Return whether the API server worked but rejected a request, for example because of a quota."""
+    return isinstance(error, StatusError) and error.code < 500

@@ -13,13 +13,14 @@ from typing import Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from edgekube.api.errors import NotFound, StatusError
+from edgekube.api.errors import NotFound, StatusError, is_rejection
 from edgekube.api.kinds import core_v1 as kinds
 from edgekube.api.resource import Key, Object
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.base import Unreachable
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock, format_time
+from edgekube.lib.problems import expected_if
 from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
 
 K = TypeVar("K")
@@ -152,7 +153,13 @@ class EventBroadcaster:
             await self._write(event, message, times)
         except (StatusError, Unreachable) as error:
             # Events are not retried. A write can fail, for example, because the namespace is being deleted.
-            log.info("cannot write event %s for %s: %s", event.reason, event.about.name, error)
+            log.warning(
+                "cannot write event %s for %s: %s",
+                event.reason,
+                event.about.name,
+                error,
+                extra=expected_if(is_rejection(error)),
+            )
 
     async def _write(self, event: EventKey, message: str, times: int) -> None:
         """Create an Event, or add `times` to the count of an existing Event.

@@ -29,6 +29,7 @@ from edgekube.control.index import Index
 from edgekube.control.object_cache import Lister, ObjectCache, Subset
 from edgekube.control.shared_parts import share_parts
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.problems import expected_if
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -135,7 +136,9 @@ class Informer(ObjectCache[T], Generic[T]):
                     error,
                 )
             except (Unreachable, StatusError) as error:
-                log.warning("%s: %s", self.resource.group_resource, error)
+                log.warning(
+                    "%s: %s", self.resource.group_resource, error, extra=expected_if(self.resource.custom)
+                )
             if loop.time() - started >= HEALTHY_WATCH_SECONDS:
                 self._backoff.forget("watch")
                 continue

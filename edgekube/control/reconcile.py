@@ -10,13 +10,14 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
-from edgekube.api.errors import Conflict, Invalid, Quarantined, StatusError
+from edgekube.api.errors import Conflict, Invalid, Quarantined, StatusError, is_rejection
 from edgekube.api.resource import Object
 from edgekube.client.base import Unreachable
 from edgekube.control.object_cache import Lister
 from edgekube.control.queue import WorkQueue
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import EXPECTED, expected_if
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -134,7 +135,7 @@ class Controller(Generic[K]):
         except (TerminalError, Invalid) as error:
             # An early retry cannot help, and a change to the object enqueues it again. Still retry after a
             # long delay, because the cause may not be an object that this controller watches.
-            log.error("%s: %s: not retrying: %s", self.name, key, error)  # noqa: TRY400 - expected, no traceback
+            log.error("%s: %s: not retrying: %s", self.name, key, error, extra=EXPECTED)  # noqa: TRY400
             self.backoff.forget(key)
             self.queue.add_after(key, 300)
         except Quarantined as error:
@@ -147,7 +148,7 @@ class Controller(Generic[K]):
         except (StatusError, Unreachable) as error:
             # Also retry Forbidden. Its cause, such as a quota or a missing ServiceAccount, is often
             # temporary.
-            log.warning("%s: %s: %s", self.name, key, error)
+            log.warning("%s: %s: %s", self.name, key, error, extra=expected_if(is_rejection(error)))
             self.queue.add_after(key, self.backoff.next(key))
         except Exception:
             # Catch every exception here, so that one bad object does not stop the controller.

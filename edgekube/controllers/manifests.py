@@ -34,7 +34,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked, write_checked
 from edgekube.lib.formats import yaml
-from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.problems import EXPECTED, Problem, Problems
 
 log = logging.getLogger(__name__)
 
@@ -158,7 +158,7 @@ class ManifestDeployer:
         await self._save_inventory(inventory, objects | _inventory_objects(inventory))
         if failures:
             text = f'Applying manifest at "{self._folder / name}" failed: {"; ".join(failures)[:800]}'
-            log.warning("%s", text)
+            log.warning("%s", text, extra=EXPECTED)
             self._events.warning(inventory, "ApplyManifestFailed", text)
             return None
         self._events.normal(inventory, "AppliedManifest", f'Applied manifest at "{self._folder / name}"')

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from edgekube.api.errors import BadRequest, Forbidden, Invalid, RequestEntityTooLarge
 from edgekube.client.typed import Client
+from edgekube.lib.problems import EXPECTED
 
 log = logging.getLogger(__name__)
 
@@ -51,4 +52,5 @@ class RejectionLog:
                 count,
                 type(error).__name__,
                 str(error),
+                extra=EXPECTED,
             )

@@ -7,7 +7,7 @@ together with its remedy. The process then publishes it, for example as a condit
 import logging
 import shlex
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -20,8 +20,20 @@ MAX_PROBLEMS = 64
 """The maximum number of problems that are kept. Further problems are only logged."""
 MAX_REPAIRS = 64
 """The maximum number of unpublished repairs. The oldest ones are dropped."""
+EXPECTED: Mapping[str, object] = {"is_expected": True}
+"""The `extra` argument of a log call that is no problem even if it repeats. See `repeated_errors`."""
 READ_LOG = "To find the cause, read the log:"
 """The remedy for a problem with an unknown cause. `edgekube status` adds the command that prints the log."""
+
+
+def expected_if(condition: object) -> Mapping[str, object]:
+    """Return EXPECTED if `condition` is true, and otherwise an `extra` argument that has no effect."""
+    return EXPECTED if condition else {}
+
+
+def retry_in(seconds: float) -> Mapping[str, object]:
+    """Return the `extra` argument of a log call whose failed operation is repeated only after `seconds`."""
+    return {"retry_seconds": seconds}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,7 +151,7 @@ class Problems:
         identity = (problem.reason, key)
         if self._current.get(identity) == problem:
             return
-        log.error("%s", problem)
+        log.error("%s", problem, extra=EXPECTED)
         if identity in self._current or len(self._current) < MAX_PROBLEMS:
             self._current[identity] = problem
             self.changed.notify()

@@ -12,6 +12,7 @@ from pathlib import Path
 from edgekube.board.clock import SystemClock
 from edgekube.lib.clock import format_time
 from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.problems import retry_in
 from edgekube.node.link import NodeLink
 from edgekube.transport.base import Disconnected
 from edgekube.transport.wire import ServerTime
@@ -108,7 +109,7 @@ class TimeSync:
         try:
             self._clock.step(seconds)
         except OSError as error:
-            log.warning("cannot set %s: %s", change, error.strerror)
+            log.warning("cannot set %s: %s", change, error.strerror, extra=retry_in(CHECK_SECONDS))
         else:
             log.info("set %s", change)
 

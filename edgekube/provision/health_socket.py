@@ -24,6 +24,7 @@ from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError, leaf_exceptions
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.lib.problems import READ_LOG, Problem, ProblemError, Problems, disk_remedy
+from edgekube.lib.repeated_errors import RepeatedErrors
 
 log = logging.getLogger(__name__)
 
@@ -181,6 +182,7 @@ class HealthPublisher:
         tasks = [
             asyncio.create_task(self._report_previous_exit(), name="previous-exit"),
             asyncio.create_task(health_checks.check_periodically(self._problems), name="health-checks"),
+            asyncio.create_task(RepeatedErrors(self._problems).run(), name="repeated-errors"),
         ]
         try:
             await main

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 
 from edgekube.api.edge.resource_claims import are_claims_generated, pod_resource_claims
-from edgekube.api.errors import Conflict, NotFound, StatusError
+from edgekube.api.errors import Conflict, NotFound, StatusError, is_rejection
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.types import core_v1, meta_v1
@@ -18,6 +18,7 @@ from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.lib.clock import Clock, format_time
+from edgekube.lib.problems import expected_if
 from edgekube.lib.rate_limit import FloodGate
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.scheduler.cache import SchedulerCache
@@ -120,7 +121,7 @@ class Scheduler:
             else:
                 await self._bind(pod, result)
         except (StatusError, Unreachable) as error:
-            log.warning("%s: %s", pod.key, error)
+            log.warning("%s: %s", pod.key, error, extra=expected_if(is_rejection(error)))
         except Exception:
             # Catch everything here, so that a pod that crashes a plugin does not stop the scheduler.
             log.exception("%s", pod.key)

@@ -11,6 +11,7 @@ from edgekube.apiserver.aggregation.extension_server import tls_context
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.problems import retry_in
 from edgekube.security import credentials
 
 log = logging.getLogger(__name__)
@@ -60,7 +61,11 @@ class CertificateRenewal:
             if not credentials.renew(self.options, self._paths, now) and not self._needs_retry:
                 return
         except (OSError, DamagedFile) as error:
-            log.warning("the server's certificates were not renewed, will retry: %s", error)
+            log.warning(
+                "the server's certificates were not renewed, will retry: %s",
+                error,
+                extra=retry_in(CHECK_INTERVAL_SECONDS),
+            )
             self._needs_retry = True
             return
         self._needs_retry = False

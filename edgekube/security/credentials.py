@@ -24,6 +24,7 @@ from edgekube.lib import pki
 from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.filesystem.mirrored import write_mirrored
 from edgekube.lib.net.hosts import url_host
+from edgekube.lib.problems import EXPECTED
 from edgekube.security import server_files
 from edgekube.security.join_tokens import InvalidToken, JoinToken
 from edgekube.security.secrets_encryption import encode_configuration, new_key
@@ -143,7 +144,9 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
     )
     clock_problem = find_clock_problem(paths, now)
     if clock_problem:
-        log.warning("%s: certificates are not renewed until the clock is correct", clock_problem)
+        log.warning(
+            "%s: certificates are not renewed until the clock is correct", clock_problem, extra=EXPECTED
+        )
     else:
         _touch_idle_data(paths, now)
     leaves = (

@@ -25,6 +25,7 @@ from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.files import erase, erase_leftovers
 from edgekube.lib.filesystem.mirrored import copy_of, read_mirrored, write_mirrored
+from edgekube.lib.problems import retry_in
 from edgekube.store.base import Store, StoreDamaged, StoreError, StoreUnavailable
 from edgekube.store.encryption import KEY_BYTES, EncryptedStore, ValueCipher
 
@@ -159,7 +160,11 @@ class SecretsEncryption:
                 try:
                     await self.rotate()
                 except (StoreError, OSError) as error:
-                    log.warning("could not rotate the encryption key for Secrets: %s", error)
+                    log.warning(
+                        "could not rotate the encryption key for Secrets: %s",
+                        error,
+                        extra=retry_in(ROTATION_SECONDS),
+                    )
 
     async def rotate(self) -> int:
         """Re-encrypt all Secrets with a new key, and erase the old key.

@@ -14,7 +14,7 @@ import msgspec
 
 from edgekube.api.cel import compiled_rules
 from edgekube.api.custom_resources import ANY_OBJECT, Rules
-from edgekube.api.errors import Expired, NotFound, StatusError, Timeout
+from edgekube.api.errors import Expired, NotFound, StatusError, Timeout, is_rejection
 from edgekube.api.kinds.apiextensions_v1 import CUSTOM_RESOURCE_DEFINITIONS as DEFINITIONS
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.scheme import Scheme
@@ -38,6 +38,7 @@ from edgekube.apiserver.registry.versions import (
 from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.problems import expected_if
 from edgekube.lib.workers import WorkerThreads
 from edgekube.store.base import StoreUnavailable
 
@@ -148,7 +149,12 @@ class CrdController:
                     raise
                 except StatusError as error:
                     # Another writer changed the definition first. The next event or restart reconciles it.
-                    log.warning("cannot reconcile CustomResourceDefinition %s: %s", name, error)
+                    log.warning(
+                        "cannot reconcile CustomResourceDefinition %s: %s",
+                        name,
+                        error,
+                        extra=expected_if(is_rejection(error)),
+                    )
                 except Exception:
                     # An unexpected error for one definition must not stop the others.
                     log.exception("unexpected error while reconciling CustomResourceDefinition %s", name)

@@ -75,8 +75,8 @@ class TokenFileAuthenticator:
         try:
             stamp = self._stamp()
             if stamp != self._loaded_stamp:
-                self._loaded_stamp = stamp
                 self._tokens = StaticTokenAuthenticator(read_tokens(self._path.read_text()))
+                self._loaded_stamp = stamp
         except (OSError, InvalidTokenFile) as error:
             log.warning("cannot reload the token file %s: %s; keeping the previous tokens", self._path, error)
 

@@ -39,6 +39,7 @@ from edgekube.apiserver.base.request_info import (
     resolve,
     verb_of,
 )
+from edgekube.apiserver.base.user import UNAUTHENTICATED
 from edgekube.apiserver.cache.field_selectors import convert_selector
 from edgekube.apiserver.cache.lists import without_item_types
 from edgekube.apiserver.cache.watch_stream import close
@@ -58,6 +59,7 @@ from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.versions import ServedVersion
 from edgekube.lib.formats.duration import parse_duration
+from edgekube.lib.problems import expected_if
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -143,7 +145,12 @@ class ApiHandler:
             response = failure(BadRequest("the request is nested too deeply"))
         except Exception:
             # Send an error response, so that an unexpected exception does not close the connection.
-            log.exception("%s %s", request.method, request.path)
+            log.exception(
+                "%s %s",
+                request.method,
+                request.path,
+                extra=expected_if(UNAUTHENTICATED in request.user.groups),
+            )
             response = failure(InternalError("Internal error occurred: see the server's log"))
         if seat is not None:
             response.headers += seat.headers

@@ -16,6 +16,7 @@ from multidict import CIMultiDict
 from edgekube.apiserver.base.request import Events, Response
 from edgekube.apiserver.cache.watch_stream import WatchStream
 from edgekube.lib.aio import abort
+from edgekube.lib.problems import EXPECTED
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -77,7 +78,12 @@ async def send_events(raw: web.BaseRequest, response: Response, *, events: Event
     transport.set_write_buffer_limits(WRITE_BYTES)
 
     def disconnect() -> None:
-        log.warning("closing the watch of %s by %s: the client does not read events", raw.path, raw.remote)
+        log.warning(
+            "closing the watch of %s by %s: the client does not read events",
+            raw.path,
+            raw.remote,
+            extra=EXPECTED,
+        )
         abort(transport)
 
     def write(frames: Sequence[bytes]) -> None:

@@ -21,6 +21,7 @@ from edgekube.apiserver.streams import spdy
 from edgekube.apiserver.streams.node_data import receive_data
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import EXPECTED
 from edgekube.transport.base import STDIN, Stream, StreamClosed
 
 log = logging.getLogger(__name__)
@@ -61,7 +62,9 @@ async def forward_spdy(transport: SpdyTransport, connect: Connect) -> None:
     except* (_ClientDisconnected, ConnectionResetError):
         pass
     except* spdy.SpdyError as errors:
-        log.warning("closing a port-forward after a SPDY protocol error: %s", errors.exceptions[0])
+        log.warning(
+            "closing a port-forward after a SPDY protocol error: %s", errors.exceptions[0], extra=EXPECTED
+        )
     await transport.close()
 
 

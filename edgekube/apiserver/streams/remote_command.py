@@ -15,6 +15,7 @@ from edgekube.api.errors import InternalError
 from edgekube.apiserver.streams import spdy
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport
 from edgekube.apiserver.streams.websocket_channels import SUCCESS, failure_text
+from edgekube.lib.problems import EXPECTED
 from edgekube.transport.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Stream, StreamClosed, StreamRequest
 
 log = logging.getLogger(__name__)
@@ -83,7 +84,7 @@ class RemoteCommand:
         except ConnectionResetError as error:
             log.debug("the client reset the connection of an exec stream: %s", error)
         except spdy.SpdyError as error:
-            log.warning("closing an exec stream after a SPDY protocol error: %s", error)
+            log.warning("closing an exec stream after a SPDY protocol error: %s", error, extra=EXPECTED)
         # The client has disconnected, so close the command's terminal.
         await self._stream.close("the client closed the connection")
         self._opened.set()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 
 from edgekube.api.resource import Key
+from edgekube.lib.problems import EXPECTED
 from edgekube.network.base import NetworkError, Peer
 from edgekube.network.netlink.rtnetlink import Rtnetlink
 from edgekube.network.pods.linux import LinuxPodNetwork
@@ -141,7 +142,7 @@ class SiteRoutes:
         return open_tunnel(self._network.config.gateways)
 
     def _warn(self, reason: str, message: str) -> None:
-        log.warning("%s", message)
+        log.warning("%s", message, extra=EXPECTED)
         self._parts.link.reporter.event(
             NodeEvent("v1/nodes", Key("", self._name), self._name, "Warning", reason, message)
         )

@@ -49,6 +49,7 @@ from edgekube.joining.messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.joining.server.quota import NO_TOKEN, POOL_LABEL, JoinQuota
 from edgekube.lib import pki
 from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.problems import EXPECTED
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
 
 log = logging.getLogger(__name__)
@@ -204,7 +205,9 @@ class JoinHandler:
         if secret is not None and (terms := TokenTerms.parse(secret.data)).matches(bearer):
             return terms
         if self._log_lines.take(asyncio.get_running_loop().time()):
-            log.warning("a board at %s presented the unknown join token %s", address, match[1])
+            log.warning(
+                "a board at %s presented the unknown join token %s", address, match[1], extra=EXPECTED
+            )
         raise Unauthorized(
             f"join token {match[1]} is unknown: it was deleted or mistyped. Create a new one "
             "with `edgekube token create`"

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from edgekube.lib.problems import EXPECTED
 from edgekube.network.neighbors.address_claims import AddressClaims, OutgoingPacket
 
 log = logging.getLogger(__name__)
@@ -61,6 +62,7 @@ class AddressAnnouncer:
                 "address conflict: another machine on the LAN has %s; this node is no longer "
                 "announcing it as a load balancer address",
                 address,
+                extra=EXPECTED,
             )
         self._changed.set()
 

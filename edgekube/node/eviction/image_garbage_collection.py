@@ -16,6 +16,7 @@ from edgekube.api.types import core_v1
 from edgekube.board.base import Board
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import EXPECTED
 from edgekube.node.common.config import ImageGcSettings
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import image_references
@@ -191,6 +192,7 @@ class ImageGc:
                 "disk usage is over %d %%: freeing %d bytes by removing unused images",
                 self._settings.high,
                 target_bytes,
+                extra=EXPECTED,
             )
             freed = await self._free([image for image in found if image not in old], target_bytes)
         if freed < target_bytes:

@@ -11,6 +11,7 @@ from edgekube.api.helpers.taints import tolerates
 from edgekube.api.types import core_v1
 from edgekube.board.base import Board
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import EXPECTED
 from edgekube.node.admission.checks import rejection
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.eviction_settings import DISK, MEMORY, EvictionSettings, Threshold
@@ -171,7 +172,9 @@ class EvictionManager:
                 f"{t.signal} {observed[t.signal].available}" for t in self._state.met_since
             )
             log.warning(
-                "node pressure: %s", f"{' '.join(sorted(self._state.conditions)) or 'none'} ({low_signals})"
+                "node pressure: %s",
+                f"{' '.join(sorted(self._state.conditions)) or 'none'} ({low_signals})",
+                extra=EXPECTED,
             )
             self._changed()
         return observed
@@ -191,7 +194,7 @@ class EvictionManager:
         )
         if not usages:
             if not self._logged_no_victim:
-                log.error("%s is low, and there is no pod to evict", resource)
+                log.error("%s is low, and there is no pod to evict", resource, extra=EXPECTED)
             self._logged_no_victim = True
             return False
         usage = rank(usages, resource)[0]
@@ -223,7 +226,7 @@ class EvictionManager:
 
     async def _evict(self, victim: EvictablePod, text: str, grace: float) -> None:
         pod = victim.pod
-        log.warning("evicting pod %s/%s: %s", pod.metadata.namespace, pod.metadata.name, text)
+        log.warning("evicting pod %s/%s: %s", pod.metadata.namespace, pod.metadata.name, text, extra=EXPECTED)
         self._events.pod_event(pod, EVICTED, text, warning=True)
         victim.terminate(TerminationReason(reason=EVICTED, message=text, grace=grace, disrupted=True))
         for _ in range(int((EVICTION_WAIT_SECONDS + grace) / POLL_SECONDS)):

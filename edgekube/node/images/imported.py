@@ -243,9 +243,7 @@ class ImportedImages:
         except (ContainerRuntimeError, OSError, ValueError) as error:
             is_first_failure = key not in self._retry_at
             self._retry_at[key] = clock() + self._backoff.next(key)
-            if not is_first_failure:
-                return
-            if damage := await asyncio.to_thread(_damage_of, self._folder / file):
+            if is_first_failure and (damage := await asyncio.to_thread(_damage_of, self._folder / file)):
                 self._retry_at[key] = float("inf")
                 self._problems.report(_damaged_archive(self._folder / file, damage), key=file)
             else:

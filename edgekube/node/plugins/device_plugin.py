@@ -9,6 +9,7 @@ from pathlib import Path
 
 from edgekube.lib.formats.protobuf import Message, decode
 from edgekube.lib.net import grpc
+from edgekube.lib.problems import EXPECTED
 from edgekube.node.devices.manager import (
     DeviceAllocation,
     DeviceError,
@@ -90,7 +91,10 @@ async def follow_devices(socket: Path, resource: str, *, devices: DeviceManager)
             if last_error != str(error):
                 last_error = str(error)
                 log.warning(
-                    "cannot watch the devices of device plugin %s, retrying: %s", resource, last_error
+                    "cannot watch the devices of device plugin %s, retrying: %s",
+                    resource,
+                    last_error,
+                    extra=EXPECTED,
                 )
         devices.offer(resource, DeviceOffer(healthy=(), unhealthy=tuple(health_by_id), allocate=allocate))
         await asyncio.sleep(RETRY_SECONDS)

@@ -13,6 +13,7 @@ from edgekube.api.helpers.csi import DRIVERS_ANNOTATION, NODE_ID_ANNOTATION, Reg
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.mounts import is_shared, make_rshared
 from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.problems import retry_in
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.devices.manager import DeviceError, DeviceManager
 from edgekube.node.plugins.dra_manager import DraManager
@@ -111,7 +112,7 @@ class PluginManager:
                     socket, add_driver=self._set_driver, add_devices=self._follow, dra=self.dra
                 )
             except EdgekubeError as error:
-                log.warning("cannot register the plugin at %s: %s", socket, error)
+                log.warning("cannot register the plugin at %s: %s", socket, error, extra=retry_in(2 * pause))
             await asyncio.sleep(pause := min(2 * pause, 600))
 
     def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

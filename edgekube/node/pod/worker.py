@@ -16,6 +16,7 @@ from edgekube.lib.aio import run_until_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import expected_if
 from edgekube.node.common.container_labels import CONTAINER_NAME
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import DEFAULT_GRACE_SECONDS, full_name, grace_of
@@ -45,6 +46,7 @@ from edgekube.node.probes.prober import ProbeKey, Prober, ProbeSpec
 from edgekube.node.probes.state import UNKNOWN, Health, ProbeKind, apply_verdict
 from edgekube.node.status.network_state import pod_address
 from edgekube.runtime.base import ContainerPhase
+from edgekube.transport.base import Disconnected
 
 log = logging.getLogger(__name__)
 
@@ -268,7 +270,9 @@ class PodWorker:
         try:
             requeue_after = await self._reconcile()
         except EdgekubeError as error:
-            log.warning("pod %s: %s", full_name(self.pod), error)
+            log.warning(
+                "pod %s: %s", full_name(self.pod), error, extra=expected_if(isinstance(error, Disconnected))
+            )
             return self._backoff.next("pod")
         except Exception:
             # As in the control loop, an error in one pod must not stop the others.

@@ -17,6 +17,7 @@ from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import Clock
+from edgekube.lib.problems import EXPECTED
 from edgekube.node.static_pods.manifest import MAX_MANIFEST_BYTES, InvalidManifest, read_manifest
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.node_state.reporter import NodeEvent, Reporter
@@ -153,7 +154,7 @@ class StaticPods:
 
     def _report_invalid(self, path: Path, reason: str) -> None:
         text = f"Could not process manifest file {path}: {reason}"
-        log.error("%s", text)
+        log.error("%s", text, extra=EXPECTED)
         self._reporter.event(
             NodeEvent(
                 path="v1/nodes",

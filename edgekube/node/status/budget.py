@@ -28,6 +28,7 @@ from edgekube.board.base import BoardStats
 from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.problems import retry_in
 from edgekube.node.common.config import KubeletConfig
 
 log = logging.getLogger(__name__)
@@ -208,6 +209,7 @@ class BudgetMeter:
                 "cannot write today's network traffic and disk write totals to %s: %s",
                 self._file.path,
                 error.strerror,
+                extra=retry_in(SAVE_SECONDS),
             )
 
 

@@ -20,6 +20,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import decode_json
+from edgekube.lib.problems import EXPECTED
 from edgekube.proxy.dns.forwarder import Forwarder, ServerAddress
 from edgekube.proxy.dns.message import Name
 
@@ -146,7 +147,10 @@ class Upstreams:
             desired = parse_config(new.data) if new is not None else UpstreamConfig()
         except InvalidUpstreamConfig as error:
             log.warning(
-                "ConfigMap %s is invalid, keeping the previous upstream servers: %s", DNS_CONFIG, error
+                "ConfigMap %s is invalid, keeping the previous upstream servers: %s",
+                DNS_CONFIG,
+                error,
+                extra=EXPECTED,
             )
             return False
         if desired == self._desired:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, KeysVi
 from typing import Any, Generic, TypeVar
 
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.problems import EXPECTED
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -116,7 +117,7 @@ async def relay_tcp(listener: socket.socket, connect: Connect, *, max_clients: i
             try:
                 client, _ = await loop.sock_accept(listener)
             except OSError as error:
-                log.warning("the TCP relay cannot accept a connection: %s", error)
+                log.warning("the TCP relay cannot accept a connection: %s", error, extra=EXPECTED)
                 free_slots.release()
                 await asyncio.sleep(ACCEPT_RETRY_SECONDS)
             else:

@@ -8,6 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 from edgekube.api.resource import Key
+from edgekube.lib.problems import EXPECTED
 from edgekube.network.base import ConntrackUsage, NetworkError, ServiceRules
 from edgekube.network.foreign_rules import ForeignRules
 from edgekube.node_state.reporter import NodeEvent, Reporter
@@ -111,7 +112,7 @@ class NetworkProblemDetector:
         self._reported = found
 
     def _report(self, reason: str, message: str) -> None:
-        log.warning("%s", message)
+        log.warning("%s", message, extra=EXPECTED)
         name = self._node_name
         event = NodeEvent("v1/nodes", Key("", name), name, "Warning", reason, message)
         self._reporter.event(event)

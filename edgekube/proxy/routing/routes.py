@@ -5,6 +5,7 @@ import logging
 from collections.abc import Callable
 
 from edgekube.control.reconcile import Controller
+from edgekube.lib.problems import EXPECTED
 from edgekube.network.base import HostAddresses, NetworkError, PeerRoutes
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.routing.peers import CidrConflict, PeerTable, plan_peers
@@ -114,7 +115,7 @@ class NodeRoutes:
     def _report(self, conflicts: tuple[CidrConflict, ...]) -> None:
         for conflict in conflicts:
             if conflict not in self._conflicts:
-                log.warning("%s", conflict)
+                log.warning("%s", conflict, extra=EXPECTED)
         self._conflicts = conflicts
         problem = next((str(item) for item in conflicts if item.loser == self._node_name), "")
         if problem != self._problem:

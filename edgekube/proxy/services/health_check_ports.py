@@ -18,6 +18,7 @@ from http import HTTPStatus
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of
+from edgekube.lib.problems import EXPECTED
 from edgekube.network.base import ANY_IPV4, ANY_IPV6
 from edgekube.network.sysctl import has_ipv6
 from edgekube.proxy.services.endpoints import Slices, is_ready
@@ -183,7 +184,13 @@ class HealthCheckServer:
                     limit=_MAX_REQUEST_BYTES,
                 )
             except OSError as error:
-                log.warning("%s: cannot open health check port %d: %s", desired[port], port, error.strerror)
+                log.warning(
+                    "%s: cannot open health check port %d: %s",
+                    desired[port],
+                    port,
+                    error.strerror,
+                    extra=EXPECTED,
+                )
                 all_open = False
         return all_open
 

@@ -17,6 +17,7 @@ from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, MACHIN
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.lib.net.hosts import is_loopback
+from edgekube.lib.problems import EXPECTED
 from edgekube.network.base import ForwardingRule, Frontend, Transport
 from edgekube.node_state.reporter import NodeEvent, Reporter
 
@@ -152,7 +153,7 @@ class PortGuard:
             f"port {frontend.port}/{frontend.transport.name} of node {self._node_name} is not "
             "forwarded: the node needs it for SSH or for the cluster itself. Choose another port"
         )
-        log.warning("%s/%s: %s", meta.namespace, meta.name, message)
+        log.warning("%s/%s: %s", meta.namespace, meta.name, message, extra=EXPECTED)
         if self._reporter is not None:
             event = NodeEvent(f"v1/{kind}", key_of(owner), meta.uid, "Warning", REASON, message)
             self._reporter.event(event)

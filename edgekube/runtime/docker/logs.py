@@ -179,5 +179,5 @@ class LogCopiers:
                 await _write_batches(chunks, file)
             await asyncio.to_thread(file.append, b"")
         except (ContainerRuntimeError, OSError) as error:
-            log.info("copying the log of %s failed and will resume later: %s", container["Name"], error)
+            log.warning("copying the log of %s failed and will resume later: %s", container["Name"], error)
             self._exited.discard(container["Id"])

@@ -24,6 +24,7 @@ import msgspec
 from edgekube.lib.aio import abort
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.problems import EXPECTED
 from edgekube.runtime.registry.lan import Lan
 from edgekube.runtime.registry.layer_server import (
     CHUNK_BYTES,
@@ -151,6 +152,7 @@ class LayerExchange:
                     "temporarily not requesting image layers from neighboring node %s: %s",
                     address,
                     str(error) or "too slow",
+                    extra=EXPECTED,
                 )
                 self._skipped_until[address] = time.monotonic() + SKIP_NEIGHBOR_SECONDS
             except (OSError, EOFError) as error:

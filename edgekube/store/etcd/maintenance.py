@@ -45,7 +45,7 @@ class Maintenance:
             try:
                 await self.reconcile(asyncio.get_running_loop().time())
             except StoreUnavailable as error:
-                log.debug("etcd maintenance failed: %s", error)
+                log.warning("etcd maintenance failed: %s", error)
 
     async def reconcile(self, now: float) -> None:
         """Compact or defragment etcd if necessary. `now` is a monotonic time in seconds.

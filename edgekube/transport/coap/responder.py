@@ -16,6 +16,7 @@ from typing import Any
 import aiocoap
 from aiocoap.numbers import ContentFormat
 
+from edgekube.lib.problems import EXPECTED
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
 from edgekube.transport.coap import protocol
 
@@ -119,7 +120,7 @@ class JoinResponder:
                 status, payload = await self._handle(request.payload, source[0].partition("%")[0])
             except Exception:
                 # A request from an unauthenticated client must not terminate the server.
-                log.exception("failed to handle a join request from %s", source[0])
+                log.exception("failed to handle a join request from %s", source[0], extra=EXPECTED)
                 continue
             code = aiocoap.Code(status // 100 << 5 | status % 100)
             response = aiocoap.Message(code=code, payload=payload, content_format=ContentFormat.JSON)

@@ -39,6 +39,7 @@ from edgekube.apiserver.registry.errors import wrong_namespace
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.problems import EXPECTED
 
 log = logging.getLogger(__name__)
 
@@ -224,7 +225,9 @@ class _WebhookDispatcher:
             )
             raise InternalError(f"Internal error occurred: {text}") from error
         self._meter.failed_open(hook.name, self.phase)
-        log.warning("%s. The request continues because the webhook's failurePolicy is Ignore", text)
+        log.warning(
+            "%s. The request continues because the webhook's failurePolicy is Ignore", text, extra=EXPECTED
+        )
 
 
 REINVOCATION_KEY = "webhooks"

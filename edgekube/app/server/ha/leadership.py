@@ -116,7 +116,7 @@ class Leadership:
                 await advertise(plane.manager, [each.address for each in alive], port=plane.options.port)
                 await create_or_replace(plane.manager, ENDPOINT_SLICES, _servers_slice(known, plane.options))
             except StatusError as error:
-                log.info("cannot update the endpoints of the kubernetes Service: %s", error)
+                log.warning("cannot update the endpoints of the kubernetes Service: %s", error)
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 await election.changed.until_changed(lambda: (election.known, election.alive), (known, alive))

@@ -15,6 +15,7 @@ from urllib.parse import quote
 import msgspec
 
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.problems import EXPECTED
 from edgekube.runtime.base import ImagePullError, PullTooLarge, RegistryCredentials, RegistryUnavailable
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
@@ -124,6 +125,7 @@ class ImagePuller:
                 "itself. This happens if an HTTP proxy or a signature policy is configured. To use the "
                 "mirror, add it to podman's registries.conf",
                 endpoint.host,
+                extra=EXPECTED,
             )
         configured_credentials = next(
             (endpoint.credentials for endpoint in endpoints if endpoint.host == reference.host), None

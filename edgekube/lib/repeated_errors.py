@@ -1,0 +1,142 @@
+"""Turns an error that keeps appearing in the log into a problem, and clears the problem when it stops.
+
+Every warning and error that edgekube logs counts, so a new retry loop needs no code to become visible. A log
+call opts out with `extra=EXPECTED` if it describes a fault of a user, a client or another machine. A call
+that is repeated rarely announces its interval with `extra=retry_in(seconds)`.
+"""
+
+import asyncio
+import logging
+import time
+from dataclasses import dataclass, replace
+
+from edgekube.lib.clock import Clock
+from edgekube.lib.errors import leaf_exceptions
+from edgekube.lib.problems import READ_LOG, Problem, Problems
+
+REASON = "RepeatedError"
+ROUND_SECONDS = 20.0
+"""Errors within this time count as one round, so a burst is not a repetition."""
+MIN_ROUNDS = 4
+MIN_SECONDS = 120.0
+"""An error is reported after MIN_ROUNDS rounds over at least this time."""
+MAX_GAP_SECONDS = 360.0
+"""Errors that are further apart are unrelated. This is longer than the maximum backoff of a controller."""
+MIN_QUIET_SECONDS = 60.0
+REFRESH_SECONDS = 900.0
+"""The minimum time between changes of a problem's text. Each change of a Node condition is a disk write."""
+POLL_SECONDS = 15.0
+MAX_SERIES = 256
+MAX_REPORTED = 5
+MAX_MESSAGE = 300
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ErrorSeries:
+    """The recent errors of one log call. Times are in seconds on the monotonic clock.
+
+    Attributes:
+        first: The time of the first error.
+        last: The start of the latest round.
+        rounds: The number of rounds.
+        gaps: The most recent intervals between rounds.
+        retry_seconds: The interval that the log call has announced, or 0.
+        text: The text of a recent error.
+        text_time: The time of that error.
+    """
+
+    first: float
+    last: float
+    rounds: int = 1
+    gaps: tuple[float, ...] = ()
+    retry_seconds: float
+    text: str
+    text_time: float
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the error has recurred for long enough to be a problem."""
+        return (
+            self.rounds >= (2 if self.retry_seconds else MIN_ROUNDS) and self.last - self.first >= MIN_SECONDS
+        )
+
+    def has_ended(self, now: float) -> bool:
+        """Return whether the next error is overdue, even if the delay between retries doubles each time."""
+        quiet = MAX_GAP_SECONDS
+        if self.is_repeating:
+            quiet = min(quiet, max(MIN_QUIET_SECONDS, 2 * max(self.gaps) + ROUND_SECONDS))
+        return now - self.last > max(quiet, self.retry_seconds + MIN_QUIET_SECONDS)
+
+    def extended(self, error: "ErrorSeries") -> "ErrorSeries":
+        """Return this series with one more round, which starts with the new `error`."""
+        gaps = (*self.gaps[-MIN_ROUNDS:], error.last - self.last)
+        series = replace(error, first=self.first, rounds=self.rounds + 1, gaps=gaps)
+        if self.is_repeating and error.last - self.text_time < REFRESH_SECONDS:
+            return replace(series, text=self.text, text_time=self.text_time)
+        return series
+
+
+class RepeatedErrors(logging.Handler):
+    """A logging handler that reports recurring warnings and errors to `problems`. Any thread may log."""
+
+    def __init__(self, problems: Problems, *, clock: Clock = time.monotonic) -> None:
+        super().__init__(logging.WARNING)
+        self._problems = problems
+        self._clock = clock
+        self._series: dict[str, ErrorSeries] = {}
+        """The series by the source location of the log call."""
+        self._reported: set[str] = set()
+
+    async def run(self) -> None:
+        """Observe the log of all edgekube modules, and update the problems, until canceled."""
+        logger = logging.getLogger("edgekube")
+        logger.addHandler(self)
+        try:
+            while True:
+                await asyncio.sleep(POLL_SECONDS)
+                self._update_problems()
+        finally:
+            logger.removeHandler(self)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Count a log record, unless it is marked as expected."""
+        now = self._clock()
+        key = f"{record.name}:{record.lineno}"
+        known = self._series.get(key)
+        if getattr(record, "is_expected", False) or (known and now - known.last < ROUND_SECONDS):
+            return
+        retry_seconds = getattr(record, "retry_seconds", 0.0)
+        error = ErrorSeries(
+            first=now, last=now, retry_seconds=retry_seconds, text=_text(record), text_time=now
+        )
+        if known and not known.has_ended(now):
+            self._series[key] = known.extended(error)
+        elif known or len(self._series) < MAX_SERIES:
+            self._series[key] = error
+
+    def _update_problems(self) -> None:
+        now = self._clock()
+        self.acquire()
+        try:
+            self._series = {key: each for key, each in self._series.items() if not each.has_ended(now)}
+            repeating = [(key, each.text) for key, each in self._series.items() if each.is_repeating]
+        finally:
+            self.release()
+        current = dict(repeating[:MAX_REPORTED])
+        for key in self._reported - current.keys():
+            self._problems.clear(REASON, key=key)
+        for key, text in current.items():
+            problem = Problem(reason=REASON, message=f"This error keeps repeating: {text}", remedy=READ_LOG)
+            self._problems.report(problem, key=key)
+        self._reported = set(current)
+
+
+def _text(record: logging.LogRecord) -> str:
+    try:
+        text = record.getMessage()
+    except (TypeError, ValueError):
+        text = str(record.msg)
+    if record.exc_info and record.exc_info[1] is not None:
+        error = next(leaf_exceptions(record.exc_info[1]))
+        text += f": {type(error).__name__}: {error}"
+    return f"{record.name.removeprefix('edgekube.')}: {' '.join(text.split())}"[:MAX_MESSAGE]
