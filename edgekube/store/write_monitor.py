@@ -35,13 +35,13 @@ class WriteMonitor:
     Args:
         store: The store to monitor.
         key: The key of the probe value, which no other server may use.
-        disk: A directory on the disk that holds the store.
+        file: Any file on the disk that holds the store, except the store's own files. It is never changed.
     """
 
-    def __init__(self, store: Store, *, key: str, disk: Path) -> None:
+    def __init__(self, store: Store, *, key: str, file: Path) -> None:
         self._store = store
         self._key = key
-        self._disk = disk
+        self._file = file
         self._error = ""
         self._probe_bytes = MIN_PROBE_BYTES
         self._pending: dict[object, float] = {}
@@ -77,8 +77,9 @@ class WriteMonitor:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(0 if self._error else POLL_SECONDS):
                         await self._write_failed.wait()
-                if self.failure or (now() >= next_disk_probe and await self._is_disk_suspect()):
+                if self.failure:
                     await self.probe()
+                elif now() >= next_disk_probe and await self._is_disk_suspect() and not await self.probe():
                     next_disk_probe = now() + SUSPECT_DISK_SECONDS
                 if self._error:
                     problems.report(problem.because(self._error))
@@ -91,13 +92,21 @@ class WriteMonitor:
 
     async def _is_disk_suspect(self) -> bool:
         """Return whether the disk is read-only, full or not responding, without writing to it."""
+
+        def free_bytes() -> int:
+            # After an error, ext4 in recent kernels refuses writes without setting the read-only mount flag.
+            with self._file.open("r+b", buffering=0) as file:
+                disk = os.statvfs(file.fileno())
+            return disk.f_bavail * disk.f_frsize
+
         try:
-            disk = await self._threads.run(
-                "disk", lambda: os.statvfs(self._disk), timeout_seconds=HANGING_SECONDS
+            return (
+                await self._threads.run("disk", free_bytes, timeout_seconds=HANGING_SECONDS) < MIN_FREE_BYTES
             )
+        except FileNotFoundError:
+            return False
         except OSError:
             return True
-        return bool(disk.f_flag & os.ST_RDONLY) or disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES
 
     async def _write_probe(self) -> None:
         old = await self._store.get(self._key)

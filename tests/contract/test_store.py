@@ -52,7 +52,7 @@ def encrypted(folder):
 
 
 def monitored(folder):
-    return WriteMonitor(memory(folder), key="/health", disk=folder)
+    return WriteMonitor(memory(folder), key="/health", file=folder / "file")
 
 
 ADAPTERS = {"memory": memory, "monitored": monitored, "sqlite": sqlite, "encrypted": encrypted}

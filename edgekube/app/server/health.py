@@ -10,6 +10,7 @@ from typing import Any
 from edgekube.api.kinds.edgekube_v1 import ServerProblem
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.typed import Client
+from edgekube.config.paths import ServerPaths
 from edgekube.control.events import EventBroadcaster
 from edgekube.dashboards.servers import plan_server_problems
 from edgekube.lib.aio import SharedCall
@@ -41,7 +42,7 @@ class ServerHealthMonitor:
     def __init__(
         self, store: Store, problems: Problems, *, name: str, data_dir: Path, peers: PeerProblems | None
     ) -> None:
-        self.store = WriteMonitor(store, key=f"/health/{name}", disk=data_dir)
+        self.store = WriteMonitor(store, key=f"/health/{name}", file=ServerPaths(data_dir).name)
         self._problems = problems
         self._name = name
         self._peers = SharedCall(peers) if peers else None

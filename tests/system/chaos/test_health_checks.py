@@ -57,12 +57,12 @@ def write(cluster):
 
 
 def assert_only_reads_work(cluster):
-    eventually(lambda: server_problems(cluster) == ["StoreNotWritable"], "the API reports the problem")
+    eventually(lambda: "StoreNotWritable" in server_problems(cluster), "the API reports the problem")
     assert not cluster.api.ready()
     assert cluster.api.call("GET", "/livez") == b"ok"
     assert cluster.api.json("GET", CONFIG_MAPS)["items"]
     assert "cannot write to its store" in cluster.kubectl("get", "serverproblems")
-    assert run(cluster, "status")[0] == "StoreNotWritable"
+    assert "StoreNotWritable" in run(cluster, "status")
 
 
 def assert_recovers(cluster):

@@ -35,14 +35,15 @@ class FaultyStore(MemoryStore):
 
 @pytest.fixture
 def rig(tmp_path, monkeypatch):
-    disk = SimpleNamespace(f_flag=0, f_bavail=1000, f_frsize=4096)
+    disk = SimpleNamespace(f_bavail=1000, f_frsize=4096)
     monkeypatch.setattr(os, "statvfs", lambda _path: disk)
     # Real threads do not follow the simulated clock.
     monkeypatch.setattr(
         "edgekube.lib.aio.DaemonThreads.run", lambda _self, _key, work, **_: asyncio.sleep(0, work())
     )
     store = FaultyStore()
-    monitor = WriteMonitor(store, key="/health/pi", disk=tmp_path)
+    monitor = WriteMonitor(store, key="/health/pi", file=tmp_path / "file")
+    (tmp_path / "file").touch()
     problems = Problems()
     run = partial(monitor.run, problems, Problem(reason="Failing", message="No writes", remedy=""))
     return SimpleNamespace(store=store, monitor=monitor, problems=problems, disk=disk, run=run)
@@ -85,8 +86,8 @@ async def test_hanging_write_is_reported_and_probes_do_not_pile_up(rig):
         await until(lambda: not rig.problems.current, seconds=30)
 
 
-async def test_read_only_disk_is_detected_while_the_cluster_is_idle(rig):
+async def test_full_disk_is_detected_while_the_cluster_is_idle(rig):
     async with running(rig.run()):
         rig.store.free_bytes = 0
-        rig.disk.f_flag = os.ST_RDONLY
+        rig.disk.f_bavail = 0
         await until(lambda: rig.monitor.failure, seconds=30)
