@@ -4,8 +4,12 @@ import asyncio
 
 import pytest
 
-from edgekube.runtime.base import ContainerPhase
+from edgekube.app.agent.health import publish
+from edgekube.lib.problems import Problem, Problems
+from edgekube.runtime.base import ContainerPhase, ContainerRuntimeError
+from edgekube.testing.runtime.runtime import FakeRuntime
 from tests.support.node.kubelet_harness import make_pod
+from tests.support.tasks import running
 
 pytestmark = pytest.mark.looptime
 
@@ -75,3 +79,33 @@ async def test_container_exit_during_runtime_outage_is_detected_afterward(harnes
     harness.machine.down = False
     await harness.until(lambda: harness.reporter.last().container_statuses[0].restart_count == 1, 120)
     assert harness.reporter.last().container_statuses[0].last_state.terminated.exit_code == 3
+
+
+def true_conditions(harness):
+    return {each.type for each in harness.reporter.nodes[-1].status.conditions if each.status == "True"}
+
+
+async def test_node_is_not_ready_while_the_runtime_responds_but_cannot_list_containers(harness, monkeypatch):
+    async def fail(_self):
+        raise ContainerRuntimeError("the database is locked")
+
+    harness.start()
+    await asyncio.sleep(60)
+    assert "Ready" in true_conditions(harness)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(FakeRuntime(harness.machine).containers), "list", fail)
+        await harness.until(lambda: "Ready" not in true_conditions(harness), seconds=600)
+    await harness.until(lambda: "Ready" in true_conditions(harness), seconds=60)
+
+
+async def test_problem_of_the_agent_is_a_condition_while_it_lasts_and_a_repair_is_an_event(harness):
+    problems = Problems()
+    problems.repaired("Rebuilt", "The store was rebuilt.")
+    harness.start()
+    async with running(publish(problems, harness.kubelet)):
+        await asyncio.sleep(10)
+        problems.report(Problem(reason="Lost", message="A file is lost.", remedy=""))
+        await harness.until(lambda: "agent.edgekube.io/Lost" in true_conditions(harness), seconds=1)
+        problems.clear("Lost")
+        await harness.until(lambda: "agent.edgekube.io/Lost" not in true_conditions(harness), seconds=1)
+    assert [each.type for each in harness.reporter.events if each.reason == "Rebuilt"] == ["Warning"]
