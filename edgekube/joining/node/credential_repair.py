@@ -16,7 +16,7 @@ from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.checked_mirror import repair_checked_mirror
-from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.problems import Problem, Problems, disk_remedy
 
 CHECK_SECONDS = 60.0
 """The interval between checks of the files while none is lost."""
@@ -34,8 +34,8 @@ class RepairResult:
     restored: tuple[Path, ...]
     lost: tuple[Path, ...]
     """The files of which no intact copy exists."""
-    errors: tuple[str, ...]
-    """The errors that occurred when damaged files were replaced."""
+    errors: tuple[tuple[Path, str], ...]
+    """The files whose damaged copy cannot be replaced, each with the error message."""
 
 
 def repair_credentials(paths: AgentPaths) -> RepairResult:
@@ -58,7 +58,7 @@ def repair_credentials(paths: AgentPaths) -> RepairResult:
             if path in required:
                 lost.append(path)
         except OSError as error:
-            errors.append(f"{path}: {error.strerror}")
+            errors.append((path, str(error.strerror)))
     return RepairResult(restored=tuple(restored), lost=tuple(lost), errors=tuple(errors))
 
 
@@ -69,11 +69,10 @@ def report_repairs(result: RepairResult, problems: Problems) -> None:
     if not result.errors:
         problems.clear(UNWRITABLE)
         return
+    path, error = result.errors[0]
     problems.report(
-        Problem(
-            reason=UNWRITABLE,
-            message=f"The agent cannot replace a damaged file: {result.errors[0]}",
-            remedy="Free disk space. If the disk is read-only, reboot the node or replace its card.",
+        disk_remedy(
+            UNWRITABLE, f"The agent cannot replace a damaged copy of {path}: {error}", path=path.parent
         )
     )
 

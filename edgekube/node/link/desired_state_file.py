@@ -77,6 +77,7 @@ class DesiredStateFile:
     """
 
     def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self._path = directory / "objects.log"
         self._copy = copy_of(self._path)
         self._secrets = SecretFiles(directory / "secrets")

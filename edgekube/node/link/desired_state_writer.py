@@ -6,7 +6,7 @@ Each change is acknowledged to the server once it is stored.
 import asyncio
 from collections.abc import Callable
 
-from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.problems import Problems, disk_remedy
 from edgekube.node.link.desired_state_file import DesiredStateFile, Record
 from edgekube.node.link.hub_sequences import HubSequences
 from edgekube.transport.wire import Ack
@@ -87,16 +87,11 @@ class DesiredStateWriter:
         try:
             await asyncio.to_thread(self._file.append, record)
         except OSError as error:
-            self._problems.report(
-                Problem(
-                    reason=NOT_SAVED,
-                    message=(
-                        f"The agent cannot save the desired state: {error.strerror}. "
-                        "After a reboot without the server, this node would run outdated pods"
-                    ),
-                    remedy="Free disk space. If the disk is read-only, reboot the node or replace its card.",
-                )
+            message = (
+                f"The agent cannot save the desired state: {error.strerror}. "
+                "After a reboot without the server, this node would run outdated pods"
             )
+            self._problems.report(disk_remedy(NOT_SAVED, message, path=self._file.directory.parent))
             return False
         self._problems.clear(NOT_SAVED)
         return True
