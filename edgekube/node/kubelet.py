@@ -139,7 +139,7 @@ class Kubelet:
         self._group: asyncio.TaskGroup | None = None
         self._hardware = HardwareStatus()
         self._status_changed = asyncio.Event()
-        self._network = NetworkState(config.node_ip, config.other_ip)
+        self._network = NetworkState(config.node_ip, config.other_ip, reported_ips=self._reported_ips)
         self._resources = NodeResources(config=config, board=board, facts=self._facts)
         self._reporter = MirrorReporter(reporter, cache)
         self.budget = BudgetMeter(
@@ -678,6 +678,11 @@ class Kubelet:
         """Return `_pods()`, or None until the desired state, the manifests and the containers are loaded."""
         events = (self._cache.pods.synced, self._static.loaded, self._containers.synced)
         return self._pods() if all(event.is_set() for event in events) else None
+
+    def _reported_ips(self) -> list[str]:
+        node = self._cache.nodes.get(Key("", self._config.node_name))
+        addresses = () if node is None else node.status.addresses
+        return [each.address for each in addresses if each.type == "InternalIP"]
 
     def _is_terminated(self, uid: str) -> bool:
         worker = self._workers.get(uid)

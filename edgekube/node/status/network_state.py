@@ -2,11 +2,12 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from edgekube.api.types import core_v1
 from edgekube.network.base import Attachment, NetworkError, PodNetwork
 from edgekube.node.env.downward import PodPlacement
+from edgekube.node.status.address import FALLBACK_IPV4, FALLBACK_IPV6
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,9 @@ def pod_address(pod: core_v1.Pod, attachment: Attachment | None, *, node_ip: str
 class NetworkState:
     """The node's current IP addresses and its pod network.
 
+    Args:
+        reported_ips: Returns the addresses that the node last reported to the server, primary first.
+
     Attributes:
         node_ip: The node's primary address.
         other_ip: The node's address in the other IP family, or "" in a single-stack cluster.
@@ -36,7 +40,8 @@ class NetworkState:
         problem: The reason why other nodes cannot reach this node's pods, or "" if they can.
     """
 
-    def __init__(self, node_ip: str, other_ip: str) -> None:
+    def __init__(self, node_ip: str, other_ip: str, *, reported_ips: Callable[[], Sequence[str]]) -> None:
+        self._reported_ips = reported_ips
         self.node_ip = node_ip
         self.other_ip = other_ip
         self.pod_network: PodNetwork | None = None
@@ -73,13 +78,18 @@ class NetworkState:
     ) -> PodPlacement:
         """Return the values of the downward API that are not in the pod's own object.
 
+        After a boot, pods can start before DHCP has assigned the node's address. They then get the address
+        that the node last reported, because a container would keep the loopback address in its environment.
+
         Args:
             pod: The pod.
             attachment: The pod's network attachment. Only a pod with hostNetwork may have none.
             allocatable: The node's allocatable resources, as quantities.
         """
-        address = pod_address(pod, attachment, node_ip=self.node_ip)
+        node_ips: Sequence[str] = (self.node_ip, self.other_ip) if self.other_ip else (self.node_ip,)
+        if self.node_ip in {FALLBACK_IPV4, FALLBACK_IPV6}:
+            node_ips = self._reported_ips() or node_ips
+        address = pod_address(pod, attachment, node_ip=node_ips[0])
         assert address is not None, "a pod is attached before its volumes and containers are created"
         pod_ips = ",".join(attachment.addresses) if attachment is not None else address
-        node_ips = ",".join(filter(None, (self.node_ip, self.other_ip)))
-        return PodPlacement(address, self.node_ip, allocatable, pod_ips=pod_ips, node_ips=node_ips)
+        return PodPlacement(address, node_ips[0], allocatable, pod_ips=pod_ips, node_ips=",".join(node_ips))

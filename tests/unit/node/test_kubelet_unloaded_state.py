@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.node.probes import check
 from edgekube.runtime.base import ContainerPhase
 from tests.support.node.kubelet_harness import make_pod
@@ -125,3 +126,17 @@ async def test_optional_secret_that_may_be_lost_delays_only_the_pod_that_uses_it
     assert [harness.reporter.last(uid).phase for uid in ("uid-web", "uid-other")] == ["Pending", "Running"]
     harness.cache.secrets.synced.set()
     await harness.until(lambda: harness.reporter.last().phase == "Running", 120)
+
+
+@pytest.mark.parametrize(("leased", "expected"), [("", "192.168.1.7"), ("192.168.1.9", "192.168.1.9")])
+async def test_pod_that_starts_before_dhcp_gets_the_last_reported_host_ip(harness, leased, expected):
+    status = core_v1.NodeStatus(addresses=(core_v1.NodeAddress(type="InternalIP", address="192.168.1.7"),))
+    harness.cache.nodes.set(core_v1.Node(metadata=meta_v1.ObjectMeta(name="pi"), status=status))
+    variable = {"name": "HOST_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}}
+    harness.start()
+    if leased:
+        harness.kubelet.set_node_ip(leased, "")
+    harness.put(make_pod({"containers": [{"name": "main", "env": [variable]}]}))
+    await harness.until(harness.containers)
+    (container,) = harness.machine.containers.values()
+    assert container.spec.env["HOST_IP"] == expected

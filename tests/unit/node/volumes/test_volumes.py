@@ -24,6 +24,7 @@ from edgekube.node.volumes.base import VolumeError, VolumeFile, on_disk
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node_state.cluster_cache import ClusterCache
+from tests.support.file_damage import DAMAGES
 
 NOW = 1_700_000_000.0
 CONFIG = {
@@ -475,3 +476,15 @@ def test_pod_hosts_file_has_the_hostname_and_host_aliases_or_copies_the_node_fil
         pod_factory({"hostNetwork": True}), "", config, node_hosts="127.0.0.1 localhost\n"
     ).splitlines()
     assert node == ["# Kubernetes-managed hosts file (host network).", "127.0.0.1 localhost"]
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+async def test_damaged_config_map_file_is_rewritten_before_its_pod_starts(
+    manager, config, pod_factory, damage
+):
+    pod = pod_factory({"volumes": [{"name": "v", "configMap": {"name": "c"}}]})
+    await set_up_volumes(manager, pod)
+    (file,) = config.pods_dir.glob("*/.volumes/v/a")
+    damage(file.resolve())
+    await set_up_volumes(manager, pod)
+    assert file.read_text() == "1"
