@@ -2,5 +2,5 @@
 
 The agent calls `enroll_process`, which runs the program `enroll` in a child process. That program loads the
 node's key (`identity`) and repeats `enrollment` attempts, which contact servers through `client`. Read
-`enrollment` first.
+`enrollment` first. `credential_repair` keeps the saved key and certificates intact afterward.
 """
