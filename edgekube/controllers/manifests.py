@@ -32,7 +32,8 @@ from edgekube.client.typed import Client
 from edgekube.control.events import EventBroadcaster
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.checked import DamagedFile, read_checked, write_checked
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.user_files import read_undamaged
 from edgekube.lib.formats import yaml
 from edgekube.lib.problems import EXPECTED, Problem, Problems
 
@@ -41,8 +42,6 @@ log = logging.getLogger(__name__)
 MANIFEST_ANNOTATION = "edgekube.io/manifest"
 """The annotation that names the manifest file that an object came from."""
 POLL_INTERVAL_SECONDS = 5.0
-CHECKSUMS_FILE = ".checksums"
-"""The file that records the modification time, inode and checksum of each manifest that has been read."""
 DAMAGED = "ManifestDamaged"
 KINDS_APPLIED_FIRST = ("CustomResourceDefinition", "Namespace")
 HINTS = {"HelmChart": ": install the chart with helm, or put the output of `helm template` here"}
@@ -140,7 +139,7 @@ class ManifestDeployer:
         objects: set[_ObjectRef] = set()
         failures = []
         try:
-            data = await asyncio.to_thread(_read_undamaged, self._folder, name)
+            data = await asyncio.to_thread(read_undamaged, self._folder / name)
             self._problems.clear(DAMAGED, key=name)
             documents = await asyncio.to_thread(_parse_manifest, data)
         except DamagedFile as error:
@@ -236,31 +235,6 @@ def _inventory_objects(inventory: core_v1.ConfigMap) -> set[_ObjectRef]:
         for line in inventory.data.get("objects", "").splitlines()
         if line.count("/") == 3
     }
-
-
-def _read_undamaged(folder: Path, name: str) -> bytes:
-    """Read a manifest file, and record its checksum.
-
-    Raises:
-        DamagedFile: The content has changed since the last call, although the file has not been written.
-        OSError: The file cannot be read.
-    """
-    path = folder / name
-    stat = path.stat()
-    data = path.read_bytes()
-    version = f"{stat.st_mtime_ns} {stat.st_ino}"
-    entry = (version, blake2b(data, digest_size=8).hexdigest())
-    known = {}
-    with contextlib.suppress(OSError, DamagedFile):
-        known = msgspec.json.decode(read_checked(folder / CHECKSUMS_FILE), type=dict[str, tuple[str, str]])
-    if known.get(name) != entry:
-        if name in known and known[name][0] == version:
-            raise DamagedFile(path)
-        known = {other: each for other, each in known.items() if (folder / other).exists()}
-        # The directory may be read-only, which must not keep its manifests from being applied.
-        with contextlib.suppress(OSError):
-            write_checked(folder / CHECKSUMS_FILE, msgspec.json.encode(known | {name: entry}))
-    return data
 
 
 def _damage_problem(path: Path) -> Problem:

@@ -250,6 +250,7 @@ class Kubelet:
             clock=clock,
             changed=self._static_changed,
             alive=self._is_alive,
+            problems=hooks.problems,
         )
         self.system_pods = SystemPods(
             config=config, reporter=self._reporter, static=self._static, network=self._network, clock=clock

@@ -9,6 +9,7 @@ This follows the kubelet's config/file.go and pod/mirror_client.go.
 
 import asyncio
 import logging
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
@@ -17,7 +18,9 @@ from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import Clock
-from edgekube.lib.problems import EXPECTED
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.user_files import read_undamaged
+from edgekube.lib.problems import EXPECTED, Problem, Problems
 from edgekube.node.static_pods.manifest import MAX_MANIFEST_BYTES, InvalidManifest, read_manifest
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.node_state.reporter import NodeEvent, Reporter
@@ -29,6 +32,7 @@ SCAN_INTERVAL_SECONDS = 5.0
 """The interval between scans of the manifest directory."""
 MIRROR_RETRY_SECONDS = 60.0
 """The time to wait before requesting a missing mirror pod again."""
+UNREADABLE = "StaticPodUnreadable"
 
 FileVersion = tuple[int, int, int]
 """A file's modification time, size and inode number, which are used to detect changes."""
@@ -42,6 +46,7 @@ class StaticPods:
         changed: Called with the old and the new pod when a static pod is added or removed.
         alive: Takes a pod UID and returns whether that pod has not terminated yet. A new pod with the same
             name starts only after the old pod has terminated.
+        problems: Receives the manifests that are damaged or unreadable.
     """
 
     def __init__(
@@ -54,6 +59,7 @@ class StaticPods:
         clock: Clock,
         changed: Changed,
         alive: Callable[[str], bool],
+        problems: Problems,
     ) -> None:
         self._folder = folder
         self._node = node
@@ -62,6 +68,8 @@ class StaticPods:
         self._cache = cache
         self._changed = changed
         self._alive = alive
+        self._problems = problems
+        self._unreadable: set[Path] = set()
         self._files: dict[Path, tuple[FileVersion, core_v1.Pod | None]] = {}
         """The version and the pod of each file. The pod is None if the manifest is invalid."""
         self._duplicates: set[Path] = set()
@@ -103,7 +111,7 @@ class StaticPods:
                     for path, version in files.items()
                     if path not in self._files or self._files[path][0] != version
                 ]
-                contents = await asyncio.to_thread(_contents, fresh)
+                contents = await self._read(fresh)
             except OSError as error:
                 log.warning("cannot read the static pod manifests: %s", error)
             else:
@@ -128,6 +136,21 @@ class StaticPods:
                 stat = path.stat()
                 found[path] = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
         return found
+
+    async def _read(self, paths: Iterable[Path]) -> dict[Path, bytes]:
+        """Return the contents of the intact manifests. The others are reported, and read in the next scan."""
+        contents = {}
+        unreadable = set()
+        for path in paths:
+            try:
+                contents[path] = await asyncio.to_thread(read_undamaged, path, limit=MAX_MANIFEST_BYTES + 1)
+            except (OSError, DamagedFile) as error:
+                unreadable.add(path)
+                self._problems.report(_unreadable_problem(path, error), key=path.name)
+        for path in self._unreadable - unreadable:
+            self._problems.clear(UNREADABLE, key=path.name)
+        self._unreadable = unreadable
+        return contents
 
     def _update_files(self, files: dict[Path, FileVersion], contents: dict[Path, bytes]) -> None:
         """Update the known static pod manifests from a scan of the manifest directory."""
@@ -224,16 +247,15 @@ class StaticPods:
         return same and not mirror.metadata.deletion_timestamp
 
 
-def _contents(paths: Iterable[Path]) -> dict[Path, bytes]:
-    """Return the contents of the manifests that can be read. The others are read again in the next scan."""
-    contents = {}
-    for path in paths:
-        try:
-            with path.open("rb") as file:
-                contents[path] = file.read(MAX_MANIFEST_BYTES + 1)
-        except OSError as error:
-            log.warning("cannot read the static pod manifest %s: %s", path, error)
-    return contents
+def _unreadable_problem(path: Path, error: Exception) -> Problem:
+    return Problem(
+        reason=UNREADABLE,
+        message=f"The agent cannot read a static pod manifest, and neither starts nor stops its pod: {error}",
+        remedy="Copy the original file there again. To remove the pod instead, run:",
+        command=shlex.join(
+            ("sudo", "mv", str(path.absolute()), str(path.absolute().with_name(f".{path.name}.damaged")))
+        ),
+    )
 
 
 class MirrorReporter:

@@ -123,4 +123,5 @@ def test_agent_connects_when_its_disk_is_read_only(cluster, paths):
     )
     cluster.kill(AGENT)
     cluster.kubectl("label", "node", "edge1", "changed=yes")
-    eventually(lambda: "cannot save the desired state" in node_conditions(cluster), "the node reports it", 30)
+    eventually(lambda: "cannot save the desired state" in cluster.logs(), "the agent reports it", 30)
+    wait_until_connected(cluster)

@@ -1,14 +1,16 @@
 """Test that a starting agent makes no decision from state that it has not loaded yet."""
 
 import asyncio
-import errno
-from pathlib import Path
+import os
+import shlex
+import shutil
 
 import pytest
 
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.node.probes import check
 from edgekube.runtime.base import ContainerPhase
+from tests.support.file_damage import empty, flip_bit, truncate
 from tests.support.node.kubelet_harness import make_pod
 
 pytestmark = pytest.mark.looptime
@@ -87,26 +89,28 @@ async def test_pods_of_an_incomplete_desired_state_wait_until_it_is_complete(har
     await harness.until(harness.containers)
 
 
-async def test_unreadable_manifest_neither_removes_its_pod_nor_delays_other_static_pods(harness, monkeypatch):
+@pytest.mark.parametrize("damage", [empty, truncate, flip_bit])
+async def test_damaged_manifest_neither_removes_its_pod_nor_delays_other_static_pods(harness, damage):
     folder = harness.config().manifests_dir
     folder.mkdir()
-    (folder / "old.yaml").write_text(STATIC_POD.replace("NAME", "old"))
+    old = folder / "old.yaml"
+    old.write_text(STATIC_POD.replace("NAME", "old"))
     harness.start()
     await harness.until(harness.containers)
     await harness.stop()
     (folder / "new.yaml").write_text(STATIC_POD.replace("NAME", "new"))
-    open_file = Path.open
-
-    def fail_for_old_manifest(path, *args, **kwargs):
-        if path.name == "old.yaml":
-            raise OSError(errno.EIO, "Input/output error")
-        return open_file(path, *args, **kwargs)
-
-    monkeypatch.setattr(Path, "open", fail_for_old_manifest)
+    written = old.stat()
+    damage(old)
+    os.utime(old, ns=(written.st_atime_ns, written.st_mtime_ns))
     harness.start()
     await harness.until(lambda: len(harness.containers()) == 2)
     await asyncio.sleep(30)
     assert [info.phase for info in harness.containers()] == [ContainerPhase.RUNNING] * 2
+    (problem,) = harness.hooks.problems.current
+    _sudo, _mv, source, target = shlex.split(problem.command)
+    shutil.move(source, target)
+    await harness.until(lambda: len(harness.containers()) == 1)
+    assert harness.hooks.problems.current == ()
 
 
 @pytest.mark.parametrize(
