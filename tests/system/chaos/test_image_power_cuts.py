@@ -7,8 +7,8 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from edgekube.lab.disk import Disk
 
+from edgekube.lab.disk import Disk
 from edgekube.lib.problems import Problems
 from edgekube.runtime.base import ContainerRuntimeError
 from edgekube.runtime.image_archive import write_archive
