@@ -75,7 +75,8 @@ class Host:
         return f"--kubeconfig={self.folder / 'kubeconfig'}", f"--cache-dir={self.folder / 'cache'}"
 
     def use_cluster(self, data_dir):
-        (self.folder / "kubeconfig").write_bytes((data_dir / "server/admin.kubeconfig").read_bytes())
+        # Copy on the simulated host, because a lab's disks are mounted only there.
+        self.run("cp", data_dir / "server/admin.kubeconfig", self.folder / "kubeconfig")
 
     @contextlib.contextmanager
     def cluster(self, name, *flags):
