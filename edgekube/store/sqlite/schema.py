@@ -57,7 +57,6 @@ RANGE = "FROM kv WHERE key >= ? AND key < ?"
 LIST = f"SELECT {COLUMNS} {RANGE} ORDER BY key LIMIT ?"
 COUNT = f"SELECT count(*) {RANGE}"
 MAX_CHARACTER = "\U0010ffff"
-FOLDERS = "SELECT DISTINCT rtrim(key, replace(key, '/', '')) FROM kv"
 
 
 class State(NamedTuple):
@@ -216,7 +215,8 @@ def read_many(connection: sqlite3.Connection, keys: Collection[str]) -> dict[str
     A single SQL statement is used, because every statement releases the GIL and must then wait to acquire it
     again.
     """
-    if len(keys) == 1:
+    # SQLite's JSON functions cut a string at a NUL character, which the name of a Role or a CSR may contain.
+    if len(keys) == 1 or any("\0" in key for key in keys):
         found = [row for key in keys if (row := read(connection, key))]
     else:
         text = msgspec.json.encode(list(keys)).decode()
@@ -224,9 +224,15 @@ def read_many(connection: sqlite3.Connection, keys: Collection[str]) -> dict[str
     return {record.key: record for record in found}
 
 
+def folder_of(key: str) -> str:
+    """Return the prefix of a key, up to and including the last slash."""
+    return key[: key.rfind("/") + 1]
+
+
 def folders(connection: sqlite3.Connection) -> set[str]:
     """Return the distinct prefixes of all stored keys, up to and including the last slash."""
-    return {str(name) for (name,) in connection.execute(FOLDERS)}
+    # SQLite's string functions would give a wrong result for a key with a NUL character.
+    return {folder_of(key) for key, _, _ in connection.execute(SCAN_IDENTITIES)}
 
 
 def read_range(connection: sqlite3.Connection, prefix: str, *, after: str, limit: int) -> list[Record]:

@@ -208,7 +208,7 @@ class WriterThread(threading.Thread):
         self._flush_if_due()
 
     def _plan(self, group: list[PendingWrite]) -> WriteBatch:
-        lookup_keys = {write.key for write in group if _folder(write.key) in self._folders}
+        lookup_keys = {write.key for write in group if schema.folder_of(write.key) in self._folders}
         self.counters.lookups += bool(lookup_keys)
         stored = schema.read_many(self.connection, lookup_keys) if lookup_keys else {}
         batch = plan_batch(group, self.revision, volatile=self.volatile.get, stored=stored.get)
@@ -231,7 +231,7 @@ class WriterThread(threading.Thread):
     def _write(self, batch: WriteBatch) -> None:
         reserve_up_to = self._revision_to_reserve(batch)
         if batch.disk or reserve_up_to:
-            self._folders.update(map(_folder, batch.disk))
+            self._folders.update(map(schema.folder_of, batch.disk))
             self._set_synchronous(enabled=batch.synced or bool(reserve_up_to))
             self.connection.execute("BEGIN IMMEDIATE")
             schema.write(self.connection, batch.disk)
@@ -380,10 +380,6 @@ class WriterThread(threading.Thread):
             self.connection.close()
         except sqlite3.Error:
             log.exception("closing the store failed")
-
-
-def _folder(key: str) -> str:
-    return key[: key.rfind("/") + 1]
 
 
 def _unavailable(error: Exception) -> StoreUnavailable:

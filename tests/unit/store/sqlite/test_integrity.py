@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from edgekube.api.resource import Durability
-from edgekube.store.base import Record, StoreDamaged
+from edgekube.store.base import KeyExists, Record, StoreDamaged
 from edgekube.store.sqlite import SqliteStore, backup, restore
 from edgekube.store.sqlite.schema import PAGE_SIZE
 from tests.support.waiting import until
@@ -265,3 +265,17 @@ async def test_interrupted_restore_leaves_the_previous_or_the_restored_state(pat
     assert states[0] == previous
     assert await contents(target) == saved
     assert backup.read_all(target.with_name("kept")).records == previous
+
+
+@pytest.mark.parametrize("other_keys", [(), ("/other/key",)])
+async def test_key_with_a_nul_character_cannot_make_the_store_look_damaged(path, other_keys):
+    key = "/roles/a\0b"
+    store = SqliteStore(path)
+    created = [await store.put(each, b"first", expected=0) for each in (key, *other_keys)]
+    await store.close()
+    store = SqliteStore(path)
+    writes = (store.put(each.key, b"second", expected=0) for each in created)
+    results = await asyncio.gather(*writes, return_exceptions=True)
+    await store.close()
+    assert [type(each) for each in results] == [KeyExists] * len(created)
+    assert backup.read(path, key) == b"first"
