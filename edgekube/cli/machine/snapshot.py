@@ -177,6 +177,7 @@ def _new_key(options: argparse.Namespace) -> int:
 
 def _restore(options: argparse.Namespace) -> int:
     from edgekube.ha import migration  # noqa: PLC0415
+    from edgekube.lib.filesystem.mirrored import remove_mirrored  # noqa: PLC0415
     from edgekube.snapshots import restore  # noqa: PLC0415 - needs Linux
     from edgekube.snapshots.server_lock import exclusive_use  # noqa: PLC0415
 
@@ -209,6 +210,10 @@ def _restore(options: argparse.Namespace) -> int:
             )
         tokens = admitted.tokens if is_new and not options.keep_tokens else ()
         revoked = restore.Admitted(options.remove_board, tokens)
+        if options.empty:
+            # A server with an empty store makes the token in this file valid, even if it had been revoked.
+            remove_mirrored(paths.node_token)
+            print(f"The server will write a new join token to {paths.node_token}.")
         restore.restore_snapshot(paths, snapshot, revoked=revoked, member=member)
     if tokens:
         print(

@@ -158,3 +158,12 @@ def test_broker_keeps_its_access_rules_and_revocations_despite_a_damaged_file(pa
     assert revoked == [0x0B]
     empty(paths.broker / name)
     assert start({"0a": "kept"}) == (access, revoked)
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_only_an_empty_restore_replaces_the_node_token_that_may_have_been_revoked(paths, is_empty):
+    before = credentials.prepare(ServerOptions(), paths).node_token
+    source = "--empty" if is_empty else str(paths.snapshots / NEWER)
+    assert run(["snapshot", "restore", source, "--data-dir", str(paths.root)]) == 0
+    recover_files(paths, Problems())
+    assert (credentials.prepare(ServerOptions(), paths).node_token != before) is is_empty
