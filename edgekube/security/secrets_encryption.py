@@ -123,8 +123,11 @@ class SecretsEncryption:
         self._rotating = asyncio.Lock()
         if not config.exists():
             write_mirrored(config, encode_configuration(new_key()))
-        erase_leftovers(config.parent)
-        erase_leftovers(copy_of(config).parent)
+        for folder in (config.parent, copy_of(config).parent):
+            erase_leftovers(folder)
+            # A power cut during a rotation can leave a temporary file that still holds the old key.
+            for unfinished in folder.glob(f".{config.name}.*"):
+                erase(unfinished)
         self._keys = load_keys(config)
         self.store = EncryptedStore(store, ValueCipher(self._keys), (prefix_of(SECRETS),))
 

@@ -17,6 +17,7 @@ from edgekube.security.secrets_encryption import SecretsEncryption, encode_confi
 from edgekube.snapshots import restore
 from edgekube.snapshots.archive import Snapshots
 from edgekube.store.base import StoreError
+from edgekube.store.memory import MemoryStore
 from edgekube.store.sqlite import SqliteStore
 
 SECRET = "/registry/core/secrets/a/s"
@@ -162,3 +163,16 @@ async def test_snapshot_restore_replaces_the_ca_certificates_and_undo_brings_bac
     assert start(other) == source_credentials
     run(["snapshot", "undo", where])
     assert start(other) == target_credentials
+
+
+@pytest.mark.parametrize("folder", [".", "copies"])
+def test_keys_in_the_temporary_file_of_an_interrupted_rotation_are_erased_at_the_next_start(tmp_path, folder):
+    config = tmp_path / "encryption-config.json"
+    keys = SecretsEncryption(MemoryStore(), config, pre_restore_state=tmp_path / "previous").keys
+    unfinished = tmp_path / folder / ".encryption-config.json.k3x9a_1b"
+    unfinished.write_bytes(b"old key")
+    with unfinished.open("rb") as blocks:
+        restarted = SecretsEncryption(MemoryStore(), config, pre_restore_state=tmp_path / "previous")
+        assert blocks.read() == bytes(7)
+    assert not unfinished.exists()
+    assert restarted.keys == keys
