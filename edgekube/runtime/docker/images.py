@@ -46,6 +46,7 @@ class DockerImages:
         self._records = records
         self._unfinished = records.with_name("unfinished-images")
         self._interrupted = set(self._unfinished.glob("[!.]*"))
+        self._in_progress: set[Path] = set()
         self._cleaning = asyncio.Lock()
 
     async def inspect(self, image: str) -> ImageInfo:
@@ -79,19 +80,28 @@ class DockerImages:
         data_root = Path((await self._docker.settings())["DockerRootDir"])
 
         def finish() -> None:
+            # A canceled or failed attempt can leave its record behind. That record would make the next agent
+            # remove the image that a later attempt has added.
+            abandoned = set(self._unfinished.glob("[!.]*")) - self._in_progress
             # Docker's directory is not visible if dockerd runs in another mount namespace.
             sync_file_system(data_root if data_root.is_dir() else self._unfinished)
-            record.unlink()
+            for each in (record, *abandoned):
+                each.unlink(missing_ok=True)
             sync_folder(self._unfinished)
 
+        self._in_progress.add(record)
         try:
             await asyncio.to_thread(write_atomic, record, msgspec.json.encode(old_ids))
             try:
                 yield
             finally:
                 await asyncio.to_thread(finish)
+        except TimeoutError:
+            raise  # This subclass of OSError comes from a stalled pull, and not from the disk.
         except OSError as error:
             raise ImagePullError(f"cannot save the image to the disk: {error}") from error
+        finally:
+            self._in_progress.discard(record)
 
     async def _inspect(self, image: str) -> ImageInfo:
         try:

@@ -1,11 +1,14 @@
 """Test that the Docker backend removes an image whose pull a power cut has interrupted."""
 
+import asyncio
+import errno
 import shutil
 from urllib.parse import unquote
 
 import pytest
 
-from edgekube.runtime.base import ImageNotFound
+from edgekube.runtime.base import ImageNotFound, ImagePullError, RegistryUnavailable
+from edgekube.runtime.docker import images as docker_images
 from edgekube.runtime.docker.images import DockerImages
 from edgekube.runtime.engine.connection import EngineApiError
 
@@ -52,3 +55,30 @@ async def test_next_agent_removes_a_new_image_whose_pull_was_not_synced(tmp_path
     else:
         with pytest.raises(ImageNotFound):
             await after_power_cut.inspect(NAME)
+
+
+async def test_next_agent_keeps_an_image_that_was_synced_after_a_failed_attempt(tmp_path, monkeypatch):
+    def fail(_path):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    state = tmp_path / "state"
+    daemon = Daemon(state, tmp_path / "cut")
+    images = DockerImages(daemon, state / "images")
+    with monkeypatch.context() as patch:
+        patch.setattr(docker_images, "sync_file_system", fail)
+        with pytest.raises(ImagePullError, match="No space left"):
+            await images.pull(NAME)
+    await images.pull(NAME)
+    assert await DockerImages(daemon, state / "images").inspect(NAME)
+
+
+async def test_stalled_pull_is_reported_as_an_unavailable_registry(tmp_path, monkeypatch):
+    class StalledDaemon(Daemon):
+        async def stream(self, *_args, **_kwargs):
+            await asyncio.Event().wait()
+            yield b""
+
+    monkeypatch.setattr(docker_images, "STALL_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(docker_images, "sync_file_system", lambda _path: None)
+    with pytest.raises(RegistryUnavailable, match="made no progress"):
+        await DockerImages(StalledDaemon(tmp_path, tmp_path / "cut"), tmp_path / "images").pull(NAME)
