@@ -57,16 +57,18 @@ def _entries(root: int) -> Iterator[tuple[str, os.stat_result]]:
     `walk_beneath` is not used, because it skips entries after an error. A temporary error would then look
     like damage.
     """
-    folders = ["."]
+    # Siblings share their parent's path, so that an image cannot exhaust the memory with long paths.
+    folders = [("", ".")]
     while folders:
-        folder = folders.pop()
+        folder = "".join(folders.pop())
+        prefix = f"{folder}/"
         descriptor = os.open(folder, READ_FLAGS | os.O_DIRECTORY, dir_fd=root)
         try:
             names = os.listdir(descriptor)  # noqa: PTH208 - pathlib does not take a descriptor
         finally:
             os.close(descriptor)
         for name in names:
-            path = f"{folder}/{name}"
+            path = prefix + name
             try:
                 about = os.lstat(path, dir_fd=root)
             except OSError as error:
@@ -74,7 +76,7 @@ def _entries(root: int) -> Iterator[tuple[str, os.stat_result]]:
                     continue
                 raise
             if stat.S_ISDIR(about.st_mode):
-                folders.append(path)
+                folders.append((prefix, name))
             yield path, about
 
 

@@ -8,6 +8,8 @@ import contextlib
 import errno
 import hashlib
 import logging
+import os
+import shutil
 import threading
 from collections.abc import Collection, Container, Iterator
 from pathlib import Path
@@ -64,7 +66,12 @@ class ImageStore:
     @property
     def is_restored(self) -> bool:
         """Whether podman's root directory has been built from this store's catalog since the last boot."""
-        return _read_or_none(self._paths.root / RESTORED) == bytes(self._paths.data)
+        data = self._paths.data
+        recorded = _read_or_none(self._paths.root / RESTORED)
+        if not recorded:
+            return False
+        # Another path may lead to the same directory. A rebuild would delete the files of running containers.
+        return recorded == bytes(data) or Path(os.fsdecode(recorded)).resolve() == data.resolve()
 
     def index_version(self) -> tuple[tuple[int, int], ...]:
         """Return a value that changes whenever podman changes a layer or an image. This call is fast."""
@@ -183,11 +190,10 @@ class ImageStore:
             return path.readlink().name
         if not path.exists() or not path.stat().st_size:
             return ""
-        content = path.read_bytes()
-        stored = self._paths.metadata.absolute() / hashlib.sha256(content).hexdigest()
+        stored = self._paths.metadata.absolute() / _sha256(path)
         if not _is_intact(stored):
             # `save` syncs only for new names, so a file that replaces a damaged one is synced here.
-            (write_atomic if stored.exists() else write_unsynced)(stored, content)
+            _copy(path, stored, sync=stored.exists())
         _set_link(path, stored)
         return stored.name
 
@@ -316,8 +322,32 @@ def _is_same_layer(layer: SavedLayer, entry: JsonObject | None) -> bool:
 
 
 def _is_intact(metadata: Path) -> bool:
-    content = _read_or_none(metadata)
-    return content is not None and hashlib.sha256(content).hexdigest() == metadata.name
+    try:
+        return _sha256(metadata) == metadata.name
+    except OSError as error:
+        if error.errno in DAMAGE_ERRORS:
+            return False
+        raise
+
+
+def _sha256(path: Path) -> str:
+    """Hash a file in chunks, because an image can make its tar headers arbitrarily large."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _copy(source: Path, target: Path, *, sync: bool) -> None:
+    """Atomically replace `target` with a copy of `source`, without reading the whole file into memory."""
+    new = target.with_name(f".{target.name}.new")
+    try:
+        shutil.copy(source, new)
+        if sync:
+            sync_file_system(target.parent)
+        new.replace(target)
+    finally:
+        new.unlink(missing_ok=True)
+    if sync:
+        sync_folder(target.parent)
 
 
 def _is_folder(path: Path) -> bool:

@@ -3,6 +3,7 @@
 import os
 import shutil
 import threading
+import tracemalloc
 
 import pytest
 
@@ -49,3 +50,16 @@ def test_layer_checksum_can_be_canceled(layer):
     stop.set()
     with pytest.raises(InterruptedError):
         layer_checksum(layer, stop)
+
+
+def test_layer_checksum_needs_little_memory_for_many_directories_with_long_paths(tmp_path):
+    parent = tmp_path.joinpath(*["d" * 250] * 14)
+    parent.mkdir(parents=True)
+    for number in range(1000):
+        (parent / str(number)).mkdir()
+    tracemalloc.start()
+    try:
+        layer_checksum(tmp_path)
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()

@@ -4,6 +4,7 @@ import errno
 import json
 import shutil
 import tempfile
+import tracemalloc
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -172,3 +173,35 @@ async def test_store_recovers_if_its_directory_is_deleted_without_a_reboot(board
     await board.verify()
     assert not board.images()
     board.store.save()
+
+
+def test_restart_with_another_path_to_the_same_directory_keeps_the_data_of_containers(board):
+    board.boot()
+    folders = [board.paths.data / "layers" / ("c" * 64), board.paths.data / "volumes" / "anonymous"]
+    for folder in folders:
+        folder.mkdir()
+    alias = board.paths.data.with_name("alias")
+    alias.symlink_to(board.paths.data)
+    ImageStore(StoragePaths(board.paths.storage, alias)).prepare()
+    assert all(folder.exists() for folder in folders)
+    board.boot()
+    assert not any(folder.exists() for folder in folders)
+
+
+def test_large_tar_headers_are_saved_and_verified_with_little_memory(board):
+    board.boot()
+    store = board.store
+    key = next(iter(store.catalog().layers))
+    headers = StoragePaths(board.paths.storage, board.paths.data).tar_headers(key)
+    headers.unlink()
+    content = b"padding " * (1 << 20)
+    headers.write_bytes(content)
+    tracemalloc.start()
+    try:
+        store.save()
+        assert not store.is_damaged(store.catalog().layers[key])
+        assert tracemalloc.get_traced_memory()[1] < 2 << 20
+    finally:
+        tracemalloc.stop()
+    assert headers.is_symlink()
+    assert headers.read_bytes() == content
