@@ -3,28 +3,41 @@
 An old snapshot can contain the Node of a stolen board, or a join token that has since been deleted or used
 up. The records are therefore kept in files outside the store, and the server deletes such objects again when
 it starts.
+
+The UID of a quarantined object cannot be read from the store. A second file therefore lists the UIDs of the
+existing objects, so that deleting a quarantined object is recorded too.
 """
 
 import json
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
+
+import msgspec
 
 from edgekube.api.edge import join_tokens
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.errors import NotFound, StatusError
 from edgekube.api.kinds.core_v1 import NODES, SECRETS
-from edgekube.api.resource import Object, Resource, key_of
+from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked, write_checked
 from edgekube.lib.filesystem.mirrored import remove_mirrored, write_mirrored
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T", bound=Object)
 TOKEN_FIELDS = f"metadata.namespace={join_tokens.NAMESPACE},type={join_tokens.SECRET_TYPE}"
+
+
+class _Grant(NamedTuple):
+    """The key of an existing object, and the identifier of the credential that it grants."""
+
+    key: Key
+    credential: str
 
 
 class Revocations(Generic[T]):
@@ -49,7 +62,9 @@ class Revocations(Generic[T]):
         self._credential = credential
         self._fields = fields
         self._pending_file = file.with_suffix(".next")
-        self._present: dict[str, str] = {}
+        self._present_file = file.with_suffix(".present")
+        self._present: dict[str, _Grant] = {}
+        """The objects that existed at the last update, by UID."""
         self._revoked: dict[str, str] = {}
         with suppress(FileNotFoundError, ValueError):
             self._revoked = json.loads(file.read_bytes())
@@ -78,7 +93,8 @@ class Revocations(Generic[T]):
 
         Return the objects that remain. Call this before the server handles any request from a node.
         """
-        objects = (await client.list(self._resource, fields=self._fields)).items
+        listed = await client.list(self._resource, fields=self._fields)
+        objects = listed.items
         if self.has_pending_revocations:
             names = set(self._pending_file.read_text().split())
             self._revoked |= self._credentials(obj for obj in objects if obj.metadata.name in names)
@@ -89,26 +105,46 @@ class Revocations(Generic[T]):
             if obj.metadata.uid in restored_uids:
                 await self._delete(client, obj)
         remaining = [obj for obj in objects if obj.metadata.uid not in restored_uids]
-        self._present = self._credentials(remaining)
+        with suppress(OSError, DamagedFile, msgspec.DecodeError):
+            self._present = msgspec.json.decode(read_checked(self._present_file), type=dict[str, _Grant])
+        self._set_present(self._grants(remaining, listed.quarantined))
         return remaining
 
-    def update(self, objects: Iterable[T]) -> None:
+    def update(self, objects: Iterable[T], quarantined: Collection[Key] = ()) -> None:
         """Mark the credentials of Nodes or join tokens deleted since the last call as revoked.
 
         `objects` are all Nodes or join token Secrets that exist now. If one of them grants a revoked
-        credential again, that credential no longer counts as revoked.
+        credential again, that credential no longer counts as revoked. The objects with the keys in
+        `quarantined` still exist, although they may be missing from `objects`.
 
         Raises:
             OSError: The file of revoked credentials cannot be written.
         """
-        present = self._credentials(objects)
-        granted = set(present.values())
-        known = self._revoked | self._present
+        present = self._grants(objects, quarantined)
+        granted = {grant.credential for grant in present.values()}
+        known = self._revoked | {uid: grant.credential for uid, grant in self._present.items()}
         revoked = {uid: name for uid, name in known.items() if uid not in present and name not in granted}
         if revoked != self._revoked:
             write_mirrored(self._file, json.dumps(revoked).encode())
-        self._present = present
         self._revoked = revoked
+        self._set_present(present)
+
+    def _grants(self, objects: Iterable[T], quarantined: Collection[Key]) -> dict[str, _Grant]:
+        """Return the grants by UID. A quarantined object keeps the grant that was last known."""
+        by_uid = {obj.metadata.uid: obj for obj in objects}
+        credentials = self._credentials(by_uid.values())
+        kept = {uid: grant for uid, grant in self._present.items() if grant.key in quarantined}
+        return kept | {uid: _Grant(key_of(by_uid[uid]), name) for uid, name in credentials.items()}
+
+    def _set_present(self, present: dict[str, _Grant]) -> None:
+        if present == self._present:
+            return
+        self._present = present
+        try:
+            write_checked(self._present_file, msgspec.json.encode(present))
+        except OSError as error:
+            # The file is needed only after damage to the store, so the server continues without it.
+            log.warning("cannot write %s: %s", self._present_file, error.strerror)
 
     def _credentials(self, objects: Iterable[T]) -> dict[str, str]:
         live = (obj for obj in objects if not obj.metadata.deletion_timestamp)

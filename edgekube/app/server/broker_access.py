@@ -61,6 +61,8 @@ class BoardAccess:
         self._nodes = informers.of(core.NODES)
         self._admitted: Mapping[str, str] = {}
         """The nodes that Mosquitto currently accepts, as a map from board identity to node name."""
+        self._quarantined: frozenset[Key] = frozenset()
+        """The Nodes that were quarantined when the access list was last written."""
         self._deleted = removed_boards(broker.options.directory)
         self._tokens = informers.of(core.SECRETS, fields=TOKEN_FIELDS)
         self._spent = spent_tokens(broker.options.directory)
@@ -69,6 +71,7 @@ class BoardAccess:
         self.controller.watch(self._nodes, lambda _node: [""], size=lambda _key: len(self._nodes))
         self.controller.watch(self._tokens, lambda _secret: [TOKENS_KEY])
         self._nodes.on_quarantine_end(lambda: self.controller.queue.add(""))
+        self._tokens.on_quarantine_end(lambda: self.controller.queue.add(TOKENS_KEY))
         self.controller.queue.add("")
 
     async def load(self, client: Client) -> None:
@@ -79,7 +82,8 @@ class BoardAccess:
         """
         await self._spent.delete_restored(client)
         nodes = await self._deleted.delete_restored(client)
-        self._admitted = self._allowed(nodes, (await client.list(core.NODES, limit=1)).quarantined)
+        self._quarantined = (await client.list(core.NODES, limit=1)).quarantined
+        self._admitted = self._allowed(nodes, self._quarantined)
         self._broker.set_boards(self._admitted, self._authority)
 
     async def reconcile(self, key: str) -> float | None:
@@ -89,13 +93,15 @@ class BoardAccess:
         revoked join tokens instead.
         """
         if key == TOKENS_KEY:
-            await asyncio.to_thread(self._spent.update, tuple(self._tokens))
+            await asyncio.to_thread(self._spent.update, tuple(self._tokens), self._tokens.quarantined)
             return None
-        boards = self._allowed(nodes := tuple(self._nodes), self._nodes.quarantined)
-        if boards == self._admitted:
+        quarantined = self._nodes.quarantined
+        boards = self._allowed(nodes := tuple(self._nodes), quarantined)
+        # Replacing a quarantined Node can change its UID without changing the access list.
+        if boards == self._admitted and quarantined == self._quarantined:
             return None
         # Use a thread, because syncing each file to an SD card is slow.
-        await asyncio.to_thread(self._deleted.update, nodes)
+        await asyncio.to_thread(self._deleted.update, nodes, quarantined)
         removed = await asyncio.to_thread(self._broker.write_boards, boards, self._authority)
         self._broker.reload()
         for name in removed.values():
@@ -105,6 +111,7 @@ class BoardAccess:
             log.info("node %s was removed, so the MQTT broker now refuses its connections", name)
             await self._end_session(identity)
         self._admitted = boards
+        self._quarantined = quarantined
         self._changed.set()
         self._changed = asyncio.Event()
         return None

@@ -1,5 +1,7 @@
 """Tests that deleted Nodes and join tokens stay revoked after a snapshot is restored."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -75,3 +77,33 @@ async def test_snapshot_restore_on_a_new_machine_revokes_join_tokens_and_the_nod
     await spent_tokens(paths.broker).delete_restored(api_client)
     assert [node.metadata.name for node in (await api_client.list(NODES)).items] == ["kept"]
     assert len((await api_client.list(SECRETS)).items) == len(flags)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("is_quarantined_at_start", [False, True])
+@pytest.mark.parametrize("resource", [NODES, SECRETS], ids=["node", "token"])
+async def test_quarantined_object_is_revoked_only_when_it_is_deleted(
+    api_client, tmp_path, resource, is_quarantined_at_start, is_deleted
+):
+    if resource is NODES:
+        open_records = removed_boards
+        obj = core_v1.Node(metadata=meta_v1.ObjectMeta(name="pi", annotations={KEY_ANNOTATION: "key"}))
+    else:
+        open_records = spent_tokens
+        obj = build_token_secret(JoinToken.new(""), description="")
+    obj = await api_client.create(resource, obj)
+    quarantined = frozenset({key_of(obj)})
+
+    async def list_damaged_store(*_args, **_options):
+        return SimpleNamespace(items=(), quarantined=quarantined)
+
+    records = open_records(tmp_path)
+    await records.delete_restored(api_client)
+    if is_quarantined_at_start:
+        records = open_records(tmp_path)
+        await records.delete_restored(SimpleNamespace(list=list_damaged_store))
+    records.update([], quarantined)
+    if is_deleted:
+        records.update([])
+    # The store still has the readable object, as after a restore.
+    assert await open_records(tmp_path).delete_restored(api_client) == ([] if is_deleted else [obj])
