@@ -140,17 +140,18 @@ class PodCgroups:
         if self._written.get(path) == resources:
             return
         relative = path.strip("/")
+        # After a failure, the next call writes again, even if it returns to the previous settings.
+        self._written.pop(path, None)
         try:
-            if (self._mount / V2).exists():
-                _write_v2(self._mount, relative, resources)
-            else:
-                _write_v1(self._mount, relative, resources)
+            write = _write_v2 if (self._mount / V2).exists() else _write_v1
+            if write(self._mount, relative, resources):
+                self._written[path] = resources
         except OSError as error:
             log.warning("cgroup %s: %s", path, error)
-        self._written[path] = resources
 
 
-def _write_v1(mount: Path, relative: str, resources: CgroupResources) -> None:
+def _write_v1(mount: Path, relative: str, resources: CgroupResources) -> bool:
+    """Write the settings of a cgroup v1, and return whether all writes succeeded."""
     values = {
         "cpu": {
             "cpu.shares": str(resources.shares),
@@ -160,16 +161,18 @@ def _write_v1(mount: Path, relative: str, resources: CgroupResources) -> None:
         "memory": {"memory.limit_in_bytes": str(-1 if resources.memory is None else resources.memory)},
         "pids": {"pids.max": str(resources.pids or "max")},
     }
+    results = []
     for controller, files in values.items():
         if not (mount / controller).is_dir():
             continue
         folder = mount / controller / relative
         folder.mkdir(parents=True, exist_ok=True)
-        for name, value in files.items():
-            _write(folder / name, value)
+        results += [_write(folder / name, value) for name, value in files.items()]
+    return all(results)
 
 
-def _write_v2(mount: Path, relative: str, resources: CgroupResources) -> None:
+def _write_v2(mount: Path, relative: str, resources: CgroupResources) -> bool:
+    """Write the settings of a cgroup v2, and return whether the weight and all limits were written."""
     folder = mount / relative
     folder.mkdir(parents=True, exist_ok=True)
     ancestors = [parent for parent in reversed(folder.parents) if parent.is_relative_to(mount)]
@@ -179,13 +182,14 @@ def _write_v2(mount: Path, relative: str, resources: CgroupResources) -> None:
     if folder.name.startswith("pod"):
         _write(folder / "cgroup.max.depth", str(MAX_DEPTH))
         _write(folder / "cgroup.max.descendants", str(MAX_DESCENDANTS))
-    _write(folder / "cpu.weight", str(weight(resources.shares)))
-    _write(
-        folder / "cpu.max",
-        f"{'max' if resources.quota is None else resources.quota} {CPU_PERIOD_MICROSECONDS}",
-    )
-    _write(folder / "memory.max", "max" if resources.memory is None else str(resources.memory))
-    _write(folder / "pids.max", str(resources.pids or "max"))
+    files = {
+        "cpu.weight": str(weight(resources.shares)),
+        "cpu.max": f"{'max' if resources.quota is None else resources.quota} {CPU_PERIOD_MICROSECONDS}",
+        "memory.max": "max" if resources.memory is None else str(resources.memory),
+        "pids.max": str(resources.pids or "max"),
+    }
+    results = [_write(folder / name, value) for name, value in files.items()]
+    return all(results)
 
 
 def weight(shares: int) -> int:
@@ -193,10 +197,15 @@ def weight(shares: int) -> int:
     return 1 + (shares - MIN_SHARES) * 9999 // (MAX_SHARES - MIN_SHARES)
 
 
-def _write(path: Path, value: str) -> None:
-    """Write a cgroup file and only log errors. A missing or busy controller must not stop a pod."""
+def _write(path: Path, value: str) -> bool:
+    """Write a cgroup file, and return whether that succeeded.
+
+    An error is only logged, because a missing or busy controller must not stop a pod.
+    """
     try:
         with path.open("w") as file:
             file.write(value)
     except OSError as error:
         log.debug("%s: %s", path, error)
+        return False
+    return True

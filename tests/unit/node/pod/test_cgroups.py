@@ -110,3 +110,35 @@ def test_pods_together_get_the_unreserved_cpu_and_process_ids(
     assert values(tree, "edgekube")[0] == {"v1": "3072", "v2": "118"}[version]
     assert (pids / "edgekube/pids.max").read_text() == "2000"
     assert (pids / "edgekube/poda/pids.max").read_text() == expected
+
+
+def test_cgroup_that_could_not_be_created_is_written_by_the_next_call(tree, tmp_path, pod_factory):
+    version, mount = tree
+    config = KubeletConfig(node_name="pi", node_ip="10.0.0.1", data_dir=tmp_path, cgroup_mount=mount)
+    cgroups = PodCgroups(config, cpus=4, max_pids=0)
+    obstacle = mount / ("cpu/edgekube" if version == "v1" else "edgekube")
+    obstacle.touch()
+    resources = CgroupResources(2, memory=64 * MIB)
+    cgroups.apply(pod_factory(), "/edgekube/poda", resources)
+    obstacle.unlink()
+    cgroups.apply(pod_factory(), "/edgekube/poda", resources)
+    assert values(tree, "edgekube/poda")[2] == str(64 * MIB)
+
+
+def test_limit_is_written_again_only_until_the_write_succeeds(tree, tmp_path, pod_factory):
+    version, mount = tree
+    config = KubeletConfig(node_name="pi", node_ip="10.0.0.1", data_dir=tmp_path, cgroup_mount=mount)
+    cgroups = PodCgroups(config, cpus=4, max_pids=0)
+    limit = (
+        mount
+        / {"v1": "memory/edgekube/poda/memory.limit_in_bytes", "v2": "edgekube/poda/memory.max"}[version]
+    )
+    limit.mkdir(parents=True)
+    resources = CgroupResources(2, memory=64 * MIB)
+    cgroups.apply(pod_factory(), "/edgekube/poda", resources)
+    limit.rmdir()
+    cgroups.apply(pod_factory(), "/edgekube/poda", resources)
+    assert limit.read_text() == str(64 * MIB)
+    limit.unlink()
+    cgroups.apply(pod_factory(), "/edgekube/poda", resources)
+    assert not limit.exists()
