@@ -46,6 +46,8 @@ class NftablesServiceRules:
         """The programmed table of each IP family that has one, by family number."""
         self._ipv6_error = ""
         """The error with which the kernel rejected the IPv6 table, or "" if it did not."""
+        self._ipv6_frontends: set[Frontend] = set()
+        """The IPv6 Service addresses that were rejected or skipped because of that error."""
         self._sockets: bool | None = None
         """Whether the kernel can match listening sockets, or None if that has not been tested yet."""
         self._log: PacketLog | None = None
@@ -65,10 +67,11 @@ class NftablesServiceRules:
 
         The rules are counted only if the kernel's ruleset generation number has changed since the last check.
         It also changes when another program modifies its own tables.
+
+        Each check logs a warning while IPv6 Services lack their rules, so that the failure becomes a
+        RepeatedError problem.
         """
-        return await self.kernel.run_in_thread(
-            lambda: bool(self._tables) and self.kernel.is_intact(self._count)
-        )
+        return await self.kernel.run_in_thread(self._is_intact)
 
     async def watch(self, connecting: Callable[[Frontend], None]) -> None:
         """Call `connecting` for each new connection to a watched Service address and port.
@@ -101,6 +104,15 @@ class NftablesServiceRules:
             self._log = None
         self.kernel.close()
 
+    def _is_intact(self) -> bool:
+        if self._ipv6_frontends:
+            log.warning(
+                "IPv6 Services do not work, because the kernel rejected their rules. "
+                "Correct the cause and restart the agent: %s",
+                self._ipv6_error,
+            )
+        return bool(self._tables) and self.kernel.is_intact(self._count)
+
     def _replace(self, rules: dict[Frontend, ForwardingRule]) -> None:
         rules_by_family = _by_family(rules)
         families = [IPV4, IPV6] if rules_by_family[IPV6] or self._parts[IPV6].service_cidr else [IPV4]
@@ -117,6 +129,7 @@ class NftablesServiceRules:
             del tables[IPV6]
             ipv6_error = str(error)
         self._record_ipv6_error(ipv6_error)
+        self._ipv6_frontends = set(rules_by_family[IPV6]) if ipv6_error else set()
         keep_half_closed_flows(self._settings)
         self._ipv6_table_removed = self._ipv6_table_removed and IPV6 not in tables
         if IPV6 not in tables and not self._ipv6_table_removed:
@@ -129,6 +142,9 @@ class NftablesServiceRules:
     def _change(self, put: dict[Frontend, ForwardingRule], drop: list[Frontend]) -> None:
         puts = _by_family(put)
         drops = _by_family(dict.fromkeys(drop))
+        if self._ipv6_error:
+            self._ipv6_frontends.difference_update(drops[IPV6])
+            self._ipv6_frontends.update(puts[IPV6])
         tables = dict(self._tables)
         changes = []
         for number in (IPV4, IPV6):

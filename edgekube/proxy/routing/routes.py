@@ -15,6 +15,8 @@ log = logging.getLogger(__name__)
 _KEY = "routes"
 _RETRY_SECONDS = 10.0
 """The delay before failed routes are retried. The kernel does not notify when a gateway becomes reachable."""
+_LOG_SECONDS = 60.0
+"""The interval at which a lasting failure is logged again, so that it becomes a RepeatedError problem."""
 _RESYNC_SECONDS = 300.0
 """The interval of a full comparison with the kernel's routes, which also restores lost neighbor entries."""
 _DEBOUNCE_SECONDS = 0.2
@@ -54,6 +56,7 @@ class NodeRoutes:
         self._conflicts: tuple[CidrConflict, ...] = ()
         self._problem = ""
         self._logged = ""
+        self._log_again_at = 0.0
         self._programmed: PeerTable | None = None
         """The programmed peers. None means that the kernel's routes are unknown or incomplete."""
         self._resync_at = 0.0
@@ -107,8 +110,9 @@ class NodeRoutes:
         except NetworkError as error:
             problem = str(error)
             self._programmed = None
-        if problem and problem != self._logged:
+        if problem and (problem != self._logged or now >= self._log_again_at):
             log.warning("%s", problem)
+            self._log_again_at = now + _LOG_SECONDS
         self._logged = problem
         return _RETRY_SECONDS if problem else _RESYNC_SECONDS
 

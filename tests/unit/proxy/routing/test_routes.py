@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from edgekube.api.edge.board_annotations import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.lib.problems import Problems
+from edgekube.lib.repeated_errors import RepeatedErrors
 from edgekube.network.base import NetworkError, NodeAddress, Peer
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.routing.peers import CidrConflict, plan_peers
@@ -166,7 +168,7 @@ async def test_node_routes_are_updated_on_node_changes_address_changes_and_perio
 
 
 @pytest.mark.looptime
-async def test_repeated_routing_failure_is_logged_once(caplog):
+async def test_repeated_routing_failure_is_logged_once_a_minute(caplog):
     cache = ClusterCache()
     network = CountingPodNetwork()
     cache.nodes.replace([LOCAL_NODE, REMOTE_NODE])
@@ -174,13 +176,13 @@ async def test_repeated_routing_failure_is_logged_once(caplog):
     async with running(NodeRoutes(cache, network, "here")):
         await asyncio.sleep(100)
         assert network.set_peers_calls > 5
-        assert caplog.text.count("no way to there") == 1
+        assert caplog.text.count("no way to there") == 2
         network.failure = ""
         await asyncio.sleep(11)
         network.failure = "no way to there"
         cache.nodes.set(node("there", "10.244.2.0/24", "10.0.0.77"))
         await asyncio.sleep(11)
-        assert caplog.text.count("no way to there") == 2
+        assert caplog.text.count("no way to there") == 3
 
 
 @pytest.mark.looptime
@@ -210,3 +212,20 @@ def test_node_without_a_known_ip_address_probes_whether_other_nodes_are_on_its_l
         "key",
         "",
     ]
+
+
+@pytest.mark.looptime
+async def test_lasting_routing_failure_is_a_problem_until_it_ends():
+    cache = ClusterCache()
+    network = CountingPodNetwork()
+    cache.nodes.replace([LOCAL_NODE, REMOTE_NODE])
+    network.failure = "no route to there"
+    problems = Problems()
+    errors = RepeatedErrors(problems, clock=asyncio.get_running_loop().time)
+    async with running(errors), running(NodeRoutes(cache, network, "here")):
+        await asyncio.sleep(300)
+        (problem,) = problems.current
+        assert "no route to there" in problem.message
+        network.failure = ""
+        await asyncio.sleep(300)
+        assert not problems.current
