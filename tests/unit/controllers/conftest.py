@@ -4,7 +4,6 @@ import asyncio
 import time
 from itertools import count
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -159,9 +158,8 @@ class ControlPlane:
         status = core_v1.NodeStatus(allocatable=amounts, capacity=amounts, conditions=conditions)
         node = core_v1.Node(metadata=meta, spec=core_v1.NodeSpec(taints=taints), status=status)
         stored = await self.client.create(core.NODES, node)
-        return await self.client.update(
-            core.NODES, msgspec.structs.replace(stored, status=status), subresource="status"
-        )
+        # A patch cannot conflict with the controllers, which may already have changed the Node.
+        return await self.client.patch(core.NODES, key_of(stored), {"status": status}, subresource="status")
 
     async def deploy(self, name="web", *, replicas=2, image="web:1", **spec):
         labels = {"app": name}
