@@ -325,8 +325,8 @@ class IndependentNode:
             case Kind.OBJECTS, [deltas, *_]:
                 for delta in deltas:
                     self._apply(delta)
-            case Kind.SNAPSHOT_END, [digest, equal_buckets, broadcast_seq, *_]:
-                self._finish_snapshot(digest, set(equal_buckets), broadcast_seq=broadcast_seq)
+            case Kind.SNAPSHOT_END, [digest, equal_buckets, broadcast_seq, kept, *_]:
+                self._finish_snapshot(digest, set(equal_buckets), broadcast_seq=broadcast_seq, kept=kept)
             case Kind.WRITTEN, [self._epoch, seqs, *_]:
                 for report in self._reports.values():
                     report.is_confirmed |= report.seq in seqs
@@ -354,13 +354,13 @@ class IndependentNode:
         if deleted is not None and key.startswith("v1/pods/"):
             self._reports.pop(deleted["metadata"]["uid"], None)
 
-    def _finish_snapshot(self, digest, equal_buckets, *, broadcast_seq):
+    def _finish_snapshot(self, digest, equal_buckets, *, broadcast_seq, kept):
         if self._broadcast.epoch == self.hub_epoch and self._broadcast.seq > broadcast_seq:
             self.state = State.REQUEST_DUE
             return
         self._broadcast.epoch = self.hub_epoch
         self._broadcast.seq = broadcast_seq
-        for key in self._digest.keys() - digest.keys():
+        for key in self._digest.keys() - {*digest, *kept}:
             if bucket_of(key) not in equal_buckets:
                 self._delete(key)
         if not digest.items() <= self._digest.items():
