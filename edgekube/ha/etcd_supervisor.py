@@ -46,7 +46,7 @@ COMPARISON_SECONDS = 300.0
 RECHECK_SECONDS = 0.2
 """The first delay before a comparison is repeated because it found a difference or was incomplete."""
 VERIFICATION_SECONDS = 10.0
-"""How long a starting server waits for the first comparison.
+"""The time for which a starting server waits for the first comparison.
 
 The wait is limited, because a server without a quorum must start too, so that it can report that problem.
 """

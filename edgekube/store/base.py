@@ -33,7 +33,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     create_revision: int
     """The revision at which the key was created."""
     damage: str = ""
-    """Why the value cannot be read, or "" if it is intact.
+    """The reason why the value cannot be read, or "" if it is intact.
 
     The `value` of a damaged record is empty. The key can still be overwritten or deleted.
     """

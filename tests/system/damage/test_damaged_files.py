@@ -28,7 +28,7 @@ from tests.system.damage import workload
 RESULTS = REPO_ROOT / "build/damage"
 RECOVERY_SECONDS = 60
 PERSISTENCE_SECONDS = 3
-"""How long `edgekube status` must show the same command before the test runs it, as a person would."""
+"""The time for which `edgekube status` must show the same command before the test runs it."""
 IDENTIFIER = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|[0-9a-f]{32,}|[A-Z0-9]{26}")
 
 

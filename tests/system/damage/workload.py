@@ -82,7 +82,7 @@ def api_fault(cluster) -> str:
 
 
 def pod_fault(cluster) -> str:
-    """Return what is wrong inside the pod, or "" if its files, Service and image are intact.
+    """Return a description of the fault in the pod, or "" if its files, Service and image are intact.
 
     Raises:
         WrongData: The pod runs with a changed ConfigMap or Secret.

@@ -129,7 +129,8 @@ async def test_store_refuses_to_open_after_losing_acknowledged_writes_until_it_i
     store = SqliteStore(path, idle=NEVER)
     await store.snapshot(saved := path.parent.with_name("backup"))
     later = await fill(store, 3, "/later")
-    intact, damaged = copy_of(path, "intact"), copy_of(path, "damaged")
+    intact = copy_of(path, "intact")
+    damaged = copy_of(path, "damaged")
     await store.close()
     assert await contents(intact) == records + later
     damage(damaged)
@@ -203,7 +204,8 @@ async def test_store_with_a_damaged_index_is_rebuilt_from_its_rows(path):
 
 async def test_flipped_bit_in_the_database_is_repaired_or_reported_and_never_served(path):
     records = await closed_store(path)
-    data, revision = path.read_bytes(), revision_file(path).read_bytes()
+    data = path.read_bytes()
+    revision = revision_file(path).read_bytes()
     rng = random.Random(2)
     offsets = [18, 19, 20, 55, *(rng.randrange(end) for end in [4 * PAGE_SIZE, len(data)] * 30)]
     outcomes = set()
