@@ -23,6 +23,7 @@ jobs:
           - system-test SUITE=chaos
           - system-test SUITE=clients
           - system-test SUITE=conformance
+          - system-test SUITE=damage
           - system-test SUITE=dashboards
           - system-test SUITE=debian13
           - system-test SUITE=emulated_board

@@ -37,8 +37,8 @@ def footprint(name):
             return ""
 
     def relevant(found):
-        """Drop other tests' mounts, and network namespaces that neither edgekube nor podman created."""
-        return [line for line in found if not re.search(r"ekt-|/run/netns/(?!ek-|netns-)", line)]
+        """Drop other tests' mounts and lab disks, and the network namespaces of other programs."""
+        return [line for line in found if not re.search(r"ekt-|^/dev/loop|/run/netns/(?!ek-|netns-)", line)]
 
     processes = [
         line
