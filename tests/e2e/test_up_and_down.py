@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
-def footprint(name):
+def footprint(name, folder):
     """Return the host resources that a cluster could leave behind, by kind."""
 
     def lines(*command):
@@ -37,8 +37,9 @@ def footprint(name):
             return ""
 
     def relevant(found):
-        """Drop other tests' mounts and lab disks, and the network namespaces of other programs."""
-        return [line for line in found if not re.search(r"ekt-|^/dev/loop|/run/netns/(?!ek-|netns-)", line)]
+        """Drop other tests' mounts, and network namespaces that neither edgekube nor podman created."""
+        foreign = re.compile(r"ekt-|/pytest-of-|/run/netns/(?!ek-|netns-)")
+        return [line for line in found if str(folder) in line or not foreign.search(line)]
 
     processes = [
         line
@@ -62,7 +63,7 @@ def footprint(name):
 @pytest.mark.long
 def test_edgekube_up_and_down_are_idempotent_and_leave_only_cluster_data_on_the_host(tmp_path):
     name = f"ek-trace-{os.getpid()}"
-    before = footprint(name)
+    before = footprint(name, tmp_path)
     with running_cluster(tmp_path, name="ek-trace") as cluster:
         assert cluster.options.name == name
         assert "Hello from demo-" in cluster.run_demo()
@@ -70,10 +71,10 @@ def test_edgekube_up_and_down_are_idempotent_and_leave_only_cluster_data_on_the_
         up(cluster.options, print)
         assert (cluster.pid_of("edgekube.cli.main server"), cluster.pid_of("edgekube.cli.main agent")) == pids
         # Even while the cluster runs, only its cgroups and processes are visible on the host.
-        during = footprint(name)
+        during = footprint(name, tmp_path)
         for what in ("netns", "links", "mounts", "tables", "containers"):
             assert during[what] == before[what], what
-    assert footprint(name) == before
+    assert footprint(name, tmp_path) == before
     down(cluster.options, print)
     # The stored objects are still there after the next start.
     up(cluster.options, print)
@@ -82,7 +83,7 @@ def test_edgekube_up_and_down_are_idempotent_and_leave_only_cluster_data_on_the_
         assert "Hello from demo-" in cluster.run_demo()
     finally:
         down(cluster.options, print)
-    assert footprint(name) == before
+    assert footprint(name, tmp_path) == before
 
 
 def test_error_for_port_in_use_names_the_port_and_a_diagnostic_command():
