@@ -128,6 +128,8 @@ def host(tmp_path_factory):
             "podman",
             f"--root={folder / 'podman'}",
             "--runroot=/run/edgekube-node/podman",
+            # podman 5 records the boot ID in this directory, and each sandbox has another one.
+            "--tmpdir=/run/edgekube-node/libpod",
             "--storage-driver=vfs",
         )
         host.run(*podman, "load", "--input", folder / "edgekube-demo.tar")
