@@ -47,7 +47,7 @@ def key_of(obj: Object) -> Key:
 
 
 class Durability(Enum):
-    """How safely a write is stored by the time the API server acknowledges it.
+    """The durability of a write at the time that the API server acknowledges it.
 
     The level depends on the resource and the subresource that are written.
     """

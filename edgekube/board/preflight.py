@@ -20,7 +20,7 @@ An earlier time must be wrong. A board without a real-time clock boots with the 
 
 
 class Depth(IntEnum):
-    """How thorough a run of the preflight checks is.
+    """The thoroughness of a run of the preflight checks.
 
     Each level includes the checks of the lower levels.
     """

@@ -47,7 +47,7 @@ STATUS_WORKERS = 2
 DEBOUNCE_SECONDS = 0.5
 """The delay that batches changes into one configuration, because each reload starts a new proxy process."""
 CERTIFICATE_CHECK_SECONDS = 12 * 3600.0
-"""How often unchanged certificates are checked again, because they expire."""
+"""The interval at which unchanged certificates are checked again, because they expire."""
 RESOLVE_SECONDS = 30.0
 """The interval between DNS lookups of ExternalName Services."""
 RETRY_SECONDS = 10.0

@@ -18,7 +18,7 @@ from edgekube.lib.errors import EdgekubeError
 LOOKUP_TIMEOUT_SECONDS = 3.0
 """The time limit for resolving all names."""
 POD_RANGES_SECONDS = 120.0
-"""How long the pod CIDRs of the Nodes are cached."""
+"""The time for which the pod CIDRs of the Nodes are cached."""
 
 Resolve = Callable[[str, int], Awaitable[str]]
 """A function that resolves a host and port to an address that users are allowed to reach.

@@ -28,7 +28,7 @@ from edgekube.lib.filesystem.files import write_atomic
 BACKDATE = timedelta(days=1)
 """A CA is valid from a day before its creation, so that a node whose clock is behind accepts it."""
 REQUEST_BACKDATE = timedelta(minutes=5)
-"""How far certificates for the certificates API are backdated. Kubernetes uses the same value."""
+"""The time by which the certificates API backdates certificates. Kubernetes uses the same value."""
 CA_LIFETIME = timedelta(days=3650)
 LEAF_LIFETIME = timedelta(days=365)
 USER_UID = ObjectIdentifier("1.3.6.1.4.1.57683.2")
