@@ -208,7 +208,8 @@ def _next_generation(state: MemberState) -> MemberState:
 def _export(paths: ServerPaths, state: MemberState) -> None:
     """Export the etcd data to the embedded SQLite store.
 
-    The export runs on a copy of the etcd data directory, so it needs no quorum.
+    The export runs on a copy of the etcd data directory, so it needs no quorum. A damaged value stays
+    damaged, and the server quarantines its object.
     """
     if state.phase is Phase.FOUNDING:
         return
@@ -256,8 +257,15 @@ async def _snapshot(member: EtcdOptions, file: Path) -> None:
 
     async def save() -> None:
         try:
-            await store.snapshot(file)
+            records = (await store.export()).records
+            await asyncio.to_thread(backup.write_new, file, records, await store.highest_revision())
         finally:
             await store.close()
+        if damaged := [record.key for record in records if record.damage]:
+            log.warning(
+                "these values in etcd are damaged, and their objects stay quarantined: %s. After the server "
+                "has started, `edgekube status` shows how to recover them",
+                ", ".join(damaged),
+            )
 
     await race(save(), etcd_process.run_once(member))

@@ -14,14 +14,10 @@ import msgspec
 
 from edgekube.api.resource import Durability
 from edgekube.store.base import Record, RecordPage, StoreEvent, StoreUnavailable
-from edgekube.store.checksums import check_undamaged
 from edgekube.store.etcd.election import Term
-from edgekube.store.etcd.store import RESERVED_REVISIONS_KEY, EtcdStore
+from edgekube.store.etcd.store import RESERVED_REVISIONS_KEY, TERM_REVISIONS, EtcdStore
 from edgekube.store.memory import MemoryStore
 from edgekube.store.peers import PeerConnection
-
-TERM_REVISIONS = 1 << 36
-"""The number of revisions reserved for each term. It lasts ten years at 200 writes per second."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,8 +83,7 @@ class VolatilePrimary:
         This reserves a range of revisions in etcd and loads the initial records into memory.
         """
         reserved = await self._durable.get(RESERVED_REVISIONS_KEY)
-        check_undamaged(filter(None, [reserved]))
-        first = max(int(reserved.value) if reserved else 0, self.term.token.revision) + 1
+        first = await self._durable.highest_revision() + 1
         await self._durable.put(
             RESERVED_REVISIONS_KEY,
             b"%d" % (first + TERM_REVISIONS),

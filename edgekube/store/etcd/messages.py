@@ -30,6 +30,8 @@ class KeyValue(Message, frozen=True):
     key: Annotated[bytes, 1] = b""
     create_revision: Annotated[int, 2] = 0
     mod_revision: Annotated[int, 3] = 0
+    version: Annotated[int, 4] = 0
+    """The number of writes to the key since it was created, including its creation."""
     value: Annotated[bytes, 5] = b""
 
 

@@ -24,6 +24,7 @@ from edgekube.store.base import (
     Record,
     RecordPage,
     RevisionMismatch,
+    StoreDamaged,
     StoreEvent,
     StoreUnavailable,
 )
@@ -48,6 +49,8 @@ SERVERS_PREFIX = "/servers/"
 """The prefix of the keys that describe the servers. These keys are not included in snapshots."""
 RESERVED_REVISIONS_KEY = "/volatile-revisions"
 """The key that holds the highest revision that may have been assigned to a volatile key."""
+TERM_REVISIONS = 1 << 36
+"""The number of revisions reserved for each term. It lasts ten years at 200 writes per second."""
 PAGE_SIZE = 500
 IMPORT_KEYS = 100
 """The maximum number of keys in one import transaction. etcd allows 128 operations."""
@@ -150,12 +153,29 @@ class EtcdStore:
 
     async def snapshot(self, path: Path) -> int:
         """Write a backup in the SQLite store's format, so that the SQLite store can open it."""
-        page = await self.list("")
-        records = [record for record in page.records if not record.key.startswith(SERVERS_PREFIX)]
-        check_undamaged(records)
-        reserved = [int(record.value) for record in records if record.key == RESERVED_REVISIONS_KEY]
-        await asyncio.to_thread(write_new, path, records, max([page.revision, *reserved]))
+        page = await self.export()
+        check_undamaged(page.records)
+        await asyncio.to_thread(write_new, path, page.records, await self.highest_revision())
         return page.revision
+
+    async def export(self) -> RecordPage:
+        """Return the records that belong in a backup, including those with a damaged value."""
+        page = await self.list("")
+        omitted = (SERVERS_PREFIX, RESERVED_REVISIONS_KEY)
+        return RecordPage([each for each in page.records if not each.key.startswith(omitted)], page.revision)
+
+    async def highest_revision(self) -> int:
+        """Return a revision that is at least as high as any that a durable or volatile key has had."""
+        revision = await self.revision()
+        response = await self._read(RangeRequest(self._key(RESERVED_REVISIONS_KEY)))
+        if not response.kvs:
+            return revision
+        (found,) = response.kvs
+        reserved = self._record(found)
+        if reserved.damage:
+            # Each write has reserved one term above the previous reservation or the revision at that time.
+            return revision + found.version * (TERM_REVISIONS + 1)
+        return max(revision, int(reserved.value))
 
     async def close(self) -> None:
         """End all watches and close the connection to etcd."""
@@ -268,6 +288,8 @@ class EtcdStore:
 
     async def _fetch_revision(self) -> int:
         response = await self._read(RangeRequest(self._offset_key))
+        if not all(each.value.isdigit() for each in response.kvs):
+            raise StoreDamaged(f"the value of {self._offset_key.decode()} in etcd is damaged")
         self._offset = sum(int(each.value) for each in response.kvs)
         return response.header.revision + self._offset
 
