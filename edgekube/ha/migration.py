@@ -157,17 +157,29 @@ def reset(paths: ServerPaths) -> None:
     save_state(paths, _next_generation(state))
 
 
-def prepare_restore(paths: ServerPaths) -> bytes:
+def prepare_restore(paths: ServerPaths, *, force: bool = False) -> bytes:
     """Prepare a server that uses etcd for a snapshot restore.
 
     The current state is exported to the embedded store, which the restore then replaces.
+
+    Args:
+        paths: The paths of the server's files.
+        force: Whether to accept a server with an external etcd. Its state is not exported, and its next start
+            fails unless that etcd is empty.
 
     Returns:
         The content of the membership file that the restore must write, so that the next start creates a new
         single-member cluster. It is empty for a server without etcd.
     """
-    if load_state(paths) is None:
+    if (state := load_state(paths)) is None:
         return b""
+    if state.is_external and state.phase is not Phase.REMOVED:
+        if not force:
+            raise MembershipError(
+                f"the server in {paths.root} uses an external etcd. To restore a snapshot into it, stop all "
+                "servers, delete the keys under its prefix, and run `edgekube snapshot restore` with --force"
+            )
+        return msgspec.json.encode(msgspec.structs.replace(state, phase=Phase.FOUNDING))
     state = _load_local_member(paths)
     try:
         _export(paths, state)

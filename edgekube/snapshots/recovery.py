@@ -104,7 +104,9 @@ def _recover_from_snapshot(paths: ServerPaths, names: list[str], *, problems: Pr
         )
 
 
-def restore_problem(paths: ServerPaths, message: str, *, reason: str = "StoreDamaged") -> Problem:
+def restore_problem(
+    paths: ServerPaths, message: str, *, reason: str = "StoreDamaged", force: bool = False
+) -> Problem:
     """Return a problem whose remedy is to restore the newest intact snapshot.
 
     The command works whether the server is running, restarting or stopped. If there is no intact snapshot,
@@ -113,8 +115,9 @@ def restore_problem(paths: ServerPaths, message: str, *, reason: str = "StoreDam
     Args:
         paths: The paths of the server's files.
         message: What is wrong.
+        force: Whether the command needs `--force`.
     """
-    flags = ("--data-dir", str(paths.root.absolute()), "--restart")
+    flags = ("--data-dir", str(paths.root.absolute()), "--restart", *(["--force"] if force else []))
     if (newest := newest_intact(paths)) is None:
         return Problem(
             reason=reason,

@@ -72,7 +72,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help=(
             "with restore: replace the server's existing data even if that data belongs to a "
-            "different cluster than the snapshot"
+            "different cluster than the snapshot, or restore into an empty external etcd"
         ),
     )
     parser.add_argument(
@@ -195,7 +195,7 @@ def _restore(options: argparse.Namespace) -> int:
         # restore replaces it.
         with suppress(EdgekubeError):
             restore.complete_restore(paths)
-        member = migration.prepare_restore(paths)
+        member = migration.prepare_restore(paths, force=options.force)
         replaced = restore.check(paths, snapshot.state, force=options.force or options.empty)
         admitted = restore.admitted_by(snapshot)
         is_new = restore.is_new_machine(paths, snapshot)

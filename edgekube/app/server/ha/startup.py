@@ -2,6 +2,7 @@
 
 import asyncio
 import ipaddress
+import logging
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -30,9 +31,14 @@ from edgekube.lib.aio import cancel_and_wait, race
 from edgekube.lib.problems import Problem, ProblemError, Problems
 from edgekube.security import credentials
 from edgekube.snapshots.recovery import restore_problem
+from edgekube.snapshots.restore import KUBE_SYSTEM_KEY
+from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import EtcdStore, open_store
 from edgekube.store.sqlite.database_file import locked
 
+log = logging.getLogger(__name__)
+
+EXTERNAL_RETRY_SECONDS = 2.0
 THREADS = 32
 """The size of the default thread pool. paho-mqtt connects in a thread, and each unreachable broker blocks
 three threads.
@@ -91,7 +97,8 @@ async def _initial_state(options: ServerOptions, paths: ServerPaths) -> MemberSt
     if state.phase is Phase.FOUNDING:
         # Also use the current time, because a snapshot restored on a new SD card has no record of earlier
         # generations.
-        generation = max(state.generation, int(time.time()))
+        # An external etcd has no members that a restore must replace, so its generation never changes.
+        generation = state.generation if state.is_external else max(state.generation, int(time.time()))
         return msgspec.structs.replace(
             state,
             name=state.name or own_name(options),
@@ -108,11 +115,33 @@ async def _serve_external(options: ServerOptions, state: MemberState, *, problem
     try:
         if state.phase is Phase.FOUNDING:
             state = await migration.import_embedded_store(paths, state, store=store)
+        elif state.phase is Phase.JOINING or any(file.exists() for file in paths.traces_of_use):
+            await _check_external_data(store, paths)
         await Replica(
             options, credentials.prepare(options, paths), state=state, durable=store, problems=problems
         ).run()
     finally:
         await store.close()
+
+
+async def _check_external_data(store: EtcdStore, paths: ServerPaths) -> None:
+    """Wait until an external etcd responds, and raise ProblemError if it has lost the cluster's data."""
+    while True:
+        try:
+            # Every cluster has this namespace. Counting keys is not enough, because running servers write
+            # their own keys into an emptied etcd again.
+            if await store.get(KUBE_SYSTEM_KEY) is not None:
+                return
+            break
+        except StoreUnavailable as error:
+            log.warning("waiting for the external etcd: %s", error)
+            await asyncio.sleep(EXTERNAL_RETRY_SECONDS)
+    message = (
+        "The external etcd does not hold the data of this cluster. Check the addresses and the key prefix in "
+        "--store, or restore etcd with its own tools. Otherwise, stop the other servers, delete any "
+        "remaining keys under the prefix, and restore a snapshot on one server"
+    )
+    raise ProblemError(restore_problem(paths, message, force=True))
 
 
 async def _serve_member(options: ServerOptions, state: MemberState, *, problems: Problems) -> None:
