@@ -28,6 +28,7 @@ from edgekube.lib.filesystem.mirrored import copy_of, read_mirrored, write_mirro
 from edgekube.lib.problems import retry_in
 from edgekube.store.base import Store, StoreDamaged, StoreError, StoreUnavailable
 from edgekube.store.encryption import KEY_BYTES, EncryptedStore, ValueCipher
+from edgekube.store.sqlite.database_file import WAL_SUFFIX, sibling
 
 log = logging.getLogger(__name__)
 
@@ -192,8 +193,9 @@ class SecretsEncryption:
         self.store.cipher = ValueCipher(keys)
 
     async def _erase_pre_restore_state(self) -> None:
-        if self._pre_restore_state.exists():
-            await asyncio.to_thread(erase, self._pre_restore_state)
+        for file in (self._pre_restore_state, sibling(self._pre_restore_state, WAL_SUFFIX)):
+            if file.exists():
+                await asyncio.to_thread(erase, file)
 
     @staticmethod
     def _is_recent(path: Path) -> bool:

@@ -38,7 +38,7 @@ from edgekube.snapshots.archive import MAGIC, open_snapshot, read_key
 from edgekube.store.base import StoreError
 from edgekube.store.open import restore
 from edgekube.store.sqlite import backup
-from edgekube.store.sqlite.database_file import check_unused
+from edgekube.store.sqlite.database_file import check_unused, remove_logs
 
 KUBE_SYSTEM_KEY = path_of(NAMESPACES, Key("", "kube-system"))
 PRE_RESTORE_IDENTITY_DIR = "identity.before-restore"
@@ -255,7 +255,6 @@ def restore_snapshot(
         StoreError, OSError: The restore failed. If it had begun, the server completes it at its next start.
     """
     check_unused(paths.store)
-    identity_of(snapshot.state)  # A journal with an unreadable store could never be completed.
     files = {name: data for name, data in snapshot.files.items() if name in server_files.IDENTITY_FILES}
     known = {}
     with suppress(FileNotFoundError, StoreError):
@@ -266,7 +265,7 @@ def restore_snapshot(
         files[server_files.SNAPSHOT_KEY] = f"{snapshot.key.hex()}\n".encode()
     if member:
         files[paths.member.name] = member
-    journal = _Journal(state=snapshot.state.read_bytes(), files=files, revoked=revoked)
+    journal = _Journal(state=backup.serialize(snapshot.state), files=files, revoked=revoked)
     write_checked(paths.root / PLANNED_JOURNAL, msgspec.msgpack.encode(journal))
     complete_restore(paths)
 
@@ -294,6 +293,7 @@ def complete_restore(paths: ServerPaths) -> bool:
     if planned.exists():
         read_checked(planned)
         previous.unlink(missing_ok=True)
+        remove_logs(previous)
         write_identity_files(paths.root / PRE_RESTORE_IDENTITY_DIR, read_identity_files(paths.root))
         sync_folder(paths.root)
         planned.replace(started)

@@ -152,6 +152,16 @@ def read_all(path: Path) -> RecordPage:
         return RecordPage(records, schema.read_state(connection, path).reserved + 1)
 
 
+def serialize(path: Path) -> bytes:
+    """Return a backup or a closed store as the content of one file, including its write-ahead log.
+
+    Raises:
+        StoreError: The file is missing, damaged or not a store.
+    """
+    with integrity.open_verified(path) as connection:
+        return connection.serialize()
+
+
 def set_aside(path: Path, keep: Path) -> None:
     """Rename a closed store to `keep`, because its data has moved to another backend."""
     _merge_log(path)

@@ -59,6 +59,16 @@ async def test_disk_has_no_plaintext_secrets_and_no_old_key_after_encryption_key
     await encryption.store.close()
 
 
+async def test_encryption_key_rotation_erases_the_state_before_a_restore_with_its_log(paths):
+    encryption = open_encryption(paths)
+    for name in ("state.db.before-restore", "state.db.before-restore-wal"):
+        (paths.root / name).write_bytes(b"previous state")
+    assert b"previous state" in on_disk(paths)
+    await encryption.rotate()
+    await encryption.store.close()
+    assert b"previous state" not in on_disk(paths)
+
+
 async def test_encryption_key_rotation_interrupted_by_a_crash_is_completed(paths):
     encryption = open_encryption(paths)
     await encryption.store.put(SECRET, b"value", expected=0)

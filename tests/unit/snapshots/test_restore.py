@@ -2,6 +2,7 @@
 
 import hashlib
 import shutil
+from contextlib import closing
 
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ from edgekube.config.paths import ServerPaths
 from edgekube.snapshots import restore
 from edgekube.store.base import StoreError, StoreUnavailable
 from edgekube.store.sqlite import SqliteStore
+from edgekube.store.sqlite.revision_file import RevisionFile
 
 
 async def fill(store, uid, value):
@@ -75,6 +77,23 @@ async def test_restoring_a_snapshot_and_undoing_the_restore_both_increase_the_st
     assert undone > restored, "the revision must never decrease"
     edgekube(paths, "undo")
     assert (await value_in(paths))[0] == b"old"
+
+
+async def test_undo_includes_the_changes_in_the_write_ahead_log_that_a_restore_kept(paths, tmp_path):
+    store = SqliteStore(paths.store)
+    await fill(store, "ours", b"only in the log")
+    crashed = ServerPaths(shutil.copytree(paths.root, tmp_path / "crashed"))
+    await store.close()
+    # The log of a store that has lost changes is kept as a separate file.
+    with closing(RevisionFile(crashed.store)) as revision_file:
+        revision_file.write(10**8, sync=True)
+    edgekube(crashed, "restore", tmp_path / "saved")
+    log = crashed.root / "state.db.before-restore-wal"
+    assert log.stat().st_size
+    assert (await value_in(crashed))[0] == b"old"
+    edgekube(crashed, "undo")
+    assert (await value_in(crashed))[0] == b"only in the log"
+    assert not log.exists()
 
 
 def digests(paths):
