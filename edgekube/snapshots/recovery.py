@@ -12,10 +12,14 @@ from edgekube.security import server_files
 from edgekube.security.secrets_encryption import encode_configuration
 from edgekube.snapshots.archive import SnapshotContent, read_key
 from edgekube.snapshots.folder import SavedSnapshot, read_verified, saved_snapshots
-from edgekube.snapshots.restore import complete_restore
+from edgekube.snapshots.restore import complete_restore, has_snapshot_key
 from edgekube.store.base import StoreError
 
 CHECK_INTERVAL_SECONDS = 600.0
+EMPTY_RESTORE_REMEDY = (
+    "With --empty, all objects are lost, all pods stop and every node must join again. The damaged database "
+    "and the data in volumes are kept. To start again with an empty cluster, run:"
+)
 REPLACEABLE_FILES = {
     "admin-token": "It was replaced by a new token",
     "node-token": "It was replaced by a new token",
@@ -80,28 +84,49 @@ def _recover_from_snapshot(paths: ServerPaths, names: list[str], *, problems: Pr
         _, content = newest
         files = content.files | {server_files.ENCRYPTION_CONFIG: encode_configuration(content.keys)}
     if newest is None or not set(names) <= files.keys():
-        lost = ", ".join(name for name in names if name not in files)
-        raise ProblemError(
-            Problem(
-                reason="KeyLost",
-                message=(
-                    f"these files in {paths.root} are missing or damaged, and so are their second copies: "
-                    f"{lost}. No intact snapshot contains them, and new ones would not work with the "
-                    "cluster's nodes and data"
-                ),
-                remedy=(
-                    "Copy the files from another server of this cluster or from a backup. If you saved a "
-                    f"snapshot elsewhere, copy it to {paths.snapshots}/snapshot-0-19700101T000000Z and its "
-                    f"key to {paths.snapshot_key}. The server then takes only the lost files from it."
-                ),
-            )
-        )
+        raise ProblemError(_key_lost(paths, [name for name in names if name not in files]))
     snapshot, _ = newest
     for name in names:
         server_files.write_file(paths.root, name, files[name])
         problems.repaired(
             "FileRepaired", f"{paths.root / name} and its second copy were recovered from {snapshot.path}"
         )
+
+
+def _key_lost(paths: ServerPaths, names: list[str]) -> Problem:
+    """Return the problem for files that no readable snapshot contains, with a command if one can help."""
+    remedy = (
+        "Copy the files from another server of this cluster or from a backup. If you saved a "
+        f"snapshot elsewhere, copy it to {paths.snapshots}/snapshot-0-19700101T000000Z and its "
+        f"key to {paths.snapshot_key}. The server then takes only the lost files from it."
+    )
+    command = ""
+    if saved_snapshots(paths.snapshots) and not has_snapshot_key(paths):
+        remedy += (
+            " The snapshots on this server cannot be read, because their key is lost too. If you saved the "
+            "output of `edgekube snapshot key`, run this command, paste the key, and press Enter and Ctrl+D:"
+        )
+        command = shlex.join(
+            ("sudo", "install", "-m", "600", "/dev/stdin", str(paths.snapshot_key.absolute()))
+        )
+    elif names == [server_files.ENCRYPTION_CONFIG] and not paths.member.exists():
+        remedy += f" Otherwise, only an empty cluster can start. {EMPTY_RESTORE_REMEDY}"
+        command = _restore_command(paths, "--empty")
+    return Problem(
+        reason="KeyLost",
+        message=(
+            f"these files in {paths.root} are missing or damaged, and so are their second copies: "
+            f"{', '.join(names)}. No intact snapshot contains them, and new ones would not work with the "
+            "cluster's nodes and data"
+        ),
+        remedy=remedy,
+        command=command,
+    )
+
+
+def _restore_command(paths: ServerPaths, source: str, *, force: bool = False) -> str:
+    flags = ("--data-dir", str(paths.root.absolute()), "--restart", *(["--force"] if force else []))
+    return shlex.join(("sudo", "edgekube", "snapshot", "restore", source, *flags))
 
 
 def restore_problem(
@@ -117,18 +142,15 @@ def restore_problem(
         message: What is wrong.
         force: Whether the command needs `--force`.
     """
-    flags = ("--data-dir", str(paths.root.absolute()), "--restart", *(["--force"] if force else []))
     if (newest := newest_intact(paths)) is None:
         return Problem(
             reason=reason,
             message=message,
             remedy=(
                 f"There is no intact snapshot in {paths.snapshots}. If you saved a snapshot elsewhere, run "
-                "the following command with that file in place of --empty. With --empty, all objects are "
-                "lost, all pods stop and every node must join again. The damaged database and the data in "
-                "volumes are kept. To start again with an empty cluster, run:"
+                f"the following command with that file in place of --empty. {EMPTY_RESTORE_REMEDY}"
             ),
-            command=shlex.join(("sudo", "edgekube", "snapshot", "restore", "--empty", *flags)),
+            command=_restore_command(paths, "--empty", force=force),
         )
     snapshot, _ = newest
     return Problem(
@@ -139,9 +161,7 @@ def restore_problem(
             "loses all later changes to objects, and nodes that joined later must join again. The data in "
             "volumes is kept. To restore it, run:"
         ),
-        command=shlex.join(
-            ("sudo", "edgekube", "snapshot", "restore", str(snapshot.path.absolute()), *flags)
-        ),
+        command=_restore_command(paths, str(snapshot.path.absolute()), force=force),
     )
 
 

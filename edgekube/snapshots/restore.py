@@ -8,7 +8,7 @@ The journal is named `restore.planned` while the old state is untouched, and `re
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -32,7 +32,7 @@ from edgekube.lib.filesystem.files import (
 from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.security import server_files
 from edgekube.security.revocations import removed_boards, spent_tokens
-from edgekube.security.secrets_encryption import encode_configuration, load_keys
+from edgekube.security.secrets_encryption import Keys, encode_configuration, load_keys, new_key
 from edgekube.security.server_files import read_identity_files, write_identity_files
 from edgekube.snapshots.archive import MAGIC, open_snapshot, read_key
 from edgekube.store.base import StoreError
@@ -214,14 +214,25 @@ def decrypt_snapshot(
 
 @contextmanager
 def empty_snapshot(paths: ServerPaths) -> Iterator[OpenedSnapshot]:
-    """Yield a snapshot that contains no objects. Restoring it keeps the cluster's CAs and keys."""
+    """Yield a snapshot that contains no objects. Restoring it keeps the cluster's CAs and keys.
+
+    If the encryption key for Secrets is lost, the snapshot has a new one.
+    """
     private_folder(paths.root)
     state = paths.root / "snapshot.opened"
     backup.write_new(state, (), 0)
     try:
-        yield OpenedSnapshot(state)
+        yield OpenedSnapshot(state, {} if _encryption_keys(paths) else new_key())
     finally:
         state.unlink(missing_ok=True)
+
+
+def _encryption_keys(paths: ServerPaths) -> Keys:
+    """Return the server's encryption keys for Secrets. The result is empty if they are lost."""
+    try:
+        return load_keys(paths.encryption_config)
+    except (FileNotFoundError, StoreError):
+        return {}
 
 
 def _starts_with(file: Path, magic: bytes) -> bool:
@@ -256,12 +267,10 @@ def restore_snapshot(
     """
     check_unused(paths.store)
     files = {name: data for name, data in snapshot.files.items() if name in server_files.IDENTITY_FILES}
-    known = {}
-    with suppress(FileNotFoundError, StoreError):
-        known = load_keys(paths.encryption_config)
+    known = _encryption_keys(paths)
     if snapshot.keys:
         files[server_files.ENCRYPTION_CONFIG] = encode_configuration({**known, **snapshot.keys})
-    if snapshot.key and not _has_snapshot_key(paths):
+    if snapshot.key and not has_snapshot_key(paths):
         files[server_files.SNAPSHOT_KEY] = f"{snapshot.key.hex()}\n".encode()
     if member:
         files[paths.member.name] = member
@@ -270,7 +279,8 @@ def restore_snapshot(
     complete_restore(paths)
 
 
-def _has_snapshot_key(paths: ServerPaths) -> bool:
+def has_snapshot_key(paths: ServerPaths) -> bool:
+    """Return whether the server's snapshot key or its second copy is intact."""
     try:
         server_files.read_file(paths.root, server_files.SNAPSHOT_KEY)
     except (FileNotFoundError, DamagedFile):

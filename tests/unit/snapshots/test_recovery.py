@@ -4,6 +4,7 @@ import asyncio
 import shlex
 import shutil
 import ssl
+import subprocess
 
 import pytest
 from cryptography import x509
@@ -101,6 +102,47 @@ async def test_key_that_lost_both_copies_is_taken_from_a_snapshot_and_never_gene
     with pytest.raises(ProblemError, match=name) as refusal:
         await secret_after_start(paths)
     assert refusal.value.problem.reason == "KeyLost"
+
+
+def lose_both_copies(*files):
+    for file in files:
+        empty(file)
+        empty(copy_of(file))
+
+
+def problem_at_start(paths):
+    with pytest.raises(ProblemError) as refusal:
+        recover_files(paths, Problems())
+    assert refusal.value.problem.reason == "KeyLost"
+    return refusal.value.problem
+
+
+async def test_remedy_for_a_lost_key_enters_the_snapshot_key_if_that_is_lost_too(paths):
+    saved_key = paths.snapshot_key.read_bytes()
+    lose_both_copies(paths.api_authority, paths.snapshot_key)
+    subprocess.run(shlex.split(problem_at_start(paths).command)[1:], input=saved_key, check=True)
+    assert await secret_after_start(paths) == b"current"
+
+
+async def test_remedy_for_a_lost_encryption_key_starts_an_empty_cluster_with_the_same_cas(paths):
+    authority = paths.api_authority.read_bytes()
+    shutil.rmtree(paths.snapshots)
+    lose_both_copies(paths.encryption_config)
+    assert run(shlex.split(problem_at_start(paths).command)[2:]) == 0
+    assert await secret_after_start(paths) is None
+    assert paths.api_authority.read_bytes() == authority
+
+
+@pytest.mark.parametrize("has_other_servers", [False, True])
+def test_lost_key_has_no_command_if_an_empty_cluster_is_no_remedy(paths, has_other_servers):
+    shutil.rmtree(paths.snapshots)
+    lose_both_copies(paths.encryption_config)
+    assert problem_at_start(paths).command
+    if has_other_servers:
+        paths.member.write_text("{}")
+    else:
+        lose_both_copies(paths.api_authority)
+    assert not problem_at_start(paths).command
 
 
 def test_admin_token_that_lost_both_copies_is_replaced_instead_of_being_empty(paths):
