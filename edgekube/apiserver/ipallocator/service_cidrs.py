@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import msgspec
 
-from edgekube.api.errors import AlreadyExists, Expired, NotFound, StatusError
+from edgekube.api.errors import AlreadyExists, Expired, NotFound, StatusError, Timeout
 from edgekube.api.kinds.networking_v1 import IP_ADDRESSES, SERVICE_CIDRS
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.base.user import User
@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 
 SERVER_USER = User("system:apiserver", ("system:masters",))
 FINALIZER = "networking.k8s.io/service-cidr-finalizer"
+RETRY_SECONDS = 1.0
 RELEASE_CHECK_SECONDS = 1.0
 """The interval between checks of a deleted ServiceCIDR that is still in use."""
 READY = ("True", "", "Kubernetes Service CIDR is ready")
@@ -104,8 +105,14 @@ class ServiceCidrController:
         """Watch and reconcile the ServiceCIDRs until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
-                with suppress(Expired):
+                try:
                     await self._watch(group)
+                except Expired:
+                    continue
+                except (StoreUnavailable, Timeout) as error:
+                    # The next watch starts with all objects, so it repeats the failed write.
+                    log.warning("cannot reconcile ServiceCIDRs: %s; retrying in %g s", error, RETRY_SECONDS)
+                    await asyncio.sleep(RETRY_SECONDS)
 
     async def _watch(self, group: asyncio.TaskGroup) -> None:
         cache = await self._caches.fresh(SERVICE_CIDRS)
@@ -124,9 +131,10 @@ class ServiceCidrController:
                             await self._create_default()
                         continue
                     await self._reconcile(msgspec.json.decode(event.entry.raw), group)
-                except (StatusError, StoreUnavailable) as error:
-                    # Another writer was faster, or the store is unavailable. The next event or restart
-                    # reconciles the object.
+                except StoreUnavailable:
+                    raise
+                except StatusError as error:
+                    # Another writer was faster. The next event or restart reconciles the object.
                     log.warning("cannot reconcile ServiceCIDR %s: %s", event.entry.name, error)
                 except Exception:
                     # An unexpected error for one ServiceCIDR must not stop the others or the server.

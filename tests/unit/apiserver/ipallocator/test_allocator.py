@@ -19,6 +19,7 @@ from edgekube.apiserver.ipallocator.allocator import (
     static_port_band,
 )
 from edgekube.apiserver.ipallocator.service_cidrs import in_use
+from edgekube.store.base import StoreUnavailable
 from edgekube.store.memory import MemoryStore
 from tests.support import waiting
 from tests.support.apiserver.api import JOE
@@ -325,6 +326,23 @@ async def test_deleted_default_service_cidr_is_recreated(api):
     await until(is_recreated)
     await api.post(SERVICES, service("a", clusterIP="10.43.1.7"))
     await api.post(SERVICES, service("b", clusterIP="10.43.0.7"))
+
+
+async def test_service_cidr_becomes_ready_after_the_store_was_unavailable(make_server, start, monkeypatch):
+    store = MemoryStore()
+    put = store.put
+    failures = [StoreUnavailable("the disk is full")]
+
+    async def fail_first_update(key, value, *, expected, **options):
+        if expected and key.endswith("/servicecidrs/more") and failures:
+            raise failures.pop()
+        return await put(key, value, expected=expected, **options)
+
+    monkeypatch.setattr(store, "put", fail_first_update)
+    async with start(make_server(store)) as api:
+        await api.post(CIDRS, {"metadata": {"name": "more"}, "spec": {"cidrs": ["10.44.0.0/28"]}})
+        await ready(api, "more")
+    assert not failures
 
 
 NETWORKS = [ipaddress.ip_network(text) for text in ("10.0.0.0/30", "10.0.0.0/29", "10.0.0.8/30")]
