@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from edgekube.api.resource import Durability
-from edgekube.lib.aio import SharedCall, Signal, cancel_and_wait, race
+from edgekube.lib.aio import SharedCall, Signal, cancel_and_wait, keep_running, race
 from edgekube.store.base import (
     Compacted,
     KeyExists,
@@ -297,7 +297,8 @@ class EtcdStore:
         revision = await self._fetch_revision()
         if self._watch_task is None:
             self._history.restart(revision)
-            self._watch_task = asyncio.create_task(self._keep_watching(), name="etcd-watch")
+            watch = keep_running(self._keep_watching, "etcd-watch")
+            self._watch_task = asyncio.create_task(watch, name="etcd-watch")
         await self._wait_for_revision(revision)
         return revision
 

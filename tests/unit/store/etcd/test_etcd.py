@@ -188,3 +188,21 @@ async def test_changed_etcd_value_is_marked_as_damaged_until_it_is_overwritten(s
         await store.snapshot(tmp_path / "backup")
     await store.put("/a", b"new", expected=record.revision)
     await store.snapshot(tmp_path / "backup")
+
+
+async def test_etcd_watch_is_restarted_after_an_unexpected_error(stores, monkeypatch, caplog):
+    store, _ = stores
+    store.client.timeout = 10
+    convert = store._event
+    failures = [ValueError("unexpected")]
+
+    def fail_once(event):
+        if failures:
+            raise failures.pop()
+        return convert(event)
+
+    monkeypatch.setattr("edgekube.lib.aio.RESTART_DELAY_SECONDS", 0)
+    monkeypatch.setattr(store, "_event", fail_once)
+    record = await store.put("/a", b"value", expected=0)
+    assert await store.get("/a") == record
+    assert "etcd-watch failed" in caplog.text
