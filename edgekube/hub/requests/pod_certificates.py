@@ -53,6 +53,7 @@ class PodCertificateHandler:
             StatusError: The request is not allowed, or the signer has denied it or has not answered yet.
         """
         order = decode_msgpack(body, PodCertificateOrder)
+        await self._pods.synced.wait()
         pod = self._pods.get(Key(order.namespace, order.pod))
         if pod is None or pod.spec.node_name != node or (source := _source(pod, order)) is None:
             raise Forbidden(f'node "{node}" can only request the certificates that its pods mount')

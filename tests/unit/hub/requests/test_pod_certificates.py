@@ -1,15 +1,20 @@
 """Tests that a node receives only the trust bundles and certificates that its pods mount."""
 
+import asyncio
 import ssl
+import time
 from functools import partial
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.errors import Forbidden
+from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.api.kinds.certificates_v1 import CLUSTER_TRUST_BUNDLES, POD_CERTIFICATE_REQUESTS
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.resource import Key, key_of
+from edgekube.control.informer import Informers
+from edgekube.hub.requests.pod_certificates import PodCertificateHandler
 from edgekube.lib import pod_pki
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.pod_folder import PodFolder
@@ -20,6 +25,7 @@ from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.transport.base import Disconnected
 from edgekube.transport.wire import PodCertificateOrder
 from tests.support.pod_signer import SIGNER, authority, issued, verdict
+from tests.support.tasks import running
 from tests.support.waiting import until
 
 CERTIFICATE = {
@@ -138,3 +144,15 @@ async def test_node_can_request_only_certificates_that_its_own_pods_mount(cluste
     }
     with pytest.raises(Forbidden, match="reference signers"):
         await cluster.clients("n1").create(PODS, {"metadata": meta, "spec": spec})
+
+
+async def test_pod_certificate_request_waits_until_the_pods_are_loaded(cluster):
+    pod = await cluster.pod("p", spec=spec_with_projected_volume(CERTIFICATE))
+    informers = Informers(cluster.client)
+    handler = PodCertificateHandler(cluster.client, informers, clock=time.time)
+    order = PodCertificateOrder("default", "p", pod.metadata.uid, "v", 0, pod_pki.new_request("ED25519")[1])
+    reply = asyncio.create_task(handler.handle("n1", msgspec.msgpack.encode(order)))
+    await asyncio.sleep(0)
+    async with running(informers.run()):
+        with pytest.raises(ServiceUnavailable, match="is waiting for the signer"):
+            await reply
