@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.api.kinds.certificates_v1 import CLUSTER_TRUST_BUNDLES, POD_CERTIFICATE_REQUESTS
-from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.resource import Key, key_of
 from edgekube.control.informer import Informers
 from edgekube.hub.requests.pod_certificates import PodCertificateHandler
@@ -148,6 +148,7 @@ async def test_node_can_request_only_certificates_that_its_own_pods_mount(cluste
 
 async def test_pod_certificate_request_waits_until_the_pods_are_loaded(cluster):
     pod = await cluster.pod("p", spec=spec_with_projected_volume(CERTIFICATE))
+    await cluster.client.create(NODES, {"metadata": {"name": "n1"}})
     informers = Informers(cluster.client)
     handler = PodCertificateHandler(cluster.client, informers, clock=time.time)
     order = PodCertificateOrder("default", "p", pod.metadata.uid, "v", 0, pod_pki.new_request("ED25519")[1])
