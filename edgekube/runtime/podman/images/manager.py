@@ -136,14 +136,20 @@ class PodmanImages:
     ) -> AbstractAsyncContextManager[None]:
         return self._keeper.adding(error_type) if self._keeper else nullcontext()
 
+    async def _make_room(self) -> None:
+        if self._keeper is not None:
+            await self._keeper.make_room()
+
     async def list(self) -> Sequence[ImageInfo]:
         """Return all images on the node."""
+        await self._make_room()
         with self._keeper.watching() if self._keeper else nullcontext():
             items = await self._podman.call(lambda client: [found.attrs for found in client.images.list()])
         return [image_info(item) for item in items]
 
     async def remove(self, image: str) -> None:
         """Remove an image. Podman refuses if a container uses it."""
+        await self._make_room()
         try:
             image_id = (await self.inspect(image)).id
         except ImageNotFound:

@@ -88,6 +88,7 @@ class RecordedContainers:
             async with self._writing:
                 with suppress(OSError):
                     await asyncio.to_thread((self._folder / key).unlink)
+        await self._keeper.make_room()
         await self._podman.remove(container)
 
     async def list(self) -> Sequence[ContainerInfo]:

@@ -34,6 +34,7 @@ from edgekube.runtime.podman.storage.index import (
     write_index,
 )
 from edgekube.runtime.podman.storage.paths import StoragePaths
+from edgekube.runtime.podman.storage.reserve import DiskReserve
 
 log = logging.getLogger(__name__)
 
@@ -81,9 +82,10 @@ class ImageStore:
     def prepare(self) -> list[str]:
         """Prepare the directories for a new podman service, and return a message for each repair.
 
-        The first call after a boot builds podman's root directory. It needs no free space on the disk.
+        The first call after a boot builds podman's root directory. It works even if the disk is full.
         """
         paths = self._paths
+        DiskReserve(paths.reserve).make_room()
         for folder in (*paths.links.values(), paths.layers / SHORT_LINKS, paths.metadata, paths.removals):
             folder.mkdir(parents=True, exist_ok=True)
         _remove_all(paths.temporary)

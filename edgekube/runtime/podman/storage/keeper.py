@@ -21,6 +21,7 @@ from edgekube.runtime.podman.storage.catalog import SavedLayer
 from edgekube.runtime.podman.storage.image_store import ImageStore, removal_message
 from edgekube.runtime.podman.storage.index import Selection
 from edgekube.runtime.podman.storage.paths import StoragePaths
+from edgekube.runtime.podman.storage.reserve import PORTIONS, DiskReserve
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +54,7 @@ class ImageKeeper:
     ) -> None:
         self._paths = paths
         self._store = ImageStore(paths)
+        self._reserve = DiskReserve(paths.reserve)
         self._problems = problems
         self._remove_container = remove_container
         self._on_discarded = on_discarded
@@ -95,6 +97,10 @@ class ImageKeeper:
         with suppress(OSError):
             await asyncio.to_thread(self._store.end_removal, image)
 
+    async def make_room(self) -> None:
+        """Release reserved space if the disk is full. Call this before a request that helps to free space."""
+        await asyncio.to_thread(self._reserve.make_room)
+
     async def remove_unused_layers(self) -> None:
         """Remove the layers of interrupted pulls, unless a pull is running."""
         if not self._additions:
@@ -128,6 +134,8 @@ class ImageKeeper:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._verify_all_once(), name="verify-images")
                 while True:
+                    if self._reserve.portions < PORTIONS:
+                        await asyncio.to_thread(self._reserve.fill)
                     await asyncio.sleep(POLL_SECONDS)
                     await self._attempt(self.save_changes, "save")
                     await self._attempt(self.verify_suspects, "repair")

@@ -64,6 +64,11 @@ class StoragePaths:
         return self.data / "containers"
 
     @property
+    def reserve(self) -> Path:
+        """The directory that holds disk space for the time when the disk is full."""
+        return self.data / "reserve"
+
+    @property
     def layer_index(self) -> Path:
         """Podman's list of layers."""
         return self.root / "overlay-layers" / "layers.json"
