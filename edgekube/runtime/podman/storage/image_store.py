@@ -160,7 +160,7 @@ class ImageStore:
             old = self.catalog()
             with self._index() as index:
                 finished = index.finished()
-                headers = {key: self._move_to_disk(paths.tar_headers(key)) for key in finished.layers}
+                headers = {key: self._save_tar_headers(key) for key in finished.layers}
                 images = {key: self._saved_image(entry) for key, entry in finished.images.items()}
             layers = {
                 key: self._saved_layer(entry, old.layers.get(key), tar_headers=headers[key])
@@ -181,6 +181,21 @@ class ImageStore:
             return SavedLayer(entry, old.link, old.checksum, tar_headers)
         folder = self._paths.layers / entry["id"]
         return SavedLayer(entry, (folder / "link").read_text(), layer_checksum(folder / "diff"), tar_headers)
+
+    def _save_tar_headers(self, layer: str) -> str:
+        """Move a layer's tar headers to the disk and return their name there, or delete them if it is full.
+
+        An image can make its tar headers arbitrarily large, so they must not stay on the tmpfs. Containers do
+        not need them.
+        """
+        path = self._paths.tar_headers(layer)
+        try:
+            return self._move_to_disk(path)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            path.unlink()
+            return ""
 
     def _move_to_disk(self, path: Path) -> str:
         """Replace a file on the tmpfs with a link to a metadata file, and return the name of that file.

@@ -205,3 +205,20 @@ def test_large_tar_headers_are_saved_and_verified_with_little_memory(board):
         tracemalloc.stop()
     assert headers.is_symlink()
     assert headers.read_bytes() == content
+
+
+def test_tar_headers_that_do_not_fit_on_the_disk_do_not_stay_in_memory(board, monkeypatch):
+    board.boot()
+    store = board.store
+    headers = StoragePaths(board.paths.storage, board.paths.data).tar_headers(min(store.catalog().layers))
+    headers.unlink()
+    headers.write_bytes(b"padding")
+    monkeypatch.setattr(image_store, "_copy", fail_with(errno.EMFILE))
+    with pytest.raises(OSError, match="simulated"):
+        store.save()
+    assert headers.exists()
+    monkeypatch.setattr(image_store, "_copy", fail_with(errno.ENOSPC))
+    store.save()
+    assert not headers.exists()
+    assert board.boot() == []
+    assert board.images().keys() == NAMES
