@@ -91,6 +91,7 @@ class PulledImages:
         self._file = StateFile(path, _Records, is_mirrored=True)
         self._clock = clock
         self._writing = asyncio.Lock()
+        self._is_unsaved = False
         self._pulling: set[str] = set()
         self._hashes: dict[RegistryCredentials, str] = {}
         self._records = self._file.load() or _Records(
@@ -152,7 +153,7 @@ class PulledImages:
     async def add(self, image: str, identity: str, login: PullLogin | None) -> None:
         """Record a successful pull and the credentials that it used.
 
-        If the disk is full, the record is lost and the agent contacts the registry again after a restart.
+        If the disk is full, the record stays in memory, and `keep` writes it later.
 
         Args:
             image: The name that was pulled.
@@ -178,13 +179,13 @@ class PulledImages:
             await self._try_write()
 
     async def keep(self, images: Iterable[ImageInfo]) -> None:
-        """Delete the pull records of all images except the given images."""
+        """Delete the pull records of all images except the given images, and repeat a failed write."""
         images = tuple(images)
         present_ids = {image.id for image in images}
         names = {parse_reference(name).exact for image in images for name in (*image.names, *image.digests)}
         removed_ids = self._records.images.keys() - present_ids
         stale = self._records.names - names - self._pulling
-        if removed_ids or stale:
+        if removed_ids or stale or self._is_unsaved:
             self._records.names -= stale
             self._records.preloaded = {
                 name: image_id
@@ -224,9 +225,11 @@ class PulledImages:
         return digest
 
     async def _try_write(self) -> None:
+        self._is_unsaved = False
         try:
             await self._write()
         except OSError as error:
+            self._is_unsaved = True
             log.warning("%s: %s", self._file.path, error.strerror)
 
     async def _write(self) -> None:

@@ -14,7 +14,7 @@ import pytest
 from edgekube.node.images.pull_records import PulledImages
 from edgekube.node.link.desired_state_file import DesiredStateFile, Record
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
-from edgekube.runtime.base import ContainerPhase
+from edgekube.runtime.base import ContainerPhase, ImageInfo
 from edgekube.transport.wire import ObjectDelta
 from tests.support.file_damage import flip_bit
 from tests.support.node.kubelet_harness import KubeletHarness, make_pod
@@ -109,6 +109,20 @@ async def test_full_disk_does_not_corrupt_pulled_images_or_status_checkpoint(dis
     assert "id-a" in PulledImages(disk.folder / "pulled.json", lambda: 1.0)
     checkpoint.save("uid", make_pod().status)
     assert checkpoint.load("uid") == make_pod().status
+
+
+async def test_pull_record_that_did_not_fit_on_disk_is_written_by_the_next_garbage_collection(disk):
+    path = disk.folder / "pulled.json"
+    pulled = PulledImages(path, lambda: 1.0)
+    disk.fill()
+    await pulled.add("a", "id-a", None)
+    disk.free()
+    images = [ImageInfo(id="id-a", names=("a",))]
+    await pulled.keep(images)
+    assert "id-a" in PulledImages(path, lambda: 1.0)
+    path.unlink()
+    await pulled.keep(images)
+    assert not path.exists()
 
 
 @pytest.mark.looptime

@@ -53,6 +53,7 @@ class RecordedContainers:
         self._keeper = keeper
         self._records = _read_records(folder, problems)
         self._seen: set[str] = set()
+        self._unsaved: set[str] = set()
         self._writing = asyncio.Lock()
 
     async def create(self, spec: ContainerSpec) -> str:
@@ -84,6 +85,7 @@ class RecordedContainers:
         named = (key for key, record in self._records.items() if record.name == container)
         key = next(named, container)
         self._seen.discard(key)
+        self._unsaved.discard(key)
         if self._records.pop(key, None) is not None:
             async with self._writing:
                 with suppress(OSError):
@@ -135,7 +137,7 @@ class RecordedContainers:
         await self._podman.remove_unused_volumes()
 
     async def _observe(self, info: ContainerInfo) -> None:
-        """Update the record of a container if it has exited."""
+        """Update the record of a container if it has exited, or if its last write has failed."""
         record = self._records.get(info.id)
         if record is None:
             return
@@ -144,6 +146,8 @@ class RecordedContainers:
             if info.exit_code not in ORDINARY_EXIT_CODES:
                 self._keeper.suspect(info.image_id)
             await self._save(info)
+        elif info.id in self._unsaved:
+            await self._save(record)
 
     def _lost(self, container: str) -> ContainerInfo:
         record = self._records[container]
@@ -155,11 +159,13 @@ class RecordedContainers:
 
     async def _save(self, info: ContainerInfo) -> None:
         record = self._records[info.id] = replace(info, pid=0)
+        self._unsaved.discard(info.id)
         async with self._writing:
             try:
                 await asyncio.to_thread(write_checked, self._folder / info.id, msgspec.json.encode(record))
             except OSError as error:
-                log.warning("cannot record container %s, so a reboot will forget it: %s", info.name, error)
+                self._unsaved.add(info.id)
+                log.warning("cannot record container %s, retrying: %s", info.name, error)
 
 
 def _outcome(info: ContainerInfo) -> tuple[ContainerPhase, int, bool]:

@@ -1,11 +1,15 @@
 """Test reboots and the repair of images while real podman is running."""
 
+import errno
+from unittest.mock import Mock
+
 import pytest
 
 from edgekube.runtime.base import ContainerPhase, ContainerRuntimeError, ImageNotFound
 from edgekube.runtime.podman import open_runtime
+from edgekube.runtime.podman.storage import container_records
 from tests.support.runtime.machine import IMAGE, make_image
-from tests.support.runtime.podman_node import SLEEP, Node, node
+from tests.support.runtime.podman_node import SLEEP, Node, node, wait_for_exit
 
 __all__ = ["node"]
 
@@ -53,3 +57,16 @@ async def test_failing_container_causes_a_damaged_image_and_its_containers_to_be
     assert (killed.phase, killed.exit_code) == (ContainerPhase.EXITED, 137)
     await runtime.images.load(make_image(node.folder))
     assert (await node.run_to_exit("cat", "/image-file"))[1] == "from the image\n"
+
+
+async def test_exit_of_a_container_is_recorded_later_if_the_first_write_fails(node: Node, monkeypatch):
+    container, _ = await node.run(*SLEEP)
+    with monkeypatch.context() as patch:
+        patch.setattr(container_records, "write_checked", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+        await node.runtime.containers.stop(container, grace=0)
+        exited = await wait_for_exit(node.runtime, container)
+    await node.runtime.containers.list()
+    node.machine.reboot()
+    rebooted = open_runtime(node.machine.service.url)
+    assert await rebooted.containers.inspect(container) == exited
+    await rebooted.close()
