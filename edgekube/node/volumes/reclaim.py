@@ -2,12 +2,14 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 from pathlib import Path
 
 from edgekube.api.helpers.persistent_volumes import is_being_reclaimed
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.types import core_v1
 from edgekube.lib.filesystem.beneath import remove_tree
+from edgekube.lib.filesystem.files import sync_folder
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.node_state.reporter import Reporter
 
@@ -72,3 +74,6 @@ class VolumeReclaimer:
 def _remove_folder(path: Path) -> None:
     if path.is_dir() and not path.is_symlink():
         remove_tree(path)
+    # After the report, the PersistentVolume is gone. Nothing would delete data that a power cut brings back.
+    with suppress(FileNotFoundError, NotADirectoryError):
+        sync_folder(path.parent)

@@ -9,6 +9,7 @@ import pytest
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH
 from edgekube.api.types import core_v1
 from edgekube.control.object_cache import ObjectCache
+from edgekube.lab.power import cut_power
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.volumes.base import VolumeError
@@ -160,6 +161,20 @@ async def test_node_deletes_the_directory_of_a_released_persistent_volume_and_re
     neighbor.mkdir()
     cache = ClusterCache(volumes=ObjectCache([volume(local_path(folder), **DELETING)]))
     assert await run_reclaimer(cache) == [("pv1", "v1")]
+    assert not folder.exists()
+    assert neighbor.is_dir()
+
+
+@pytest.mark.root
+async def test_volume_that_was_reported_as_deleted_does_not_return_after_a_power_cut(simulated_disk):
+    folder = simulated_disk.folder / "pv1_default_web"
+    folder.mkdir()
+    neighbor = simulated_disk.folder / "pv2_default_web"
+    neighbor.mkdir()
+    simulated_disk.sync()
+    cache = ClusterCache(volumes=ObjectCache([volume(local_path(folder), **DELETING)]))
+    assert await run_reclaimer(cache) == [("pv1", "v1")]
+    cut_power(simulated_disk, list)
     assert not folder.exists()
     assert neighbor.is_dir()
 
