@@ -110,17 +110,20 @@ class PodCgroups:
         self._written: dict[str, CgroupResources] = {}
         self._burstable: dict[str, int] = {}
 
-    def apply(self, pod: core_v1.Pod, path: str, resources: CgroupResources) -> None:
+    def apply(self, pod: core_v1.Pod, path: str, resources: CgroupResources) -> str:
         """Apply resource settings to a pod's cgroup, and update the cgroup of its QoS class.
 
         Args:
             path: The pod's cgroup, which is created if it does not exist. If it is "", nothing is written.
+
+        Returns:
+            Why the kernel rejected a setting of the pod's cgroup, or "" if it rejected none.
         """
         if not path:
-            return
+            return ""
         qos = qos_class(pod)
         self._set(self._root, self._root_resources)
-        self._set(path, replace(resources, pids=self._pod_pids))
+        error = self._set(path, replace(resources, pids=self._pod_pids))
         if qos == "Burstable":
             self._burstable[pod.metadata.uid] = resources.shares
             self._set(
@@ -128,6 +131,7 @@ class PodCgroups:
             )
         elif qos == "BestEffort":
             self._set(f"{self._root}/besteffort", CgroupResources(MIN_SHARES))
+        return error
 
     def drop(self, uid: str, path: str) -> None:
         """Forget a deleted pod, and subtract its CPU shares from the Burstable cgroup."""
@@ -136,22 +140,31 @@ class PodCgroups:
             rest = max(sum(self._burstable.values()), MIN_SHARES)
             self._set(f"{self._root}/burstable", CgroupResources(min(rest, MAX_SHARES)))
 
-    def _set(self, path: str, resources: CgroupResources) -> None:
+    def _set(self, path: str, resources: CgroupResources) -> str:
         if self._written.get(path) == resources:
-            return
+            return ""
         relative = path.strip("/")
         # After a failure, the next call writes again, even if it returns to the previous settings.
         self._written.pop(path, None)
         try:
             write = _write_v2 if (self._mount / V2).exists() else _write_v1
-            if write(self._mount, relative, resources):
-                self._written[path] = resources
+            errors = write(self._mount, relative, resources)
         except OSError as error:
-            log.warning("cgroup %s: %s", path, error)
+            rejection = f"cannot create the cgroup {path}: {error}"
+        else:
+            if not errors:
+                self._written[path] = resources
+            # A file is missing if the kernel lacks its controller. Another attempt would not help.
+            rejection = "; ".join(
+                f"cannot write {file}: {why}" for file, why in errors.items() if file.exists()
+            )
+        if rejection:
+            log.warning("%s", rejection)
+        return rejection
 
 
-def _write_v1(mount: Path, relative: str, resources: CgroupResources) -> bool:
-    """Write the settings of a cgroup v1, and return whether all writes succeeded."""
+def _write_v1(mount: Path, relative: str, resources: CgroupResources) -> dict[Path, str]:
+    """Write the settings of a cgroup v1, and return the error of each file that could not be written."""
     values = {
         "cpu": {
             "cpu.shares": str(resources.shares),
@@ -161,18 +174,18 @@ def _write_v1(mount: Path, relative: str, resources: CgroupResources) -> bool:
         "memory": {"memory.limit_in_bytes": str(-1 if resources.memory is None else resources.memory)},
         "pids": {"pids.max": str(resources.pids or "max")},
     }
-    results = []
+    errors: dict[Path, str] = {}
     for controller, files in values.items():
         if not (mount / controller).is_dir():
             continue
         folder = mount / controller / relative
         folder.mkdir(parents=True, exist_ok=True)
-        results += [_write(folder / name, value) for name, value in files.items()]
-    return all(results)
+        errors |= _write_all(folder, files)
+    return errors
 
 
-def _write_v2(mount: Path, relative: str, resources: CgroupResources) -> bool:
-    """Write the settings of a cgroup v2, and return whether the weight and all limits were written."""
+def _write_v2(mount: Path, relative: str, resources: CgroupResources) -> dict[Path, str]:
+    """Write the settings of a cgroup v2, and return the errors of the weight and the limits, by file."""
     folder = mount / relative
     folder.mkdir(parents=True, exist_ok=True)
     ancestors = [parent for parent in reversed(folder.parents) if parent.is_relative_to(mount)]
@@ -188,8 +201,7 @@ def _write_v2(mount: Path, relative: str, resources: CgroupResources) -> bool:
         "memory.max": "max" if resources.memory is None else str(resources.memory),
         "pids.max": str(resources.pids or "max"),
     }
-    results = [_write(folder / name, value) for name, value in files.items()]
-    return all(results)
+    return _write_all(folder, files)
 
 
 def weight(shares: int) -> int:
@@ -197,15 +209,19 @@ def weight(shares: int) -> int:
     return 1 + (shares - MIN_SHARES) * 9999 // (MAX_SHARES - MIN_SHARES)
 
 
-def _write(path: Path, value: str) -> bool:
-    """Write a cgroup file, and return whether that succeeded.
+def _write_all(folder: Path, files: dict[str, str]) -> dict[Path, str]:
+    return {folder / name: error for name, value in files.items() if (error := _write(folder / name, value))}
 
-    An error is only logged, because a missing or busy controller must not stop a pod.
+
+def _write(path: Path, value: str) -> str:
+    """Write a cgroup file, and return the error, or "" if there was none.
+
+    The error is not raised, because a missing or busy controller must not stop a pod.
     """
     try:
         with path.open("w") as file:
             file.write(value)
     except OSError as error:
         log.debug("%s: %s", path, error)
-        return False
-    return True
+        return error.strerror or str(error)
+    return ""

@@ -97,12 +97,20 @@ class Resizer:
         except ContainerRuntimeError as error:
             self._record_failure(pod, str(error))
             return False
+        previous = worker_state.applied.get(step.id, NO_RESOURCES)
         worker_state.applied[step.id] = granted_resources(step.container, worker_state.granted)
-        self.update_pod_cgroup(pod)
+        if (problem := self.update_pod_cgroup(pod)) and step.id == WHOLE_POD:
+            worker_state.applied[WHOLE_POD] = previous
+            self._record_failure(pod, problem)
+            return False
         return True
 
-    def update_pod_cgroup(self, pod: core_v1.Pod) -> None:
-        """Size the pod's cgroup to fit its containers both before and after an in-place resize."""
+    def update_pod_cgroup(self, pod: core_v1.Pod) -> str:
+        """Size the pod's cgroup to fit its containers both before and after an in-place resize.
+
+        Returns:
+            Why the kernel rejected a setting, or "" if it rejected none.
+        """
         worker_state = self._worker_state
         current = dict(self._worker_state.granted)
         for info in self._containers.of_pod(pod.metadata.uid):
@@ -114,7 +122,7 @@ class Resizer:
         resources = cgroup_resources(with_granted_resources(pod, worker_state.granted)).max_with(
             cgroup_resources(with_granted_resources(pod, current))
         )
-        self._cgroups.apply(pod, pod_cgroup(self._config, pod), resources)
+        return self._cgroups.apply(pod, pod_cgroup(self._config, pod), resources)
 
     async def _check_memory_limit(
         self, pod: core_v1.Pod, step: ResizeContainer, *, limits: ResourceLimits

@@ -103,6 +103,25 @@ async def test_containers_inherit_the_limits_of_their_pod_and_follow_its_resize(
     assert harness.reporter.last().resources == status.resources
 
 
+async def test_pod_level_resize_fails_until_the_limit_of_the_pod_cgroup_is_written(harness, pod_factory):
+    def sized(resources):
+        return pod_factory({"resources": resources, "containers": [{"name": "main"}]})
+
+    harness.settings["cgroup_root"] = "/edgekube"
+    (harness.folder / "cgroup/memory").mkdir(parents=True)
+    await running(harness, sized(LARGE))
+    limit = harness.folder / "cgroup/memory/edgekube/burstable/poduid-web/memory.limit_in_bytes"
+    limit.unlink()
+    limit.mkdir()
+    harness.put(sized(SMALL))
+    await harness.until(lambda: (found := condition(harness, "PodResizeInProgress")) and found.reason)
+    assert "memory.limit_in_bytes" in condition(harness, "PodResizeInProgress").message
+    assert msgspec.to_builtins(harness.reporter.last().resources) == LARGE
+    limit.rmdir()
+    await harness.until(lambda: "ResizeCompleted" in harness.reporter.reasons(), seconds=60)
+    assert limit.read_text() == str(128 << 20)
+
+
 async def test_a_running_init_container_is_resized(harness, pod_factory):
     harness.start()
     for size in (SMALL, LARGE):
