@@ -73,7 +73,8 @@ class RoutineEventLimit:
 class EventReportWriter:
     """Writes reported events to the API. If a node reports an event repeatedly, the newest report wins.
 
-    Each key in the work queue is the namespace and name of an Event.
+    Each key in the work queue is the name of a node and the key of an Event. The node is part of it, because
+    a node can choose a report that has the same Event name as the report of another node.
     """
 
     def __init__(
@@ -83,11 +84,11 @@ class EventReportWriter:
         self._mark_written = mark_written
         self._rejections = RejectionLog()
         self._scheme = scheme or Scheme()
-        self._pending: dict[Key, _PendingReport] = {}
+        self._pending: dict[tuple[str, Key], _PendingReport] = {}
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self._routine = RoutineEventLimit()
         self._created: OrderedDict[Key, None] = OrderedDict()
-        self.controller: Controller[Key] = Controller("hub-events", self, workers=8)
+        self.controller: Controller[tuple[str, Key]] = Controller("hub-events", self, workers=8)
 
     def enqueue(self, node: str, seq: int, report: EventReport) -> None:
         """Queue a node's event for writing to the API, or drop it if the node sends too many events.
@@ -101,7 +102,7 @@ class EventReportWriter:
         if is_routine and not self._routine.take(node, time.monotonic()):
             self._mark_written(node, (seq,))
             return
-        key = event_key(node, report)
+        key = (node, event_key(node, report))
         pending = self._pending.get(key)
         if pending is None:
             if not self._pending_limit.take(node):
@@ -111,7 +112,7 @@ class EventReportWriter:
         pending.seqs.append(seq)
         self.controller.queue.add(key)
 
-    async def reconcile(self, key: Key) -> float | None:
+    async def reconcile(self, key: tuple[str, Key]) -> float | None:
         """Write one pending Event to the API, and confirm its reports to the node.
 
         The reports are also confirmed if the API server rejects the Event permanently.
@@ -119,10 +120,11 @@ class EventReportWriter:
         pending = self._pending.pop(key, None)
         if pending is None:
             return None
+        _, event = key
         try:
-            await self._write(key, pending)
+            await self._write(event, pending)
         except (NotFound, *PERMANENT_ERRORS) as error:
-            self._created.pop(key, None)
+            self._created.pop(event, None)
             pending.attempts += 1
             if isinstance(error, Forbidden) and pending.attempts < MAX_ATTEMPTS:
                 self._requeue(key, pending)
@@ -135,7 +137,7 @@ class EventReportWriter:
         self._mark_written(pending.node, pending.seqs)
         return None
 
-    def _requeue(self, key: Key, pending: _PendingReport) -> None:
+    def _requeue(self, key: tuple[str, Key], pending: _PendingReport) -> None:
         """Queue an Event for another write attempt, unless a newer version of it has arrived."""
         if self._pending.setdefault(key, pending) is not pending:
             self._pending_limit.free(pending.node)

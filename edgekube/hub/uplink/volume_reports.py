@@ -1,8 +1,6 @@
 """Removes the finalizer of a PersistentVolume after its node has deleted the data."""
 
 import contextlib
-from collections.abc import Sequence
-from dataclasses import dataclass, field
 
 from edgekube.api.errors import NotFound
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, is_usable_on_node
@@ -22,16 +20,10 @@ Further reports are dropped, and the node repeats them later.
 """
 
 
-@dataclass(slots=True)
-class _PendingReport:
-    node: str
-    seqs: list[int] = field(default_factory=list)
-
-
 class VolumeReportWriter:
     """Removes the local-path finalizer of volumes whose data has been deleted.
 
-    The keys of the work queue are (name, UID) pairs of PersistentVolumes.
+    Each key in the work queue is the name of a node, and the name and UID of a PersistentVolume.
     """
 
     def __init__(self, client: Client, informers: Informers, mark_written: MarkWritten) -> None:
@@ -39,9 +31,10 @@ class VolumeReportWriter:
         self._volumes = informers.of(core.PERSISTENT_VOLUMES)
         self._nodes = informers.of(core.NODES)
         self._writer = ObjectWriter(client, self._volumes)
-        self._pending: dict[tuple[str, str], _PendingReport] = {}
+        self._pending: dict[tuple[str, str, str], list[int]] = {}
+        """The sequence numbers of the unconfirmed reports."""
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
-        self.controller: Controller[tuple[str, str]] = Controller("hub-volumes", self)
+        self.controller: Controller[tuple[str, str, str]] = Controller("hub-volumes", self)
         self.controller.wait_for(self._volumes)
         self.controller.wait_for(self._nodes)
 
@@ -53,30 +46,26 @@ class VolumeReportWriter:
             seq: The report's sequence number, which is confirmed to the node after the report is processed.
             body: The name and UID of the PersistentVolume.
         """
-        key = (body.name, body.uid)
-        pending = self._pending.get(key)
-        if pending is None:
-            if not self._pending_limit.take(node):
-                return
-            pending = self._pending[key] = _PendingReport(node)
-        pending.seqs.append(seq)
+        key = (node, body.name, body.uid)
+        if key not in self._pending and not self._pending_limit.take(node):
+            return
+        self._pending.setdefault(key, []).append(seq)
         self.controller.queue.add(key)
 
-    async def reconcile(self, key: tuple[str, str]) -> float | None:
+    async def reconcile(self, key: tuple[str, str, str]) -> float | None:
         """Remove the finalizer of a PersistentVolume whose data a node has reported as deleted.
 
         The node then receives a confirmation of its report.
         """
-        pending = self._pending.get(key)
-        if pending is None:
+        if key not in self._pending:
             return None
-        seqs: Sequence[int] = tuple(pending.seqs)
+        node, volume_name, uid = key
         # A Conflict propagates and causes a retry. A volume that no longer exists counts as success.
         with contextlib.suppress(NotFound):
-            await self._release(pending.node, *key)
-        if self._pending.pop(key, None) is not None:
-            self._pending_limit.free(pending.node)
-        self._mark_written(pending.node, seqs)
+            await self._release(node, volume_name, uid)
+        self._pending_limit.free(node)
+        # A report that arrived during the write is identical, so it is confirmed too.
+        self._mark_written(node, self._pending.pop(key))
         return None
 
     async def _release(self, name: str, volume_name: str, uid: str) -> None:

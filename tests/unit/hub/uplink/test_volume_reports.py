@@ -1,0 +1,45 @@
+"""Test that each report of a deleted volume is confirmed to the node that sent it."""
+
+import asyncio
+
+from edgekube.control.informer import Informers
+from edgekube.hub.uplink.volume_reports import VolumeReportWriter
+from edgekube.transport.wire import VolumeDeleted
+from tests.support.tasks import running
+from tests.support.waiting import until
+
+REPORT = VolumeDeleted("pv1", "v1")
+
+
+def writer_with_confirmations(client):
+    informers = Informers(client)
+    confirmed = []
+    writer = VolumeReportWriter(
+        client, informers, lambda node, seqs: confirmed.extend((node, seq) for seq in seqs)
+    )
+    return writer, informers, confirmed
+
+
+async def test_reports_of_two_nodes_about_one_volume_are_confirmed_separately(api_client):
+    writer, informers, confirmed = writer_with_confirmations(api_client)
+    writer.enqueue("a", 1, REPORT)
+    writer.enqueue("b", 2, REPORT)
+    async with running(informers.run()), running(writer.controller.run()):
+        await until(lambda: len(confirmed) == 2)
+    assert sorted(confirmed) == [("a", 1), ("b", 2)]
+
+
+async def test_report_that_is_repeated_during_the_write_is_confirmed(api_client, monkeypatch):
+    writer, informers, confirmed = writer_with_confirmations(api_client)
+    repeats = [2]
+
+    async def slow_write(*_arguments):
+        await asyncio.sleep(0)
+        if repeats:
+            writer.enqueue("a", repeats.pop(), REPORT)
+
+    monkeypatch.setattr(writer, "_release", slow_write)
+    writer.enqueue("a", 1, REPORT)
+    async with running(informers.run()), running(writer.controller.run()):
+        await until(lambda: confirmed)
+    assert confirmed == [("a", 1), ("a", 2)]
