@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 
-DISK_SIZE_MIB = 256
+DISK_SIZE_MIB = 384
 """The size of the node's disk in MiB."""
 FLAGS = (
     "--eviction-hard",
