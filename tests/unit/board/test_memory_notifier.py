@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,13 @@ def group():
     folder.rmdir()
 
 
+@pytest.fixture
+def file_on_disk():
+    """An open file whose pages the kernel can evict. Debian 13 keeps /tmp in memory, so it is in /var/tmp."""
+    with tempfile.NamedTemporaryFile(dir="/var/tmp") as file:
+        yield file
+
+
 def run(group, program, *args):
     enter = f"open({str(group / 'cgroup.procs')!r}, 'w').write('0');"
     return subprocess.Popen([sys.executable, "-c", enter + program, *map(str, args)])
@@ -59,7 +67,9 @@ async def test_kernel_memory_notification_fires_only_when_cgroup_usage_crosses_t
             program.wait()
 
 
-async def test_kernel_memory_notification_fires_on_memory_pressure_stalls(group, tmp_path, monkeypatch):
+async def test_kernel_memory_notification_fires_on_memory_pressure_stalls(
+    group, file_on_disk, tmp_path, monkeypatch
+):
     monkeypatch.setattr(
         memory_notifier, "PSI_TRIGGERS", (b"some 20000 2000000\0",)
     )  # Use a lower threshold, because a test machine's disk is faster than an SD card.
@@ -67,14 +77,13 @@ async def test_kernel_memory_notification_fires_on_memory_pressure_stalls(group,
         pytest.skip("this kernel does not provide pressure stall information")
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/pressure").symlink_to("/proc/pressure")
-    with (tmp_path / "file").open("wb") as file:
-        file.write(os.urandom(28 * MB))
-        file.flush()
-        os.fsync(file.fileno())
-        # Drop the cached pages, so that they are charged to the cgroup that reads them next.
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    file_on_disk.write(os.urandom(28 * MB))
+    file_on_disk.flush()
+    os.fsync(file_on_disk.fileno())
+    # Drop the cached pages, so that they are charged to the cgroup that reads them next.
+    os.posix_fadvise(file_on_disk.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     (group / "memory.limit_in_bytes").write_text(str(24 * MB))
-    program = run(group, THRASH_SCRIPT, tmp_path / "file")
+    program = run(group, THRASH_SCRIPT, file_on_disk.name)
     try:
         await asyncio.wait_for(memory_notifier.wait_for_memory_growth(SystemFiles(tmp_path), 0), 30)
     finally:
