@@ -118,7 +118,7 @@ class ReplicationMiddleware:
     async def _serve_on_leader(
         self, serve_locally: Serve, request: Request, address: RequestInfo, access: AccessRequest
     ) -> Response:
-        self._services.authorization.require(request.user, access)
+        self._services.authorization.authorize(request, access)
         leader = await self._store.leader()
         if not isinstance(leader, PeerConnection):
             with self._store.durable.fenced(leader.token):

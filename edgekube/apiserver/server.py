@@ -56,7 +56,7 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.registry.strategies.leases import renew_held_leases
 from edgekube.apiserver.registry.versions import VersionRegistry
 from edgekube.apiserver.serving.listener import Listener
-from edgekube.apiserver.serving.server import ExtraRoute, HttpServer
+from edgekube.apiserver.serving.server import HttpServer
 from edgekube.apiserver.upstreams import SummarySource, UpstreamRouter
 from edgekube.client.base import ApiTransport
 from edgekube.lib.aio import keep_running
@@ -126,9 +126,8 @@ class ApiServer:
     The `run` method maintains the watch caches and runs the built-in controllers. The `serve` method handles
     HTTP requests on sockets.
 
-    The `extra_routes` argument maps `METHOD /path` to handlers outside the Kubernetes API. The `middleware`
-    argument creates a wrapper around every request, which a multi-server control plane needs to keep its
-    servers consistent.
+    Add handlers outside the Kubernetes API to the `routes` attribute. The `middleware` argument creates a
+    wrapper around every request, which a multi-server control plane needs to keep its servers consistent.
     """
 
     def __init__(
@@ -139,7 +138,6 @@ class ApiServer:
         *,
         gateway: StreamGateway | None = None,
         summaries: SummarySource = lambda _node: None,
-        extra_routes: Mapping[str, ExtraRoute] | None = None,
         scheme: Scheme | None = None,
         middleware: MiddlewareFactory | None = None,
         monitoring: Monitoring | None = None,
@@ -197,6 +195,7 @@ class ApiServer:
             auditor=config.auditor,
             middleware=middleware(self.services, self.caches) if middleware else None,
         )
+        self.routes = self.handler.routes
         upstreams = UpstreamRouter(
             self.handler,
             self._aggregation,
@@ -208,7 +207,6 @@ class ApiServer:
         self.http = HttpServer(
             self.handler,
             self.services.authentication,
-            extra={} if extra_routes is None else extra_routes,
             stream=upstreams.serve,
             metrics=self.metrics,
         )
@@ -292,7 +290,8 @@ class ApiServer:
         rbac = RbacAuthorizer(self.caches)
         authentication = AuthenticatorChain(authenticators, anonymous=config.anonymous)
         authorization = AuthorizerChain(
-            (BuiltInAuthorizer(config.trusted), NodeAuthorizer(self.caches), rbac, *config.authorizers)
+            (BuiltInAuthorizer(config.trusted), NodeAuthorizer(self.caches), rbac, *config.authorizers),
+            annotates=config.auditor is not None,
         )
         admission = admission_chain(
             storage,

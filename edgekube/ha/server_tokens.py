@@ -71,8 +71,8 @@ class ServerTokens:
         )
         return str(token)
 
-    async def check(self, text: str) -> None:
-        """Raise Forbidden unless `text` is a valid, unexpired token for joining as a server."""
+    async def check(self, text: str) -> str:
+        """Return the ID of a valid, unexpired token for joining as a server. Otherwise, raise Forbidden."""
         refusal = Forbidden(
             "the join token is not valid for a server: it is a node token, or is expired, deleted "
             f"or wrong; {HINT}"
@@ -89,6 +89,7 @@ class ServerTokens:
             raise refusal
         if expiration and parse_datetime(expiration) <= utcnow():
             raise Forbidden(f"the token expired on {expiration}, so this server cannot join with it; {HINT}")
+        return token.id
 
     def _proof(self, token: JoinToken, expiration: str) -> str:
         return hmac.new(

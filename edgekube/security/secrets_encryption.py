@@ -18,15 +18,17 @@ from pathlib import Path
 
 import msgspec
 
-from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.api.kinds.core_v1 import SECRETS
-from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.routes import (
+    json_response,
+)
 from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.files import erase, erase_leftovers
 from edgekube.lib.filesystem.mirrored import copy_of, read_mirrored, write_mirrored
 from edgekube.lib.problems import retry_in
-from edgekube.store.base import Store, StoreDamaged, StoreError, StoreUnavailable
+from edgekube.store.base import Store, StoreDamaged, StoreError
 from edgekube.store.encryption import KEY_BYTES, EncryptedStore, ValueCipher
 from edgekube.store.sqlite.database_file import WAL_SUFFIX, sibling
 
@@ -212,42 +214,11 @@ class SecretsEncryption:
         log.info("%d Secrets are encrypted with the key %s", count, next(iter(current)))
         return count
 
-    async def handle_status(
-        self, _body: bytes, _headers: Mapping[str, str], user: User | None
-    ) -> tuple[int, str, bytes]:
-        """Handle a request for the names of the keys that encrypt Secrets.
+    async def handle_status(self, _request: Request) -> Response:
+        """Handle a request for the names of the keys that encrypt Secrets."""
+        return json_response({"keys": list(self._keys), "encrypted": 0})
 
-        Only administrators are allowed.
-
-        Args:
-            user: The authenticated user, or None for an anonymous request.
-        """
-        return forbid_unless_admin(user) or _json({"keys": list(self._keys), "encrypted": 0})
-
-    async def handle_rotation(
-        self, _body: bytes, _headers: Mapping[str, str], user: User | None
-    ) -> tuple[int, str, bytes]:
-        """Handle a request to rotate the key that encrypts Secrets. Only administrators are allowed.
-
-        Args:
-            user: The authenticated user, or None for an anonymous request.
-        """
-        if refused := forbid_unless_admin(user):
-            return refused
-        try:
-            count = await self.rotate()
-        except StoreUnavailable as error:
-            raise ServiceUnavailable(str(error)) from error
-        return _json({"keys": list(self._keys), "encrypted": count})
-
-
-def forbid_unless_admin(user: User | None) -> tuple[int, str, bytes] | None:
-    """Return a 403 response unless the user is in `system:masters`, in which case return None."""
-    if user is not None and MASTERS in user.groups:
-        return None
-    error = Forbidden("only system:masters may make this request, because it affects every Secret")
-    return error.code, "application/json", msgspec.json.encode(error.tree())
-
-
-def _json(tree: object) -> tuple[int, str, bytes]:
-    return 200, "application/json", msgspec.json.encode(tree)
+    async def handle_rotation(self, _request: Request) -> Response:
+        """Handle a request to rotate the key that encrypts Secrets."""
+        count = await self.rotate()
+        return json_response({"keys": list(self._keys), "encrypted": count})

@@ -9,17 +9,16 @@ restored. To restore a snapshot on another machine, that machine needs the snaps
 
 import asyncio
 import tempfile
-from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 
 from edgekube.api.errors import ServiceUnavailable
-from edgekube.apiserver.base.user import User
+from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.cache.store_keys import ROOT
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.mirrored import read_mirrored
-from edgekube.security.secrets_encryption import SecretsEncryption, forbid_unless_admin
+from edgekube.security.secrets_encryption import SecretsEncryption
 from edgekube.security.server_files import read_identity_files
 from edgekube.snapshots.digest import DataDigest
 from edgekube.store.base import StoreError
@@ -80,18 +79,10 @@ class Snapshots:
         self._root = key.parent
         self._lock = asyncio.Lock()
 
-    async def get(
-        self, _body: bytes, _headers: Mapping[str, str], user: User | None
-    ) -> tuple[int, str, bytes]:
-        """Handle a request to download a new snapshot. Only administrators are allowed.
-
-        Args:
-            user: The authenticated user, or None for an anonymous request.
-        """
-        if refused := forbid_unless_admin(user):
-            return refused
+    async def get(self, _request: Request) -> Response:
+        """Handle a request to download a new snapshot."""
         try:
-            return 200, "application/octet-stream", await self.take()
+            return Response(body=await self.take(), content_type="application/octet-stream")
         except StoreError as error:
             raise ServiceUnavailable(str(error)) from error
 
@@ -124,21 +115,9 @@ class Snapshots:
                 return digest.result()
             after = page.records[-1].key
 
-    async def get_key(
-        self, _body: bytes, _headers: Mapping[str, str], user: User | None
-    ) -> tuple[int, str, bytes]:
-        """Handle an administrator's HTTP request for the key that encrypts snapshots.
-
-        The key is returned in hexadecimal. Other users are rejected.
-
-        Args:
-            user: The authenticated user, or None for an anonymous request.
-        """
-        return forbid_unless_admin(user) or (
-            200,
-            "text/plain",
-            f"{read_key(self._key_file).hex()}\n".encode(),
-        )
+    async def get_key(self, _request: Request) -> Response:
+        """Handle a request for the key that encrypts snapshots, which is returned in hexadecimal."""
+        return Response(body=f"{read_key(self._key_file).hex()}\n".encode(), content_type="text/plain")
 
     def _encrypt(self, path: Path, keys: dict[str, bytes]) -> bytes:
         """Check that a copy of the store can be read and decrypted with `keys`, and return the snapshot."""

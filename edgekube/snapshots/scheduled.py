@@ -11,7 +11,7 @@ import logging
 import math
 import shlex
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
@@ -19,16 +19,18 @@ from typing import Annotated
 import msgspec
 
 from edgekube.api import cron
-from edgekube.api.errors import BadRequest, ServiceUnavailable
-from edgekube.apiserver.base.user import User
+from edgekube.api.errors import ServiceUnavailable
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.routes import (
+    json_body,
+    json_response,
+)
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.files import sync_folder, write_atomic
-from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.problems import Problem, Problems
-from edgekube.security.secrets_encryption import forbid_unless_admin
 from edgekube.snapshots.archive import Snapshots, read_key
 from edgekube.snapshots.folder import read_verified, saved_snapshots
 from edgekube.store.base import StoreError
@@ -231,32 +233,16 @@ class ScheduledSnapshots:
             await asyncio.to_thread(path.unlink)
         self._report_damage({path: digest for path, digest in digests.items() if path not in surplus})
 
-    async def handle_save(
-        self, _body: bytes, _headers: Mapping[str, str], user: User | None
-    ) -> tuple[int, str, bytes]:
-        """Handle an administrator's request to bring the server's snapshots up to date now.
-
-        Args:
-            user: The authenticated user, or None for an anonymous request.
-        """
-        if refused := forbid_unless_admin(user):
-            return refused
+    async def handle_save(self, _request: Request) -> Response:
+        """Handle an administrator's request to bring the server's snapshots up to date now."""
         try:
             newest = await self.save_if_changed()
         except (StoreError, OSError) as error:
             raise ServiceUnavailable(str(error)) from error
-        return 200, "application/json", msgspec.json.encode({"location": str(newest)})
+        return json_response({"location": str(newest)})
 
-    async def handle_list(
-        self, _body: bytes, _headers: Mapping[str, str], user: User | None
-    ) -> tuple[int, str, bytes]:
-        """Handle an administrator's request to list the scheduled snapshots, oldest first.
-
-        Args:
-            user: The authenticated user, or None for an anonymous request.
-        """
-        if refused := forbid_unless_admin(user):
-            return refused
+    async def handle_list(self, _request: Request) -> Response:
+        """Handle an administrator's request to list the scheduled snapshots, oldest first."""
         entries = [
             {
                 "name": each.path.name,
@@ -266,27 +252,18 @@ class ScheduledSnapshots:
             }
             for each in saved_snapshots(self._paths.snapshots)
         ]
-        return 200, "application/json", msgspec.json.encode({"snapshots": entries})
+        return json_response({"snapshots": entries})
 
-    async def handle_prune(
-        self, body: bytes, _headers: Mapping[str, str], user: User | None
-    ) -> tuple[int, str, bytes]:
+    async def handle_prune(self, request: Request) -> Response:
         """Handle an administrator's request to delete the damaged and the oldest scheduled snapshots.
 
-        Args:
-            body: A JSON object whose optional `retention` field is the number of snapshots to keep. Without
-                that field, the configured retention applies.
-            user: The authenticated user, or None for an anonymous request.
+        The body is a JSON object whose optional `retention` field is the number of snapshots to keep. Without
+        that field, the configured retention applies.
 
         Raises:
             BadRequest: The request body is malformed.
         """
-        if refused := forbid_unless_admin(user):
-            return refused
-        try:
-            retention = decode_json(body, _PruneRequest).retention
-        except MalformedData as error:
-            raise BadRequest(str(error)) from error
+        retention = json_body(request, _PruneRequest).retention
         async with self._lock:
             try:
                 digests = await self._verify()
@@ -295,7 +272,7 @@ class ScheduledSnapshots:
             old = plan_pruning(digests, self._retention if retention is None else retention)
             surplus = [path for path, digest in digests.items() if digest is None or path in old]
             await self._delete(digests, surplus)
-        return 200, "application/json", msgspec.json.encode({"deleted": [path.name for path in surplus]})
+        return json_response({"deleted": [path.name for path in surplus]})
 
 
 async def _settle_after(condition: Callable[[], bool]) -> None:

@@ -10,6 +10,7 @@ from typing import Protocol
 import msgspec
 
 from edgekube.api.errors import Forbidden
+from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.user import AUTHENTICATED, MASTERS, User
 
 
@@ -120,10 +121,22 @@ class BuiltInAuthorizer:
 AUDIT_ANNOTATION_PREFIX = "authorization.k8s.io"
 
 
-class AuthorizerChain:
-    """A list of authorizers in which the first one that allows or denies a request decides."""
+def decision_annotations(*, is_allowed: bool, reason: str) -> Mapping[str, str]:
+    """Return the `authorization.k8s.io/*` annotations for the audit event of a request."""
+    return {
+        f"{AUDIT_ANNOTATION_PREFIX}/decision": "allow" if is_allowed else "forbid",
+        f"{AUDIT_ANNOTATION_PREFIX}/reason": reason,
+    }
 
-    def __init__(self, authorizers: Sequence[Authorizer]) -> None:
+
+class AuthorizerChain:
+    """A list of authorizers in which the first one that allows or denies a request decides.
+
+    If `annotates` is set, `authorize` records its decisions for the audit log.
+    """
+
+    def __init__(self, authorizers: Sequence[Authorizer], *, annotates: bool = False) -> None:
+        self._annotates = annotates
         self._authorizers = tuple(authorizers)
         self.attempts = {"allowed": 0, "denied": 0}
         """The number of calls to `require`, by result."""
@@ -144,13 +157,14 @@ class AuthorizerChain:
                 return get_reason(user, access) if get_reason is not None else ""
         return ""
 
-    def audit_annotations(self, user: User, access: AccessRequest) -> Mapping[str, str]:
-        """Return the `authorization.k8s.io/*` annotations for the audit event of a request."""
-        decision = "allow" if self.allows(user, access) else "forbid"
-        return {
-            f"{AUDIT_ANNOTATION_PREFIX}/decision": decision,
-            f"{AUDIT_ANNOTATION_PREFIX}/reason": self.reason(user, access),
-        }
+    def authorize(self, request: Request, access: AccessRequest) -> None:
+        """Raise Forbidden unless the request's user has the permission, and annotate its audit event."""
+        user = request.user
+        if self._annotates:
+            request.audit_annotations.update(
+                decision_annotations(is_allowed=self.allows(user, access), reason=self.reason(user, access))
+            )
+        self.require(user, access)
 
     def require(self, user: User, access: AccessRequest) -> None:
         """Raise Forbidden unless the user has the permission."""

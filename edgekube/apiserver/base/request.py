@@ -54,6 +54,11 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     method: str
     path: str
     user: User
+    """The user that the request acts as. Under impersonation, this is the impersonated user."""
+    impersonator: User | None = None
+    """The authenticated user if the request impersonates another user, and None otherwise."""
+    peer: str = ""
+    """The IP address at the other end of the connection, or "" for a request from this process."""
     query: Mapping[str, str] = msgspec.field(default_factory=dict)
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     body: bytes = b""

@@ -39,6 +39,10 @@ from edgekube.apiserver.base.request_info import (
     resolve,
     verb_of,
 )
+from edgekube.apiserver.base.routes import (
+    Route,
+    RouteTable,
+)
 from edgekube.apiserver.base.user import UNAUTHENTICATED
 from edgekube.apiserver.cache.field_selectors import convert_selector
 from edgekube.apiserver.cache.lists import without_item_types
@@ -110,6 +114,7 @@ class ApiHandler:
         self.services = services
         self._transformer = transformer
         self._paths = paths
+        self.routes = RouteTable()
         self._metrics = metrics
         self.serve: Serve = (
             self.serve_locally if middleware is None else partial(middleware, self.serve_locally)
@@ -124,21 +129,19 @@ class ApiHandler:
         try:
             address = parse_path(request.path)
             access = access_of(request, address)
-            if "timeout" in request.query and access.verb != "watch":
-                _check_timeout(request.query["timeout"])
+            _check_timeout(request, access)
             if self._auditor is not None:
                 record = self._auditor.begin(request, access)
-                request.audit_annotations.update(
-                    self.services.authorization.audit_annotations(request.user, access)
-                )
-            seat = self._dispatcher.classify(request.user, access)
-            await self._dispatcher.acquire(seat)
+            if self.routes.find(request.method, request.path) is None:
+                seat = self._dispatcher.classify(request.user, access)
+                await self._dispatcher.acquire(seat)
             kind = self._metrics.begin(access.verb)
             try:
                 response = await self.serve(request, address, access)
             finally:
                 self._metrics.end(kind)
-                self._dispatcher.release(seat)
+                if seat is not None:
+                    self._dispatcher.release(seat)
         except StatusError as error:
             response = failure(error)
         except RecursionError:
@@ -199,8 +202,11 @@ class ApiHandler:
         Raises:
             StatusError: The request failed.
         """
-        if address is None:
-            return await self._serve_non_resource(request, access)
+        route = self.routes.find(request.method, request.path)
+        if route is not None or address is None:
+            return await (
+                self._serve_route(request, route) if route else self._serve_non_resource(request, access)
+            )
         context = self.context_of(request, address, access)
         serve = self._handler_for(context, address)
         if request.body:
@@ -250,7 +256,7 @@ class ApiHandler:
         """
         access = access or access_of(request, address)
         verb = access.verb
-        self.services.authorization.require(request.user, access)
+        self.services.authorization.authorize(request, access)
         media = choose(request.headers.get("accept", ""))
         entry = virtual_resources.by_path(address.group, address.version, address.plural)
         if entry is not None and media.transform and "create" in entry.verbs:
@@ -298,18 +304,28 @@ class ApiHandler:
             raise MethodNotAllowed("the server does not allow this method on the requested resource")
         return serve
 
+    async def _serve_route(self, request: Request, route: Route) -> Response:
+        route.authorize(request, self.services.authorization)
+        try:
+            return await route.handler(request)
+        except StoreUnavailable as error:
+            raise ServiceUnavailable(str(error)) from error
+
     async def _serve_non_resource(self, request: Request, access: AccessRequest) -> Response:
-        self.services.authorization.require(request.user, access)
+        self.services.authorization.authorize(request, access)
         handler = self._paths.find(request.path)
         if handler is None:
             raise NotFound("the server could not find the requested resource")
         return await handler(request)
 
 
-def _check_timeout(text: str) -> None:
-    """Raise BadRequest unless the `timeout` parameter is a valid Go duration."""
+def _check_timeout(request: Request, access: AccessRequest) -> None:
+    """Raise BadRequest if the `timeout` parameter is not a valid Go duration. Watches ignore it."""
+    text = request.query.get("timeout")
+    if not text or access.verb == "watch":
+        return
     try:
-        parse_duration(text.lstrip("+-")[:64] if text else "0")
+        parse_duration(text.lstrip("+-")[:64])
     except ValueError as error:
         message = f'invalid timeout specified in the request URL - time: invalid duration "{text}"'
         raise BadRequest(message) from error

@@ -81,14 +81,12 @@ class RequestFilters:
         """
         started = time.perf_counter()
         record = None if self.auditor is None else self.auditor.begin(request, access)
-        if record is not None:
-            request.audit_annotations.update(self.authorization.audit_annotations(request.user, access))
         in_flight = InFlightRequest(
             is_long_running=upgrade or access.verb == "watch" or access.subresource in LONG_RUNNING
         )
         try:
             async with self._with_seat(request, access, in_flight):
-                self.authorization.require(request.user, access)
+                self.authorization.authorize(request, access)
                 async with asyncio.timeout(None if in_flight.is_long_running else REQUEST_TIMEOUT_SECONDS):
                     yield in_flight
         except TimeoutError as error:

@@ -60,7 +60,7 @@ class PodStreamHandler:
             # A WebSocket starts with a GET request. Require `create` as well, so that read-only users cannot
             # open a shell (KEP-4006, since v1.35).
             access = msgspec.structs.replace(access_of(request, request_info), verb="create")
-            self._handler.filters.authorization.require(request.user, access)
+            self._handler.services.authorization.authorize(request, access)
         pod = await self._pod(context, request_info)
         await connect(context, raw.query_string)
         if not pod.spec.node_name:

@@ -22,11 +22,19 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
     headers: Mapping[str, str]
     certificate: Mapping[str, Any] | None
     """The verified client certificate in the format of `ssl.SSLSocket.getpeercert`, if there is one."""
+    peer: str = ""
+    """The IP address of the client."""
 
     def to_request(self, user: User, body: bytes = b"") -> Request:
         """Combine the parsed method, path, query and headers with a user and body into a Request."""
         return Request(
-            method=self.method, path=self.path, user=user, query=self.query, headers=self.headers, body=body
+            method=self.method,
+            path=self.path,
+            user=user,
+            query=self.query,
+            headers=self.headers,
+            body=body,
+            peer=self.peer,
         )
 
 

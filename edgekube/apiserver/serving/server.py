@@ -6,7 +6,7 @@ unauthenticated client can send only one small request per connection, so it can
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -17,6 +17,9 @@ from edgekube.apiserver.authn.authenticator import AuthenticatorChain, credentia
 from edgekube.apiserver.authn.impersonation import impersonated_user, is_impersonating
 from edgekube.apiserver.base.metrics import RequestMetrics
 from edgekube.apiserver.base.request import Events, Request, Response
+from edgekube.apiserver.base.routes import (
+    Audience,
+)
 from edgekube.apiserver.base.user import ANONYMOUS, User
 from edgekube.apiserver.cache.watch_stream import close
 from edgekube.apiserver.endpoints.handler import ApiHandler, failure
@@ -49,13 +52,7 @@ TIMEOUT_MESSAGE = (
 )
 UNKNOWN_USER = User("")
 """The user in the audit event of a request with invalid credentials."""
-PEER_HEADER = ":peer"
-"""The pseudo-header that gives an extra route the client's IP address. A client cannot set it."""
-QUERY_HEADER = ":query"
-"""The pseudo-header that gives an extra route the query string."""
 
-ExtraRoute = Callable[[bytes, Mapping[str, str], User | None], Awaitable[tuple[int, str, bytes]]]
-"""Takes the body, the headers and the user (None if anonymous). Returns status, content type and body."""
 StreamHandler = Callable[[web.BaseRequest, Request], Awaitable[web.StreamResponse | None]]
 """Serves logs, exec and proxied requests. Returns None for any other request."""
 
@@ -66,9 +63,6 @@ class HttpServer:
     This class does not accept connections itself. The caller must create a `Listener` from the `protocols`
     and `limits` attributes. The caller must also run the `reauthorizer` attribute, which ends the requests of
     users who have lost access.
-
-    `extra` maps `METHOD /path` to handlers outside the Kubernetes API. These handlers do their own
-    authorization.
     """
 
     def __init__(
@@ -76,13 +70,11 @@ class HttpServer:
         handler: ApiHandler,
         authentication: AuthenticatorChain,
         *,
-        extra: Mapping[str, ExtraRoute],
         stream: StreamHandler,
         metrics: RequestMetrics,
     ) -> None:
         self._handler = handler
         self._authentication = authentication
-        self._extra = extra
         self._stream = stream
         self._metrics = metrics
         self._bodies = BodyReader()
@@ -131,8 +123,8 @@ class HttpServer:
                 limit = f"limit is {MAX_HEAD_BYTES} without credentials"
                 raise RequestEntityTooLarge(f"Request too large: {limit}")
             request = head.to_request(user, await self._bodies.read(raw, user))
-            if (route := self._extra.get(f"{head.method} {head.path}")) is not None:
-                return await _send_body(raw, await _call_route(route, raw, request=request), user=user)
+            if self._handler.routes.find(head.method, head.path) is not None:
+                return await _send_body(raw, await self._handler.answer(request), user=user)
             with self.reauthorizer.tracking(raw.transport, head):
                 return await self._serve_api(raw, head, request=request)
         except StatusError as error:
@@ -146,10 +138,11 @@ class HttpServer:
         target = raw.raw_path
         path, query = parse_target(target[:MAX_ANONYMOUS_TARGET_BYTES])
         certificate = raw.get_extra_info("peercert")
-        head = RequestHead(raw.method, path, query, join_headers(raw.raw_headers), certificate)
+        peer = (raw.remote or "::").removeprefix("::ffff:")
+        head = RequestHead(raw.method, path, query, join_headers(raw.raw_headers), certificate, peer)
         has_credentials = certificate or head.headers.get("authorization")
-        # A joining node reads the CA certificate from an extra route, even if anonymous access is disabled.
-        is_public = not has_credentials and f"{head.method} {path}" in self._extra
+        route = self._handler.routes.find(head.method, path)
+        is_public = not has_credentials and route is not None and route.allow is Audience.EVERYONE
         user = ANONYMOUS if is_public else await self._authenticate(head)
         if len(target) <= MAX_ANONYMOUS_TARGET_BYTES:
             return head, user
@@ -217,14 +210,6 @@ class HttpServer:
             self._metrics.watchers -= 1
             self._watching -= {transport}
             await close(events)
-
-
-async def _call_route(route: ExtraRoute, raw: web.BaseRequest, *, request: Request) -> Response:
-    user = None if request.user.name == ANONYMOUS.name else request.user
-    peer = (raw.remote or "::").removeprefix("::ffff:")
-    headers = {**request.headers, PEER_HEADER: peer, QUERY_HEADER: raw.query_string}
-    code, content_type, body = await route(request.body, headers, user)
-    return Response(code=code, content_type=content_type, body=body)
 
 
 async def _send_body(raw: web.BaseRequest, response: Response, *, user: User) -> web.StreamResponse:

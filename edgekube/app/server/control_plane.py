@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -12,6 +12,11 @@ from edgekube.api.edge.board_annotations import JOIN_USER
 from edgekube.api.errors import NotFound, Quarantined
 from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
 from edgekube.api.schema import Schemas
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.routes import (
+    Audience,
+    Route,
+)
 from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.bootstrap import advertise, bootstrap
 from edgekube.apiserver.server import ApiServer, MiddlewareFactory, Monitoring
@@ -67,8 +72,6 @@ from edgekube.transport.echo import BrokerEcho
 
 log = logging.getLogger(__name__)
 
-Extra = Callable[[bytes, Mapping[str, str], User | None], Awaitable[tuple[int, str, bytes]]]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaHooks:
@@ -117,16 +120,9 @@ class ControlPlane:
             admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - created below
         )
         self.snapshots = Snapshots(encryption, paths.snapshot_key)
-        self._routes = dict(
-            _routes(self.joining, secret.authorities.server.certificate, self.snapshots, encryption)
-        )
-        """Keyed by `METHOD /path`. `start` adds the routes whose handlers are clients of the API."""
         self._scheduled = ScheduledSnapshots(
             self.snapshots, paths, retention=options.snapshot_retention, problems=problems
         )
-        self._routes[f"POST {SNAPSHOT_PATH}"] = self._scheduled.handle_save
-        self._routes[f"GET {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.handle_list
-        self._routes[f"POST {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.handle_prune
         self.health = health = ServerHealthMonitor(
             encryption.store,
             problems,
@@ -152,10 +148,10 @@ class ControlPlane:
             api_config(options, secret, paths),
             gateway=gateway,
             summaries=replica.summaries if replica else self.local_summary,
-            extra_routes=self._routes,
             middleware=replica.middleware if replica else None,
             monitoring=monitoring,
         )
+        self.api.routes.add(*self._routes(encryption))
         self.manager = component_client(self.api, "system:kube-controller-manager")
         self.informers = Informers(self.manager)
         self._addons = Addons(
@@ -165,6 +161,27 @@ class ControlPlane:
         self.broker = Broker(broker_options(options, paths))
         self.access: BoardAccess = BoardAccess(
             self.broker, self.informers, secret.authorities.broker, self.api.end_connections
+        )
+
+    def _routes(self, encryption: SecretsEncryption) -> Sequence[Route]:
+        """Return the routes that every server has. `start` adds those whose handlers it creates."""
+        scheduled = self._scheduled
+        for_administrators = partial(Route, allow=Audience.ADMINISTRATORS)
+        return (
+            Route("POST", JOIN_PATH, handler=self.joining.route, allow=Audience.EVERYONE),
+            Route("GET", AUTHORITY_PATH, handler=self._show_authority, allow=Audience.EVERYONE),
+            for_administrators("GET", SNAPSHOT_PATH, handler=self.snapshots.get),
+            for_administrators("POST", SNAPSHOT_PATH, handler=scheduled.handle_save),
+            for_administrators("GET", SNAPSHOT_KEY_PATH, handler=self.snapshots.get_key),
+            for_administrators("GET", SCHEDULED_SNAPSHOTS_PATH, handler=scheduled.handle_list),
+            for_administrators("POST", SCHEDULED_SNAPSHOTS_PATH, handler=scheduled.handle_prune),
+            for_administrators("GET", ENCRYPTION_PATH, handler=encryption.handle_status),
+            for_administrators("POST", ENCRYPTION_PATH, handler=encryption.handle_rotation),
+        )
+
+    async def _show_authority(self, _request: Request) -> Response:
+        return Response(
+            body=self.secret.authorities.server.certificate, content_type="application/x-pem-file"
         )
 
     def build_leader(self, informers: Informers, *, transport: Transport, downward: Transport) -> Leader:
@@ -207,9 +224,7 @@ class ControlPlane:
         """Create the objects that every cluster has. The API server must be ready."""
         await _create_default_objects(self.manager, self.options, self.secret)
 
-    async def start(
-        self, group: asyncio.TaskGroup, echo: BrokerEcho, *, routes: Mapping[str, Extra] | None = None
-    ) -> None:
+    async def start(self, group: asyncio.TaskGroup, echo: BrokerEcho) -> None:
         """Start the HTTP server and this server's background work as tasks in `group`.
 
         The API server must already be ready.
@@ -217,9 +232,7 @@ class ControlPlane:
         Args:
             group: The task group.
             echo: The test of this server's MQTT broker.
-            routes: Additional HTTP routes to serve.
         """
-        self._routes.update(routes or {})
         options = self.options
         context = tls_context(self.paths)
         await self.access.load(self.manager)
@@ -237,7 +250,9 @@ class ControlPlane:
 
         group.create_task(self._addons.run(address_for_users), name="addons")
         page = DashboardPage(self.api, options, secret=self.secret, address=address_for_users)
-        self._routes[f"POST {DASHBOARD_LINK_PATH}"] = page.handle_link_request
+        self.api.routes.add(
+            Route("POST", DASHBOARD_LINK_PATH, handler=page.handle_link_request, allow=Audience.AUTHENTICATED)
+        )
         group.create_task(page.run(), name=page.name)
         if not options.is_advertise_fixed:
             group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
@@ -325,21 +340,3 @@ def _joining_user(token: str) -> User:
     `token` is the ID of the node's join token, or "" if the node joins without a token.
     """
     return User(JOIN_USER, (MASTERS,), extra={JOIN_TOKEN: (token,)} if token else {})
-
-
-def _routes(
-    joining: JoinHandler, authority: bytes, snapshots: Snapshots, encryption: SecretsEncryption
-) -> Mapping[str, Extra]:
-    async def show_authority(
-        _body: bytes, _headers: Mapping[str, str], _user: User | None
-    ) -> tuple[int, str, bytes]:
-        return 200, "application/x-pem-file", authority
-
-    return {
-        f"POST {JOIN_PATH}": joining.route,
-        f"GET {AUTHORITY_PATH}": show_authority,
-        f"GET {SNAPSHOT_PATH}": snapshots.get,
-        f"GET {SNAPSHOT_KEY_PATH}": snapshots.get_key,
-        f"GET {ENCRYPTION_PATH}": encryption.handle_status,
-        f"POST {ENCRYPTION_PATH}": encryption.handle_rotation,
-    }

@@ -14,10 +14,8 @@ import ipaddress
 import logging
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-
-import msgspec
 
 from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import printable, short_code
@@ -29,7 +27,6 @@ from edgekube.api.errors import (
     Forbidden,
     NotFound,
     ServiceUnavailable,
-    StatusError,
     TooManyRequests,
     Unauthorized,
 )
@@ -39,8 +36,11 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import certificates_v1 as certificates
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.authn.tokens import BOOTSTRAP_TOKEN
-from edgekube.apiserver.base.user import User
-from edgekube.apiserver.serving.server import PEER_HEADER
+from edgekube.apiserver.base.request import Request as ApiRequest
+from edgekube.apiserver.base.request import Response
+from edgekube.apiserver.base.routes import (
+    json_response,
+)
 from edgekube.client.typed import Client
 from edgekube.config.membership import ClusterFacts
 from edgekube.controllers.certificates import signers
@@ -107,25 +107,10 @@ class JoinHandler:
     _unauthenticated_limit: SourceRateLimit = field(default_factory=_unauthenticated_rate_limit)
     _log_lines: TokenBucket = field(default_factory=lambda: TokenBucket(1 / 60, 10))
 
-    async def route(
-        self, body: bytes, headers: Mapping[str, str], user: User | None
-    ) -> tuple[int, str, bytes]:
-        """Handle a POST to the join route, and return the status code, content type and body.
-
-        Args:
-            body: The JSON-encoded JoinRequest.
-            headers: The request headers. The API server adds the client's IP address under `PEER_HEADER`.
-            user: The client as the API server has authenticated it. Most joining nodes are anonymous.
-        """
-        try:
-            answer = await self.join(body, headers[PEER_HEADER], user_name=user.name if user else "")
-        except StatusError as error:
-            return error.code, "application/json", msgspec.json.encode(error.tree())
-        return (
-            202 if isinstance(answer, JoinPending) else 200,
-            "application/json",
-            msgspec.json.encode(answer),
-        )
+    async def route(self, request: ApiRequest) -> Response:
+        """Handle a POST of a JSON-encoded JoinRequest. Most joining nodes are anonymous."""
+        answer = await self.join(request.body, request.peer, user_name=request.user.name)
+        return json_response(answer, 202 if isinstance(answer, JoinPending) else 200)
 
     async def join(self, body: bytes, address: str, *, user_name: str = "") -> JoinAnswer | JoinPending:
         """Process one join request.

@@ -15,6 +15,11 @@ ADMIN = User("admin", ("system:masters", "system:authenticated"))
 JOE = User("joe", ("system:authenticated",))
 
 
+def route_request(body: bytes = b"", user: User = ADMIN) -> Request:
+    """Return a request for calling the handler of a route directly."""
+    return Request(method="POST", path="/", user=user, body=body)
+
+
 @dataclass
 class Api:
     server: ApiServer

@@ -19,6 +19,11 @@ import pytest
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.apiserver.base.request import Response
+from edgekube.apiserver.base.routes import (
+    Audience,
+    Route,
+)
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.serving.listener import listen_context
 from edgekube.client.https import HttpsTransport
@@ -53,8 +58,8 @@ stringData: {a: b}
 """
 
 
-async def echo(body, headers, user):
-    return 201, "text/plain", b"%s|%s" % (body, (user.name if user else "nobody").encode())
+async def echo(request):
+    return Response(code=201, body=b"%s|%s" % (request.body, request.user.name.encode()))
 
 
 class Cluster:
@@ -104,7 +109,8 @@ async def cluster(make_server, start, store, tmp_path):
     )
     sock = socket.create_server(("127.0.0.1", 0))
     port = sock.getsockname()[1]
-    server = make_server(store, extra_routes={"POST /edgekube/v1/echo": echo})
+    server = make_server(store)
+    server.routes.add(Route("POST", "/edgekube/v1/echo", handler=echo, allow=Audience.EVERYONE))
     async with start(server):
         serving = asyncio.create_task(server.serve([sock], context))
         found = Cluster(f"https://127.0.0.1:{port}", ca, tmp_path)
@@ -229,11 +235,11 @@ async def test_edgekube_specific_http_routes_are_served_with_and_without_credent
     async with session.post("/edgekube/v1/echo", data=b"hi") as response:
         assert (response.status, await response.read()) == (201, b"hi|admin")
     async with session.post("/edgekube/v1/echo", data=b"hi", headers={"Authorization": ""}) as response:
-        assert await response.read() == b"hi|nobody"
+        assert await response.read() == b"hi|system:anonymous"
     # Nodes must be able to join even if anonymous requests are disabled.
     monkeypatch.setattr(cluster.server.services.authentication, "_anonymous", False)
     async with session.post("/edgekube/v1/echo", data=b"hi", headers={"Authorization": ""}) as response:
-        assert await response.read() == b"hi|nobody"
+        assert await response.read() == b"hi|system:anonymous"
     async with session.get("/version", headers={"Authorization": ""}) as response:
         assert response.status == 401
 

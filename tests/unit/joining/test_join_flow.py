@@ -21,6 +21,11 @@ from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.resource import Key
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.policy import DEFAULT_POLICY
+from edgekube.apiserver.base.request import Response
+from edgekube.apiserver.base.routes import (
+    Audience,
+    Route,
+)
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.server import ApiServer
 from edgekube.apiserver.serving.listener import listen_context
@@ -136,7 +141,7 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
         )
 
     async def authority(*_):
-        return 200, "text/plain", authorities.server.certificate
+        return Response(body=authorities.server.certificate)
 
     handler = JoinHandler(
         client_for=client_for,
@@ -146,9 +151,14 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
         renew=board_renewer(authorities),
         admitted=lambda _node: asyncio.sleep(0),
     )
-    routes = {f"POST {membership.JOIN_PATH}": handler.route, f"GET {membership.AUTHORITY_PATH}": authority}
-    api = ApiServer(api_store, schemas, api_config, extra_routes=routes)
-    api.handler._auditor = Auditor(DEFAULT_POLICY, SimpleNamespace(put=audited.append))
+    api = ApiServer(api_store, schemas, api_config)
+    api.routes.add(
+        Route("POST", membership.JOIN_PATH, handler=handler.route, allow=Audience.EVERYONE),
+        Route("GET", membership.AUTHORITY_PATH, handler=authority, allow=Audience.EVERYONE),
+    )
+    api.handler._auditor = Auditor(
+        DEFAULT_POLICY, SimpleNamespace(put=audited.append, put_anonymous=audited.append)
+    )
     tls = listen_context(
         paths.tls / "apiserver.crt", paths.tls / "apiserver.key", authority=paths.tls / "client-ca.crt"
     )

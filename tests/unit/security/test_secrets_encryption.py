@@ -6,7 +6,6 @@ import stat
 
 import pytest
 
-from edgekube.apiserver.base.user import User
 from edgekube.cli.main import run
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
@@ -19,9 +18,9 @@ from edgekube.snapshots.archive import Snapshots
 from edgekube.store.base import StoreError
 from edgekube.store.memory import MemoryStore
 from edgekube.store.sqlite import SqliteStore
+from tests.support.apiserver.api import route_request
 
 SECRET = "/registry/core/secrets/a/s"
-ADMIN = User("admin", ("system:masters",))
 
 
 def open_encryption(paths):
@@ -83,14 +82,10 @@ async def test_encryption_key_rotation_interrupted_by_a_crash_is_completed(paths
     await again.store.close()
 
 
-async def test_only_administrators_can_access_encryption_keys_and_snapshots(paths):
+async def test_status_lists_the_names_of_the_encryption_keys(paths):
     encryption = open_encryption(paths)
-    snapshots = Snapshots(encryption, paths.snapshot_key)
-    for handler in (encryption.handle_status, encryption.handle_rotation, snapshots.get, snapshots.get_key):
-        for user in (None, User("joe", ("system:authenticated",))):
-            assert (await handler(b"", {}, user))[0] == 403
-    code, _, body = await encryption.handle_status(b"", {}, ADMIN)
-    assert (code, json.loads(body)["keys"]) == (200, list(encryption.keys))
+    response = await encryption.handle_status(route_request())
+    assert json.loads(response.body)["keys"] == list(encryption.keys)
     await encryption.store.close()
 
 
@@ -101,10 +96,10 @@ async def test_snapshot_can_be_restored_after_encryption_key_rotation_and_on_ano
     snapshots = Snapshots(encryption, paths.snapshot_key)
     await encryption.store.put(SECRET, b"saved-value", expected=0)
     await encryption.store.put("/registry/core/configmaps/a/c", b"plain-value", expected=0)
-    _, _, data = await snapshots.get(b"", {}, ADMIN)
+    data = (await snapshots.get(route_request())).body
     assert b"-value" not in data
     (tmp_path / "saved").write_bytes(data)
-    (tmp_path / "key").write_bytes((await snapshots.get_key(b"", {}, ADMIN))[2])
+    (tmp_path / "key").write_bytes((await snapshots.get_key(route_request())).body)
     await encryption.rotate()
     await encryption.store.close()
 
@@ -166,7 +161,9 @@ async def test_snapshot_restore_replaces_the_ca_certificates_and_undo_brings_bac
     target_credentials = start(other)
     await open_encryption(other).store.close()
     encryption = open_encryption(paths)
-    (tmp_path / "saved").write_bytes((await Snapshots(encryption, paths.snapshot_key).get(b"", {}, ADMIN))[2])
+    (tmp_path / "saved").write_bytes(
+        (await Snapshots(encryption, paths.snapshot_key).get(route_request())).body
+    )
     await encryption.store.close()
     where = f"--data-dir={other.root}"
     run(["snapshot", "restore", str(tmp_path / "saved"), where, f"--key-file={paths.snapshot_key}"])

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 import pytest
 
-from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.cli.main import run
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
@@ -22,11 +21,11 @@ from edgekube.snapshots.restore import pre_restore_file
 from edgekube.snapshots.scheduled import ScheduledSnapshots
 from edgekube.store.base import StoreError
 from edgekube.store.memory import MemoryStore
+from tests.support.apiserver.api import route_request
 from tests.support.file_damage import flip_bit
 from tests.support.snapshots import SECRET, put
 from tests.support.tasks import running
 
-ADMIN = User("admin", (MASTERS,))
 NODE = "/registry/core/nodes/n"
 HOUR = 3600.0
 
@@ -132,11 +131,10 @@ async def test_damaged_snapshot_is_reported_replaced_and_never_displaces_an_inta
     assert (server.numbers, server.reasons) == ([1, 2, 3], ["SnapshotDamaged"])
     flip_bit(saved_snapshots(server.paths.snapshots)[-1].path)
     (server.paths.snapshots / "by-hand").touch()
-    assert (await server.scheduled.handle_prune(b'{"retention": 0}', {}, User("other")))[0] == 403
-    await server.scheduled.handle_prune(b'{"retention": 0}', {}, ADMIN)
+    await server.scheduled.handle_prune(route_request(b'{"retention": 0}'))
     assert (server.numbers, server.reasons) == ([1], [])
     assert (server.paths.snapshots / "by-hand").exists()
-    listed = json.loads((await server.scheduled.handle_list(b"", {}, ADMIN))[2])["snapshots"]
+    listed = json.loads((await server.scheduled.handle_list(route_request())).body)["snapshots"]
     assert [each["created"] for each in listed] == ["2030-03-17T17:46:40Z"]
 
 
@@ -171,7 +169,7 @@ async def test_lost_snapshot_key_is_reported_and_replaced_only_on_request(server
         (problem,) = server.problems.current
         assert "new-key" in problem.command
         run(["snapshot", "new-key", f"--data-dir={server.paths.root}"])
-        await server.scheduled.handle_save(b"", {}, ADMIN)
+        await server.scheduled.handle_save(route_request())
         assert (server.numbers, server.reasons) == ([1], [])
 
 

@@ -23,10 +23,15 @@ from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.routes import (
+    Audience,
+    Route,
+    json_response,
+)
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.kubelet import pod_streams
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
-from edgekube.apiserver.serving.server import QUERY_HEADER, ExtraRoute
 from edgekube.hub.uplink.event_reports import event_of
 from edgekube.lib.aio import race
 from edgekube.lib.json_types import JsonObject
@@ -84,11 +89,8 @@ class LocalApi:
         self._pipe = pipe
         self._gateway = NodeStreamGateway(pipe, Topics(node))
         self._authorizer = ReadMostlyAuthorizer()
-        self._routes: dict[str, ExtraRoute] = {}
         config = ApiServerConfig(anonymous=False, authorizers=(self._authorizer,), is_replicated=True)
-        self._api = ApiServer(
-            MemoryStore(), Schemas.load(), config, gateway=self._gateway, extra_routes=self._routes
-        )
+        self._api = ApiServer(MemoryStore(), Schemas.load(), config, gateway=self._gateway)
         self._stored: dict[str, dict[Key, bytes]] = {}
         self._filled = asyncio.Event()
 
@@ -139,10 +141,13 @@ class LocalApi:
         await self._replace(
             NAMESPACES, ({"metadata": {"name": name}, "status": {"phase": "Active"}} for name in namespaces)
         )
-        self._routes.clear()
+        routes = self._api.routes
+        routes.remove(*routes)
         for key in self._stored["pods"]:
-            self._routes[f"DELETE /api/v1/namespaces/{key.namespace}/pods/{key.name}"] = partial(
-                self._restart, key
+            path = PODS.path(key.namespace, key.name)
+            # Only root has a client certificate for this API.
+            routes.add(
+                Route("DELETE", path, handler=partial(self._restart, key), allow=Audience.AUTHENTICATED)
             )
 
     def _event(self, report: object) -> JsonObject:
@@ -171,14 +176,9 @@ class LocalApi:
             elif revision:
                 await storage.remove(resource, key, expected=revision)
 
-    async def _restart(
-        self, key: Key, body: bytes, headers: Mapping[str, str], _user: User | None
-    ) -> tuple[int, str, bytes]:
-        """Restart a pod in response to a DELETE request to the node's local Kubernetes API.
-
-        No authorization is needed, because only root has a client certificate for this API.
-        """
-        if b'"dryRun"' not in body and "dryRun" not in headers[QUERY_HEADER]:
+    async def _restart(self, key: Key, request: Request) -> Response:
+        """Restart a pod in response to a DELETE request to the node's local Kubernetes API."""
+        if b'"dryRun"' not in request.body and "dryRun" not in request.query:
             stream = await self._gateway.open(
                 self._node, StreamRequest(kind=RESTART, namespace=key.namespace, pod=key.name)
             )
@@ -189,13 +189,7 @@ class LocalApi:
         # Return a UID that differs from the pod's. A client that waits for the deletion then treats the pod
         # as already replaced, as with a StatefulSet.
         details = {"name": key.name, "kind": "pods", "uid": "restarted"}
-        return (
-            200,
-            "application/json",
-            msgspec.json.encode(
-                {"kind": "Status", "apiVersion": "v1", "status": "Success", "details": details}
-            ),
-        )
+        return json_response({"kind": "Status", "apiVersion": "v1", "status": "Success", "details": details})
 
 
 async def serve(node: str, credentials: str, *, listener: int, agent: int) -> None:

@@ -9,12 +9,14 @@ import ssl
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 
-import msgspec
-
 from edgekube.api.errors import ServiceUnavailable, StatusError
 from edgekube.api.kinds.edgekube_v1 import BOARDS
 from edgekube.apiserver.base.authorization import AccessRequest, forbidden_error
-from edgekube.apiserver.base.user import ANONYMOUS, MASTERS, User
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.routes import (
+    json_response,
+)
+from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.server import ApiServer
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 from edgekube.apiserver.serving.listener import Listener
@@ -67,27 +69,14 @@ class DashboardPage:
         self._failure = "the dashboard is still starting"
         self._sessions.informer.subscribe(lambda _old, _new: self._changed.set())
 
-    async def handle_link_request(
-        self, _body: bytes, _headers: Mapping[str, str], user: User | None
-    ) -> tuple[int, str, bytes]:
-        """Create a sign-in URL for the web dashboard, for the user who sent the HTTP request.
+    async def handle_link_request(self, request: Request) -> Response:
+        """Create a sign-in URL for the web dashboard, for the user who sent the HTTP request."""
+        return json_response(await self._link(request.user))
 
-        Return the status code, content type and body of the response.
-
-        Args:
-            user: The authenticated user, or None for an anonymous request.
-        """
-        try:
-            return 200, "application/json", msgspec.json.encode(await self._link(user))
-        except StatusError as error:
-            return error.code, "application/json", msgspec.json.encode(error.tree())
-
-    async def _link(self, user: User | None) -> Mapping[str, object]:
+    async def _link(self, user: User) -> Mapping[str, object]:
         # HTTP strips whitespace around header values, so " admin" would be impersonated as "admin".
-        if user is None or any(
-            text != text.strip() or not text.isprintable() for text in (user.name, *user.groups)
-        ):
-            raise forbidden_error(user or ANONYMOUS, LIST_BOARDS)
+        if any(text != text.strip() or not text.isprintable() for text in (user.name, *user.groups)):
+            raise forbidden_error(user, LIST_BOARDS)
         self._api.services.authorization.require(user, LIST_BOARDS)
         port = self._options.dashboard_port
         if not port:

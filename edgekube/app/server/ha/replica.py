@@ -111,7 +111,7 @@ class Replica:
         self._leadership = Leadership(plane, store, election=election, brokers=self._brokers, roster=roster)
         self._cell = Cell(plane, state.name)
         tokens = ServerTokens(plane.manager, secret.authorities.server)
-        self._routes = server_routes(roster, tokens, election=election, peers=peers)
+        plane.api.routes.add(*server_routes(roster, tokens, election=election, peers=peers))
         self._peer_methods: PeerMethods = {
             **store.methods,
             **self._encryption.methods,
@@ -184,7 +184,7 @@ class Replica:
                 await self._plane.create_default_objects()
                 await self._store.sync()
                 await self._plane.api.services.registry.storage.adopt_events()
-                await self._plane.start(group, self._brokers.echo, routes=self._routes)
+                await self._plane.start(group, self._brokers.echo)
             except (StatusError, StoreUnavailable) as error:
                 log.warning("cannot start the API server yet, retrying: %s", error)
                 await asyncio.sleep(1)

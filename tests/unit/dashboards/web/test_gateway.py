@@ -11,16 +11,18 @@ import time
 import aiohttp
 import pytest
 
+from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.api.kinds.edgekube_v1 import BOARDS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS
 from edgekube.api.resource import Key, key_of
-from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.base.user import ANONYMOUS, MASTERS, User
 from edgekube.app.server.dashboards.page import DashboardPage
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.dashboards.web.files import load_files
 from edgekube.dashboards.web.stored_sessions import StoredSessions
 from edgekube.dashboards.web.upstream import is_allowed
+from tests.support.apiserver.api import route_request
 
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 
@@ -30,15 +32,17 @@ async def test_dashboard_sign_in_link_works_once_and_access_ends_when_session_is
 ):
     page = DashboardPage(api_server, options, secret=served.secret, address=lambda: "127.0.0.1")
     background(page.run())
-    for user in (None, User("joe"), User(" admin", (MASTERS,))):
-        assert (await page.handle_link_request(b"", {}, user))[0] == 403
+    for user in (ANONYMOUS, User("joe"), User(" admin", (MASTERS,))):
+        with pytest.raises(Forbidden, match="cannot list"):
+            await page.handle_link_request(route_request(user=user))
     role = {"kind": "ClusterRole", "name": "system:aggregate-to-view"}
     binding = {"metadata": {"name": "joe"}, "roleRef": role, "subjects": [{"kind": "User", "name": "joe"}]}
     await fleet.client.post(CLUSTER_ROLE_BINDINGS, Key("", ""), "", binding)
     await fleet.client.list(CLUSTER_ROLE_BINDINGS)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", options.dashboard_port))
-    code = {"X-Edgekube-Code": json.loads((await page.handle_link_request(b"", {}, User("joe")))[2])["code"]}
+    link = await page.handle_link_request(route_request(user=User("joe")))
+    code = {"X-Edgekube-Code": json.loads(link.body)["code"]}
 
     async with aiohttp.ClientSession(
         f"https://127.0.0.1:{options.dashboard_port}", connector=aiohttp.TCPConnector(ssl=False)
