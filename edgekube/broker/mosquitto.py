@@ -218,7 +218,7 @@ class Broker:
         """The nodes that were last allowed to connect, even before a restart. See `set_boards`."""
         return self._boards
 
-    def set_boards(self, boards: Mapping[str, str], authority: pki.KeyPair) -> Mapping[str, str]:
+    def set_boards(self, boards: Mapping[str, str], *authorities: pki.KeyPair) -> Mapping[str, str]:
         """Allow only the nodes in `boards` to connect, and reload Mosquitto.
 
         The certificates of previously allowed nodes that are not in `boards` are revoked.
@@ -226,16 +226,16 @@ class Broker:
         Args:
             boards: A map from certificate common name to node name. The common name is the certificate's
                 serial number in hexadecimal.
-            authority: The CA that issued the certificates. It signs the revocation list.
+            *authorities: The CAs that issue the certificates. Mosquitto needs a revocation list from each.
 
         Returns:
             The entries that this call has revoked, in the same form as `boards`.
         """
-        removed = self.write_boards(boards, authority)
+        removed = self.write_boards(boards, *authorities)
         self.reload()
         return removed
 
-    def write_boards(self, boards: Mapping[str, str], authority: pki.KeyPair) -> Mapping[str, str]:
+    def write_boards(self, boards: Mapping[str, str], *authorities: pki.KeyPair) -> Mapping[str, str]:
         """Write Mosquitto's ACL and certificate revocation list, so that only `boards` may connect.
 
         Unlike `set_boards`, this does not reload Mosquitto. The method blocks on disk writes, and may be
@@ -251,7 +251,9 @@ class Broker:
             write_atomic(
                 folder / "acl", access(self._options.cluster, boards, servers=self._servers).encode()
             )
-            write_atomic(folder / "revoked.crl", pki.revocation_list(authority, numbers))
+            write_atomic(
+                folder / "revoked.crl", b"".join(pki.revocation_list(each, numbers) for each in authorities)
+            )
             # The state is updated last, on disk and in memory, so that the next call repeats a write that
             # failed.
             write_mirrored(self._file, json.dumps([dict(boards), revoked]).encode())

@@ -62,6 +62,13 @@ class ServerPaths:
         """The CA certificate of the API servers. Its hash identifies the cluster in join tokens."""
         return self.tls / "server-ca.crt"
 
+    def trusted(self, authority: str) -> Path:
+        """Return the file with the accepted certificates of one CA, such as "client".
+
+        It holds one certificate, or two during a CA rotation.
+        """
+        return self.tls / f"{authority}-trust.crt"
+
     @property
     def store(self) -> Path:
         """The path of the SQLite database that holds the cluster's data.

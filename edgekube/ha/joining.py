@@ -22,9 +22,10 @@ from edgekube.ha.state import (
     settings_of,
 )
 from edgekube.joining.node.client import JoinRefused, ServerUnavailable, fetch_authority, post
+from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.lib.net.tls import ignore_dates
 from edgekube.security.join_tokens import JoinToken
-from edgekube.security.server_files import write_file
+from edgekube.security.server_files import HISTORY_FILES, ROTATION, write_file
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.peers import call_peer
 
@@ -52,6 +53,8 @@ SHARED_FILES = (
 
 The last one records the nodes that were removed.
 """
+ROTATION_FILES = (*HISTORY_FILES, ROTATION)
+"""The files that a new server also receives, if a CA rotation has created them."""
 
 
 class ServerJoinRequest(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -113,6 +116,11 @@ async def join(options: ServerOptions, previous: MemberState | None) -> MemberSt
     set_etcd_data_aside(paths)
     for name in SHARED_FILES:
         write_file(paths.root, name, answer.files[name])
+    for name in ROTATION_FILES:
+        if name in answer.files:
+            write_file(paths.root, name, answer.files[name])
+        else:
+            remove_mirrored(paths.root / name)
     log.info("joined the cluster as %s", answer.state.name)
     return save_state(paths, answer.state)
 

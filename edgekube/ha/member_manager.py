@@ -12,9 +12,9 @@ from edgekube.api.errors import BadRequest, Conflict, NotFound, ServiceUnavailab
 from edgekube.config.options import ServerOptions
 from edgekube.ha.etcd_process import peer_url
 from edgekube.ha.health import health_of
-from edgekube.ha.joining import SHARED_FILES, ServerJoinAnswer, ServerJoinRequest
+from edgekube.ha.joining import ROTATION_FILES, SHARED_FILES, ServerJoinAnswer, ServerJoinRequest
 from edgekube.ha.state import FIXED_SETTINGS, MemberState, Phase, flag_of, settings_of
-from edgekube.security.server_files import read_file
+from edgekube.security.server_files import read_file, read_files
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import EtcdStore, members
 from edgekube.store.etcd.election import Election, ServerIdentity
@@ -82,7 +82,8 @@ class Roster:
             is_external=request.is_external,
             peers=tuple(each.address for each in self._election.known if each != new),
         )
-        return ServerJoinAnswer(state, {name: read_file(options.data_dir, name) for name in SHARED_FILES})
+        files = {name: read_file(options.data_dir, name) for name in SHARED_FILES}
+        return ServerJoinAnswer(state, files | read_files(options.data_dir, ROTATION_FILES))
 
     async def remove(self, name: str) -> None:
         """Remove the server that has this name or address from the control plane and from etcd."""

@@ -165,7 +165,7 @@ def effective_options(options: ServerOptions, state: MemberState) -> ServerOptio
 def peer_tls(paths: ServerPaths) -> TlsFiles:
     """Return the TLS files with which servers and their etcd members authenticate each other."""
     return TlsFiles(
-        authority=paths.tls / "peer-ca.crt", certificate=paths.tls / "peer.crt", key=paths.tls / "peer.key"
+        authority=paths.trusted("peer"), certificate=paths.tls / "peer.crt", key=paths.tls / "peer.key"
     )
 
 

@@ -26,6 +26,7 @@ from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
 from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.lib.net.tls import certificate_der, ignore_dates, verifying_context
 from edgekube.lib.problems import Problem, ProblemError
+from edgekube.security.authority_history import authority_hashes
 from edgekube.security.join_tokens import JoinToken
 
 PROBE_TIMEOUT_SECONDS = 3.0
@@ -93,6 +94,8 @@ def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> Pr
     Returns:
         A fatal error if the token is for a different cluster, or else None.
     """
+    if token.authority in authority_hashes(certificate):
+        return None  # The token may be from before a CA rotation.
     return hash_mismatch(token, stored_ca_hash(certificate), data_dir=data_dir)
 
 

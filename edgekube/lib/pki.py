@@ -142,12 +142,30 @@ def new_authority(name: str, now: datetime, *, begin: datetime | None = None) ->
     subject = _name(Subject(name=name))
     certificate = (
         _builder(subject, subject, private.public_key(), begin or now - BACKDATE, now + CA_LIFETIME)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        # The path length is unlimited, because each rotation adds one cross-certificate to the chain.
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .add_extension(_key_usage("digital_signature", "key_cert_sign", "crl_sign"), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(private.public_key()), critical=False)
         .sign(private, hashes.SHA256())
     )
     return KeyPair(certificate.public_bytes(serialization.Encoding.PEM), key)
+
+
+def cross_sign(certificate: bytes, signer: KeyPair) -> bytes:
+    """Issue a PEM certificate with the name and key of the CA `certificate`, signed by the CA `signer`.
+
+    With this cross-certificate in a chain, a client that trusts only `signer` also accepts the certificates
+    that the other CA has issued (RFC 5280, 3.2).
+    """
+    new = x509.load_pem_x509_certificate(certificate)
+    issuer = x509.load_pem_x509_certificate(signer.certificate).subject
+    private = _private(signer.key)
+    builder = _builder(
+        new.subject, issuer, new.public_key(), new.not_valid_before_utc, new.not_valid_after_utc
+    ).add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(private.public_key()), critical=False)
+    for extension in new.extensions:
+        builder = builder.add_extension(extension.value, critical=extension.critical)
+    return builder.sign(private, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 def issue(authority: KeyPair, subject: Subject, now: datetime) -> KeyPair:

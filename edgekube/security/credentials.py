@@ -6,15 +6,13 @@ while the clock is implausibly far from the time of the last write to the store.
 
 import logging
 import os
-import secrets
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from edgekube.board.preflight import EARLIEST_CLOCK
 from edgekube.broker.mosquitto import gateway_user
 from edgekube.client import kubeconfig
 from edgekube.config.cluster_name import check_name, claim_name, stored_name
@@ -25,10 +23,9 @@ from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.filesystem.mirrored import write_mirrored
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.problems import EXPECTED
-from edgekube.security import server_files
+from edgekube.security import authority_history, ca_rotation, server_files
 from edgekube.security.join_tokens import InvalidToken, JoinToken
 from edgekube.security.secrets_encryption import encode_configuration, new_key
-from edgekube.store.encryption import KEY_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -36,8 +33,6 @@ ADMIN = pki.Subject(name="kubernetes-admin", organizations=("system:masters",))
 HUB = pki.Subject(name="hub")
 HUB_DOWN = pki.Subject(name="hub-down")
 FRONT_PROXY = pki.Subject(name="front-proxy-client")
-CA_NOT_BEFORE = datetime.fromtimestamp(EARLIEST_CLOCK, UTC)
-"""The start of the validity period of every CA certificate."""
 MAX_CLOCK_BEHIND = timedelta(days=1)
 """The clock is implausible if it is more than this far before the last write to the store."""
 MAX_CLOCK_AHEAD = timedelta(days=180)
@@ -75,6 +70,17 @@ class Credentials:
     service_account_key: bytes
     admin_token: str
     node_token: JoinToken
+    also_accepted: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    """The files with the keys that the server accepts during a CA rotation, but does not sign with."""
+
+    def accepted(self, name: str) -> tuple[pki.KeyPair, ...]:
+        """Return the accepted generations of one of `authorities`, starting with the one that signs."""
+        other = ca_rotation.authority_in(self.also_accepted, name)
+        return (getattr(self.authorities, name.replace("-", "_")), *((other,) if other else ()))
+
+    def trusted(self, name: str) -> bytes:
+        """Return the PEM certificates of the CAs that `accepted` returns."""
+        return b"".join(each.certificate for each in self.accepted(name))
 
 
 def prepare(options: ServerOptions, paths: ServerPaths, *, now: datetime | None = None) -> Credentials:
@@ -93,41 +99,52 @@ def prepare(options: ServerOptions, paths: ServerPaths, *, now: datetime | None 
     """
     check_name(options.cluster, paths)
     now = now or datetime.now(UTC)
+    ca_rotation.install(paths.root)
     for name in server_files.AUTHORITIES:
         if name != "peer" or options.is_replicated:
             _create_authority(paths, name, now=now)
-    key = _read_or_create(paths, "tls/service-account.key", create=pki.new_key)
-    token = _read_or_create(paths, "admin-token", create=lambda: secrets.token_urlsafe(32).encode())
+    key = _read_or_create(paths, server_files.SERVICE_ACCOUNT_KEY)
+    token = _read_or_create(paths, "admin-token")
     if not stored_name(paths):
-        _read_or_create(paths, server_files.SNAPSHOT_KEY, create=new_snapshot_key)
+        _read_or_create(paths, server_files.SNAPSHOT_KEY)
         _read_or_create(paths, server_files.ENCRYPTION_CONFIG, create=lambda: encode_configuration(new_key()))
     # The name is written last, so its presence proves that all keys were created.
     claim_name(options.cluster, paths)
     renew(options, paths, now)
     authorities = _authorities(paths)
-    return Credentials(authorities, key, token.decode().strip(), _node_token(paths, authorities.server))
+    node_token = _node_token(paths, authorities.server)
+    return Credentials(authorities, key, token.decode().strip(), node_token, _also_accepted(paths))
 
 
-def new_snapshot_key() -> bytes:
-    """Return the content of a new file for the key that encrypts snapshots."""
-    return f"{secrets.token_hex(KEY_BYTES)}\n".encode()
+def _also_accepted(paths: ServerPaths) -> Mapping[str, bytes]:
+    rotation = ca_rotation.load(paths.root)
+    return rotation.also_accepted if rotation else {}
 
 
-def _read_or_create(paths: ServerPaths, name: str, *, create: Callable[[], bytes]) -> bytes:
+def _write_trusted(paths: ServerPaths) -> None:
+    """Write the files with which the server and its child processes verify certificates."""
+    other = _also_accepted(paths)
+    names = {f"tls/{name}-ca.crt": name for name in server_files.AUTHORITIES}
+    for file, certificate in server_files.read_files(paths.root, names).items():
+        write_changed(paths.trusted(names[file]), certificate + other.get(file, b""), mode=0o644)
+
+
+def _read_or_create(paths: ServerPaths, name: str, *, create: Callable[[], bytes] | None = None) -> bytes:
     try:
         return server_files.read_file(paths.root, name)
     except FileNotFoundError:
-        server_files.write_file(paths.root, name, data := create())
+        server_files.write_file(paths.root, name, data := (create or server_files.SECRET_FILES[name])())
         return data
 
 
-def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
+def renew(options: ServerOptions, paths: ServerPaths, now: datetime, *, force: bool = False) -> bool:
     """Issue the certificates that are missing, damaged or due for renewal, and update the kubeconfigs.
 
     Args:
         options: The server options, which determine the host names and addresses in the certificates.
         paths: The paths of the server's files.
         now: The current wall-clock time. If it is implausible, no certificate is renewed because of its age.
+        force: Whether to reissue all certificates with new keys, even if they are not due.
 
     Returns:
         True if at least one certificate was issued.
@@ -162,10 +179,16 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
             else ()
         ),
     )
-    issued = [
-        _ensure_leaf(tls, stem, signer, subject, now=None if clock_problem else now)
-        for stem, signer, subject in leaves
-    ]
+    _write_trusted(paths)
+    cross_certificates = authority_history.cross_certificates(paths.api_authority)
+    is_issued = False
+    for stem, signer, subject in leaves:
+        chain = cross_certificates if signer == authorities.server else b""
+        files = (tls / f"{stem}.crt", tls / f"{stem}.key")
+        if force or not _is_usable(files, signer, subject, chain=chain, now=None if clock_problem else now):
+            pair = pki.issue(signer, subject, datetime.now(UTC) if clock_problem else now)
+            pki.KeyPair(pair.certificate + chain, pair.key).save(*files)
+            is_issued = True
     access = kubeconfig.ClientConfig(
         server=f"https://{url_host(options.external)}:{options.external_port}",
         authority=authorities.server.certificate,
@@ -178,7 +201,7 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
         write_changed(paths.remote_kubeconfig, kubeconfig.render(remote, name=options.cluster).encode())
     else:
         paths.remote_kubeconfig.unlink(missing_ok=True)
-    return any(issued)
+    return is_issued
 
 
 def _multi_server_leaves(
@@ -260,35 +283,36 @@ def _create_authority(paths: ServerPaths, name: str, *, now: datetime) -> None:
     try:
         _authority(paths, name)
     except FileNotFoundError:
-        # The clock may be wrong at the first start, so the CA is valid from a fixed date in the past.
-        authority = pki.new_authority(f"edgekube-{name}-ca", max(now, CA_NOT_BEFORE), begin=CA_NOT_BEFORE)
+        authority = ca_rotation.new_authority(name, now)
         server_files.write_file(paths.root, f"tls/{name}-ca.key", authority.key)
         server_files.write_file(paths.root, f"tls/{name}-ca.crt", authority.certificate)
 
 
-def _ensure_leaf(
-    tls: Path, stem: str, authority: pki.KeyPair, subject: pki.Subject, *, now: datetime | None
+def _is_usable(
+    files: tuple[Path, Path],
+    authority: pki.KeyPair,
+    subject: pki.Subject,
+    *,
+    chain: bytes,
+    now: datetime | None,
 ) -> bool:
-    """Issue `<stem>.crt` and `<stem>.key` unless usable ones exist. Return True if they were issued.
+    """Return whether the files of a certificate and its key can stay in use.
 
-    An existing certificate is usable if it and its key are intact, `authority` signed it, it covers all
-    hosts, and more than half of its lifetime is left. Its notBefore time must also be no later than that of
-    the CA certificate. If `now` is None, the time is unknown and the remaining lifetime is ignored.
+    A certificate is usable if it and its key are intact, `authority` signed it, `chain` follows it, it covers
+    all hosts, and more than half of its lifetime is left. Its notBefore time must also be no later than that
+    of the CA certificate. If `now` is None, the time is unknown and the remaining lifetime is ignored.
     """
-    certificate = tls / f"{stem}.crt"
-    key = tls / f"{stem}.key"
     with suppress(OSError):
-        pair = pki.KeyPair.load(certificate, key)
-        old = pair.certificate
-        if (
-            pki.is_intact_pair(pair, authority.certificate)
+        pair = pki.KeyPair.load(*files)
+        old = pair.certificate.removesuffix(chain)
+        return (
+            old + chain == pair.certificate
+            and pki.is_intact_pair(pki.KeyPair(old, pair.key), authority.certificate)
             and (now is None or pki.not_after(old) - now > pki.LEAF_LIFETIME / 2)
             and pki.not_before(old) <= pki.not_before(authority.certificate)
             and pki.hosts_of(old) >= set(subject.hosts)
-        ):
-            return False
-    pki.issue(authority, subject, now or datetime.now(UTC)).save(certificate, key)
-    return True
+        )
+    return False
 
 
 def _api_hosts(options: ServerOptions) -> tuple[str, ...]:

@@ -9,7 +9,8 @@ broker's configuration, access list and revocation list are written at each star
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+import secrets
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,19 +19,33 @@ from edgekube.lib import pki
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.mirrored import Validator, read_mirrored, write_mirrored
 from edgekube.lib.problems import Problems
+from edgekube.security.authority_history import is_certificate_list
 from edgekube.security.join_tokens import PATTERN
 from edgekube.security.secrets_encryption import decode_configuration
+from edgekube.store.encryption import KEY_BYTES
 
 AUTHORITIES = ("server", "client", "broker", "front-proxy", "peer")
+SERVICE_ACCOUNT_KEY = "tls/service-account.key"
+HISTORY_FILES = ("tls/server-ca-history.crt", "tls/server-ca-chain.crt", "tls/broker-ca-history.crt")
+"""The certificates of former CAs (see `edgekube.security.authority_history`). A rotation creates them."""
 IDENTITY_FILES: Mapping[str, Validator] = {
     **{f"tls/{name}-ca.crt": lambda pem: pki.is_intact_certificate(pem, pem) for name in AUTHORITIES},
     **{f"tls/{name}-ca.key": pki.is_intact_key for name in AUTHORITIES},
-    "tls/service-account.key": pki.is_intact_key,
+    SERVICE_ACCOUNT_KEY: pki.is_intact_key,
     "cluster-name": is_valid_name,
+    **dict.fromkeys(HISTORY_FILES, is_certificate_list),
 }
 """The files by which nodes, pods and users recognize the cluster, relative to the server's directory."""
 ENCRYPTION_CONFIG = "encryption-config.json"
 SNAPSHOT_KEY = "snapshot.key"
+ROTATION = "rotation.json"
+SECRET_FILES: Mapping[str, Callable[[], bytes]] = {
+    SERVICE_ACCOUNT_KEY: pki.new_key,
+    "admin-token": lambda: secrets.token_urlsafe(32).encode(),
+    SNAPSHOT_KEY: lambda: secrets.token_hex(KEY_BYTES).encode() + b"\n",
+}
+"""The secrets apart from CAs that a CA rotation replaces, with the function that creates each one."""
+ROTATED_FILES = (*(f"tls/{name}-ca.{part}" for name in AUTHORITIES for part in ("key", "crt")), *SECRET_FILES)
 CONSTANT_FILES: Mapping[str, Validator] = {
     **IDENTITY_FILES,
     SNAPSHOT_KEY: lambda data: re.fullmatch(rb"\s*[0-9a-fA-F]{64}\s*", data),
@@ -50,6 +65,7 @@ FILES: Mapping[str, Validator] = {
     ENCRYPTION_CONFIG: decode_configuration,
     "node-token": lambda data: PATTERN.fullmatch(data.decode().strip()),
     "member.json": json.loads,
+    ROTATION: json.loads,
 }
 
 
@@ -67,7 +83,7 @@ def write_file(root: Path, name: str, data: bytes) -> list[Path]:
     """Write one of FILES and its second copy, and return those that did not hold `data` yet."""
     is_public = name.endswith(".crt") or name == "cluster-name"
     return write_mirrored(
-        root / name, data, mode=0o644 if is_public else 0o600, erase=name == ENCRYPTION_CONFIG
+        root / name, data, mode=0o644 if is_public else 0o600, erase=name in {ENCRYPTION_CONFIG, ROTATION}
     )
 
 
@@ -98,8 +114,13 @@ def repair_files(root: Path, names: Iterable[str], *, problems: Problems) -> lis
 
 def read_identity_files(root: Path) -> dict[str, bytes]:
     """Return the contents of the usable IDENTITY_FILES under `root`, by name."""
+    return read_files(root, IDENTITY_FILES)
+
+
+def read_files(root: Path, names: Iterable[str]) -> dict[str, bytes]:
+    """Return the contents of the named FILES under `root`, except those that are missing or damaged."""
     files = {}
-    for name in IDENTITY_FILES:
+    for name in names:
         with suppress(FileNotFoundError, DamagedFile):
             files[name] = read_file(root, name)
     return files

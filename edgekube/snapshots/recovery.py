@@ -23,6 +23,10 @@ EMPTY_RESTORE_REMEDY = (
 REPLACEABLE_FILES = {
     "admin-token": "It was replaced by a new token",
     "node-token": "It was replaced by a new token",
+    server_files.ROTATION: "If a CA rotation was in progress, check it with `edgekube certificate check`",
+    **dict.fromkeys(
+        server_files.HISTORY_FILES, "Nodes that missed a CA rotation must now join again with a token"
+    ),
     **dict.fromkeys(
         server_files.REVOCATION_FILES,
         "Restoring an older snapshot can now bring back nodes and join tokens that were removed",
@@ -72,7 +76,8 @@ def _required_files(paths: ServerPaths) -> list[str]:
     traces = (paths.name, copy_of(paths.name), paths.store)
     if not (has_etcd or any(path.exists() for path in traces) or saved_snapshots(paths.snapshots)):
         return []
-    names = (*server_files.IDENTITY_FILES, server_files.ENCRYPTION_CONFIG)
+    identity = (name for name in server_files.IDENTITY_FILES if name not in REPLACEABLE_FILES)
+    names = (*identity, server_files.ENCRYPTION_CONFIG)
     has_peers = has_etcd or (paths.tls / "peer.crt").exists()
     return [name for name in names if has_peers or "peer-ca" not in name]
 

@@ -145,7 +145,7 @@ async def test_updating_mqtt_broker_access_rules_calls_fsync_outside_the_event_l
 ):
     informers = Informers(api_client)
     threads = set()
-    access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)
+    access = BoardAccess(lab.broker, informers, (lab.authority,), lambda _user: None)
     monkeypatch.setattr(os, "fsync", lambda _descriptor: threads.add(threading.current_thread()))
     for name, identity in (("n1", ONE), ("n2", TWO), ("n3", "c" * len(ONE))):
         informers.of(NODES).set(
@@ -162,7 +162,7 @@ async def test_node_removal_restarts_the_mqtt_broker_if_the_broker_is_unresponsi
     monkeypatch.setattr("edgekube.app.server.broker_access.END_SESSION_TIMEOUT_SECONDS", 0.2)
     os.kill(stopped := lab.broker.pid, signal.SIGSTOP)
     informers = Informers(api_client)
-    access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)
+    access = BoardAccess(lab.broker, informers, (lab.authority,), lambda _user: None)
     informers.of(NODES).set(
         core_v1.Node(metadata=meta_v1.ObjectMeta(name="n2", annotations={KEY_ANNOTATION: TWO}))
     )

@@ -12,6 +12,8 @@ SIGNER = "edgekube.io/board"
 
 Approving such a request creates the Node and issues both certificates.
 """
+AUTHORITY_ANNOTATION = "edgekube.io/authority"
+"""The hash of the server CA that a node trusts. It shows whether the node has followed a CA rotation."""
 KEY_ANNOTATION = "edgekube.io/board-key"
 """The Node annotation with the SHA-256 digest of the board's public key, in hexadecimal."""
 SERIAL_ANNOTATION = "edgekube.io/board-serial"

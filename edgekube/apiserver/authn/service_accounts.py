@@ -7,6 +7,7 @@ import hashlib
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
@@ -45,6 +46,8 @@ class ServiceAccountTokenConfig:
     key: bytes
     issuer: str
     audiences: tuple[str, ...]
+    other_key: bytes = b""
+    """A second key whose tokens are accepted during a rotation. It does not sign."""
 
 
 class _Lifetime(msgspec.Struct, frozen=True, rename="camel"):
@@ -74,6 +77,7 @@ class ServiceAccountTokens:
         self._now = now
         self._times = RecordedTimes(lambda: now().timestamp(), tick)
         self._signer = jwt.TokenSigner(config.key)
+        self._verifiers = (self._signer, *((jwt.TokenSigner(config.other_key),) if config.other_key else ()))
         self._verified: dict[bytes, dict[str, Any]] = {}
 
     def issue(
@@ -164,7 +168,7 @@ class ServiceAccountTokens:
 
     def public_keys(self) -> list[dict[str, str]]:
         """Return the public keys that verify this cluster's tokens, as JSON Web Keys."""
-        return [self._signer.public()]
+        return [each.public() for each in self._verifiers]
 
     def _has_expired(self, claims: Mapping[str, Any]) -> bool:
         """Return whether a token's lifetime has elapsed, regardless of changes to the system clock.
@@ -191,15 +195,19 @@ class ServiceAccountTokens:
         digest = hashlib.sha256(token.encode()).digest()
         claims = self._verified.get(digest)
         if claims is None:
-            try:
-                claims = self._signer.verify(token)
-            except jwt.InvalidToken:
+            if (claims := self._verify(token)) is None:
                 return None
             if len(self._verified) >= MAX_CACHED_TOKENS:
                 self._verified.clear()
             if len(token) <= MAX_CACHED_TOKEN_LENGTH:
                 self._verified[digest] = claims
         return claims
+
+    def _verify(self, token: str) -> dict[str, Any] | None:
+        for verifier in self._verifiers:
+            with suppress(jwt.InvalidToken):
+                return verifier.verify(token)
+        return None
 
 
 def _matches_issuer_and_audience(claims: Mapping[str, Any], issuer: str, audiences: Sequence[str]) -> bool:

@@ -6,7 +6,7 @@ certificate from then on.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -43,7 +43,7 @@ class BoardAccess:
     Args:
         broker: The Mosquitto process.
         informers: The informers for Nodes and join token Secrets.
-        authority: The CA that issues the client certificates for the MQTT brokers.
+        authorities: The CAs whose client certificates the MQTT brokers accept. The first one signs.
         end_connections: A function that closes the API connections of a user whose certificate is no longer
             valid.
     """
@@ -52,11 +52,11 @@ class BoardAccess:
         self,
         broker: Broker,
         informers: Informers,
-        authority: pki.KeyPair,
+        authorities: Sequence[pki.KeyPair],
         end_connections: Callable[[str], None],
     ) -> None:
         self._broker = broker
-        self._authority = authority
+        self._authorities = authorities
         self._end_connections = end_connections
         self._nodes = informers.of(core.NODES)
         self._admitted: Mapping[str, str] = {}
@@ -84,7 +84,7 @@ class BoardAccess:
         nodes = await self._deleted.delete_restored(client)
         self._quarantined = (await client.list(core.NODES, limit=1)).quarantined
         self._admitted = self._allowed(nodes, self._quarantined)
-        self._broker.set_boards(self._admitted, self._authority)
+        self._broker.set_boards(self._admitted, *self._authorities)
 
     async def reconcile(self, key: str) -> float | None:
         """Update the MQTT broker's access list to match the current Nodes.
@@ -102,7 +102,7 @@ class BoardAccess:
             return None
         # Use a thread, because syncing each file to an SD card is slow.
         await asyncio.to_thread(self._deleted.update, nodes, quarantined)
-        removed = await asyncio.to_thread(self._broker.write_boards, boards, self._authority)
+        removed = await asyncio.to_thread(self._broker.write_boards, boards, *self._authorities)
         self._broker.reload()
         for name in removed.values():
             self._end_connections(f"{USER_PREFIX}{name}")
@@ -144,7 +144,7 @@ class BoardAccess:
         if not self._broker.up.is_set():
             return
         options = self._broker.options
-        pair = pki.issue(self._authority, pki.Subject(name=identity), datetime.now(UTC))
+        pair = pki.issue(self._authorities[0], pki.Subject(name=identity), datetime.now(UTC))
         with TemporaryDirectory() as folder:
             certificate = Path(folder) / "client.crt"
             key = Path(folder) / "client.key"

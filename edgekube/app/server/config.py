@@ -26,6 +26,7 @@ from edgekube.scheduler.plugins import Plugins, installed_plugins
 from edgekube.scheduler.profiles import parse_profiles
 from edgekube.security.certificate_renewal import load_server_certificate
 from edgekube.security.credentials import Credentials
+from edgekube.security.server_files import SERVICE_ACCOUNT_KEY
 from edgekube.transport.base import Message
 from edgekube.transport.options import TransportOptions
 from edgekube.transport.topics import Topics
@@ -46,8 +47,8 @@ def bootstrap_config(options: ServerOptions, secret: Credentials) -> BootstrapCo
         address="" if options.is_replicated else options.advertise,
         port=options.port,
         service_cidr=options.service_cidr.partition(",")[0],
-        client_authority=secret.authorities.client.certificate.decode(),
-        front_proxy_authority=secret.authorities.front_proxy.certificate.decode(),
+        client_authority=secret.trusted("client").decode(),
+        front_proxy_authority=secret.trusted("front-proxy").decode(),
     )
 
 
@@ -70,7 +71,10 @@ def api_config(options: ServerOptions, secret: Credentials, paths: ServerPaths) 
         reserved_ports=options.server_ports,
         tokens={secret.admin_token: User("kubernetes-admin", (MASTERS,))},
         account_tokens=ServiceAccountTokenConfig(
-            key=secret.service_account_key, issuer=ISSUER, audiences=(ISSUER,)
+            key=secret.service_account_key,
+            other_key=secret.also_accepted.get(SERVICE_ACCOUNT_KEY, b""),
+            issuer=ISSUER,
+            audiences=(ISSUER,),
         ),
         is_replicated=options.is_replicated,
         auditor=auditor(options),
@@ -90,7 +94,7 @@ def controller_options(options: ServerOptions, secret: Credentials, scheme: Sche
     """
     return ControllerOptions(
         cluster_cidr=options.cluster_cidr,
-        root_ca=secret.authorities.server.certificate.decode(),
+        root_ca=secret.trusted("server").decode(),
         scheme=scheme,
         sign=signer(secret.authorities.client),
         sign_board=board_signer(secret.authorities),
@@ -105,7 +109,7 @@ def hub_transport(options: ServerOptions, paths: ServerPaths) -> TransportOption
     return TransportOptions(
         brokers=(options.broker or f"mqtts://127.0.0.1:{options.broker_port}",),
         client_id=f"{options.cluster}-hub",
-        ca_certificate=tls / "broker-ca.crt",
+        ca_certificate=paths.trusted("broker"),
         certificate=tls / "hub.crt",
         key=tls / "hub.key",
         will=Message(Topics(options.cluster).hub_will, b""),
@@ -133,7 +137,7 @@ def broker_options(options: ServerOptions, paths: ServerPaths) -> BrokerOptions:
         directory=paths.broker,
         cluster=options.cluster,
         port=options.broker_port,
-        authority=tls / "broker-ca.crt",
+        authority=paths.trusted("broker"),
         certificate=tls / "broker.crt",
         key=tls / "broker.key",
     )
@@ -158,7 +162,7 @@ def tls_context(paths: ServerPaths) -> ssl.SSLContext:
     """Return the TLS context of the API server."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_server_certificate(context, paths)
-    context.load_verify_locations(paths.tls / "client-ca.crt")
+    context.load_verify_locations(paths.trusted("client"))
     # A client certificate is optional, because clients can also use a token or be anonymous.
     context.verify_mode = ssl.CERT_OPTIONAL
     return context

@@ -160,7 +160,7 @@ class ControlPlane:
         self._quarantine = QuarantineReporter(self.api.caches, paths, problems=problems)
         self.broker = Broker(broker_options(options, paths))
         self.access: BoardAccess = BoardAccess(
-            self.broker, self.informers, secret.authorities.broker, self.api.end_connections
+            self.broker, self.informers, secret.accepted("broker"), self.api.end_connections
         )
 
     def _routes(self, encryption: SecretsEncryption) -> Sequence[Route]:

@@ -163,13 +163,14 @@ def _save(options: argparse.Namespace) -> int:
 
 def _new_key(options: argparse.Namespace) -> int:
     from edgekube.lib.filesystem.checked import DamagedFile  # noqa: PLC0415
-    from edgekube.security import credentials, server_files  # noqa: PLC0415 - needs Linux
+    from edgekube.security import server_files  # noqa: PLC0415 - needs Linux
 
     root = server_directory(options.data_dir, options.kubeconfig)
     try:
         server_files.read_file(root, server_files.SNAPSHOT_KEY)
     except (FileNotFoundError, DamagedFile):
-        server_files.write_file(root, server_files.SNAPSHOT_KEY, credentials.new_snapshot_key())
+        key = server_files.SECRET_FILES[server_files.SNAPSHOT_KEY]()
+        server_files.write_file(root, server_files.SNAPSHOT_KEY, key)
         print("created a new snapshot key. Store the output of `edgekube snapshot key` in a separate place.")
         return 0
     raise UsageError(f"the snapshot key in {root} is not lost, and existing snapshots need it")

@@ -80,7 +80,7 @@ async def test_cluster_reset_is_refused_while_another_server_runs_even_with_an_e
 ):
     other = ServerPaths(member.root / "other")
     authority = pki.KeyPair.load(member.tls / "peer-ca.crt", member.tls / "peer-ca.key")
-    authority.save(other.tls / "peer-ca.crt", other.tls / "peer-ca.key")
+    authority.save(other.trusted("peer"), other.tls / "peer-ca.key")
     monkeypatch.setattr(pki, "LEAF_LIFETIME", timedelta(minutes=-1))
     expired = pki.issue(
         authority, pki.Subject(name="peer", hosts=(ADDRESS,), is_peer=True), datetime.now(UTC)

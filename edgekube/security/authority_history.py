@@ -1,0 +1,49 @@
+"""Read the certificates of the CAs that a server used before its CA rotations.
+
+A former CA is never trusted again. Its certificate only shows that a join token, a snapshot or a node belongs
+to this cluster. The agent imports this module, so it must not import `cryptography`.
+"""
+
+import hashlib
+import re
+from pathlib import Path
+
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.mirrored import read_mirrored
+from edgekube.lib.net.tls import certificate_der
+
+CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----\n")
+
+
+def is_certificate_list(data: bytes) -> bool:
+    """Return whether `data` consists of one or more PEM certificates and nothing else."""
+    return bool(data) and b"".join(CERTIFICATE.findall(data)) == data
+
+
+def authorities(ca_file: Path) -> list[bytes]:
+    """Return the PEM certificate in `ca_file` and then its predecessors, newest first.
+
+    The result is empty if `ca_file` is unreadable.
+    """
+    current = _read(ca_file)[:1]
+    history = _read(ca_file.with_stem(f"{ca_file.stem}-history"))
+    # The history can be ahead of the CA after a power cut, and unrelated to it after a restore.
+    return history[history.index(current[0]) :] if current and current[0] in history else current
+
+
+def authority_hashes(ca_file: Path) -> list[str]:
+    """Return the hashes of `authorities`, in the form that join tokens use."""
+    return [hashlib.sha256(certificate_der(each)).hexdigest() for each in authorities(ca_file)]
+
+
+def cross_certificates(ca_file: Path) -> bytes:
+    """Return the PEM chain with which every predecessor of a CA verifies that CA's certificates."""
+    rotations = len(authorities(ca_file)) - 1
+    return b"".join(_read(ca_file.with_stem(f"{ca_file.stem}-chain"))[-rotations:]) if rotations > 0 else b""
+
+
+def _read(file: Path) -> list[bytes]:
+    try:
+        return CERTIFICATE.findall(read_mirrored(file, is_certificate_list))
+    except (OSError, DamagedFile):
+        return []
