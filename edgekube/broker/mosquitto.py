@@ -16,7 +16,7 @@ import threading
 import time
 from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,10 +24,15 @@ from edgekube.lib import pki
 from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import write_atomic, write_changed
 from edgekube.lib.filesystem.mirrored import write_mirrored
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.process.children import die_with_parent, end_process
+from edgekube.lib.process.helper_users import (
+    NODE_BROKER_USER,
+    HelperUser,
+    helper_environment,
+    port_capabilities,
+)
 from edgekube.network.netlink.messages import NetlinkError
 from edgekube.network.nftables import connection_limit
 
@@ -64,7 +69,7 @@ class BrokerOptions:
     """The settings of Mosquitto. `bind` is the listen address, or "" for all addresses."""
 
     directory: Path
-    """The directory for mosquitto.conf, the ACL file and mosquitto.log."""
+    """Mosquitto's working directory, with its configuration, its log and copies of its TLS files."""
     cluster: str
     port: int
     authority: Path
@@ -72,6 +77,7 @@ class BrokerOptions:
     key: Path
     bind: str = ""
     program: str = "mosquitto"
+    user: HelperUser = NODE_BROKER_USER
     silence_seconds: int = 12
     """The time after which the connection of an unresponsive node is closed.
 
@@ -81,22 +87,34 @@ class BrokerOptions:
     """The memory limit for messages and subscriptions together. 0 means a quarter of the machine's memory."""
 
 
+def common_settings(options: BrokerOptions) -> dict[str, object]:
+    """Return the settings that all brokers share. Paths are relative to the broker's directory."""
+    return {
+        "listener": f"{options.port} {options.bind}".strip(),
+        "certfile": "broker.crt",
+        "keyfile": "broker.key",
+        "allow_anonymous": "false",
+        "acl_file": "acl",
+        "set_tcp_nodelay": "true",
+        "sys_interval": "0",
+        "log_dest": "stderr",
+        # This keeps Mosquitto from switching users by itself. It already starts as its own user.
+        "user": "root",
+    }
+
+
 def configuration(options: BrokerOptions) -> str:
     """Return the contents of mosquitto.conf."""
     settings = {
         "per_listener_settings": "false",
-        "listener": f"{options.port} {options.bind}".strip(),
-        "cafile": options.authority,
-        "certfile": options.certificate,
-        "keyfile": options.key,
+        **common_settings(options),
+        "cafile": "ca.crt",
         "tls_version": "tlsv1.2",  # The minimum. Clients can also use TLS 1.3.
         "require_certificate": "true",
         "use_identity_as_username": "true",
         # Otherwise, a client could take over another client's session by using its ID.
         "use_username_as_clientid": "true",
-        "allow_anonymous": "false",
-        "acl_file": options.directory / "acl",
-        "crlfile": options.directory / "revoked.crl",
+        "crlfile": "revoked.crl",
         "persistence": "false",
         # Flow control limits each stream to 256 KiB, and a resync replaces any messages that are dropped.
         "max_queued_messages": "10000",
@@ -112,15 +130,9 @@ def configuration(options: BrokerOptions) -> str:
         # disconnects a client or exits.
         "memory_limit": min(options.memory_bytes or _machine_memory() // 4, 1 << 30),
         "max_keepalive": "300",
-        "set_tcp_nodelay": "true",
-        "sys_interval": "0",
-        "log_dest": f"file {options.directory / 'mosquitto.log'}",
         "log_type": ("error", "warning", "notice"),
         "connection_messages": "false",
     }
-    if os.geteuid() == 0:
-        # Mosquitto would otherwise switch to the user `mosquitto`, which cannot read the private key.
-        settings["user"] = "root"
     lines = [
         f"{name} {value}"
         for name, values in settings.items()
@@ -243,17 +255,12 @@ class Broker:
         """
         with self._writing:
             removed = {identity: name for identity, name in self._boards.items() if identity not in boards}
-            folder = self._options.directory
             if boards == self._boards and self._has_written_boards:
                 return removed
             revoked = sorted((self._removed | removed.keys()) - boards.keys())
             numbers = [int(identity, 16) for identity in revoked]
-            write_atomic(
-                folder / "acl", access(self._options.cluster, boards, servers=self._servers).encode()
-            )
-            write_atomic(
-                folder / "revoked.crl", b"".join(pki.revocation_list(each, numbers) for each in authorities)
-            )
+            self._share("acl", access(self._options.cluster, boards, servers=self._servers).encode())
+            self._share("revoked.crl", b"".join(pki.revocation_list(each, numbers) for each in authorities))
             # The state is updated last, on disk and in memory, so that the next call repeats a write that
             # failed.
             write_mirrored(self._file, json.dumps([dict(boards), revoked]).encode())
@@ -266,10 +273,7 @@ class Broker:
         """Allow the servers at these addresses to relay log and exec streams, and reload Mosquitto."""
         with self._writing:
             self._servers = addresses
-            write_changed(
-                self._options.directory / "acl",
-                access(self._options.cluster, self._boards, servers=addresses).encode(),
-            )
+            self._share("acl", access(self._options.cluster, self._boards, servers=addresses).encode())
         self.reload()
 
     def _load(self) -> tuple[dict[str, str], set[str]]:
@@ -279,15 +283,27 @@ class Broker:
             return {}, set()
         return boards, set(removed)
 
-    def write(self) -> Path:
-        """Write mosquitto.conf and return its path."""
-        path = self._options.directory / "mosquitto.conf"
-        write_atomic(path, configuration(self._options).encode())
-        return path
+    def write(self) -> None:
+        """Write mosquitto.conf."""
+        self._share("mosquitto.conf", configuration(self._options).encode())
+
+    def _share(self, name: str, data: bytes) -> None:
+        """Write a file that Mosquitto can read."""
+        self._options.user.share(self._options.directory, {name: data})
+
+    def _copy_tls_files(self) -> None:
+        """Update Mosquitto's copies of its TLS files. If that fails, it continues with the old copies."""
+        options = self._options
+        files = {"ca.crt": options.authority, "broker.key": options.key, "broker.crt": options.certificate}
+        try:
+            options.user.share(options.directory, {name: file.read_bytes() for name, file in files.items()})
+        except OSError as error:
+            log.warning("cannot update the certificates of the MQTT broker: %s", error)
 
     def reload(self) -> None:
         """Make Mosquitto reload its configuration and certificates without closing connections."""
         if self.pid:
+            self._copy_tls_files()
             if time.monotonic() - self._reloaded_at < RELOAD_SECONDS:
                 self._reload_may_be_lost.set()
             self._signal_reload()
@@ -320,49 +336,58 @@ class Broker:
         First call `set_boards`, which writes the list of nodes that may connect.
         """
         loop = asyncio.get_running_loop()
-        path = self.write()
+        self.write()
         while True:
             started = loop.time()
-            await self._run_process(path)
+            await self._run_process()
             if loop.time() - started >= STABLE_SECONDS:
                 self._backoff.forget("start")
             await asyncio.sleep(self._backoff.next("start"))
 
-    async def _run_process(self, path: Path) -> None:
-        process = await self._spawn(path)
+    async def _run_process(self) -> None:
+        log_file = self._options.directory / "mosquitto.log"
+        process = await self._spawn(log_file)
         self.pid = process.pid
         try:
             async with asyncio.TaskGroup() as group:
                 watcher = group.create_task(self._watch(), name="broker-accepts")
-                limiter = group.create_task(limit_log(path.with_name("mosquitto.log")), name="broker-log")
+                limiter = group.create_task(limit_log(log_file), name="broker-log")
                 repeater = group.create_task(self._repeat_reloads(), name="broker-reloads")
                 code = await process.wait()
                 repeater.cancel()
                 limiter.cancel()
                 watcher.cancel()
-            log.error(
-                "mosquitto exited with code %d; see %s", code, self._options.directory / "mosquitto.log"
-            )
+            log.error("mosquitto exited with code %d; see %s", code, log_file)
         finally:
             self.up.clear()
             self.pid = 0
             await end_process(process)
 
-    async def _spawn(self, path: Path) -> Process:
+    async def _spawn(self, log_file: Path) -> Process:
+        options = self._options
         try:
+            command = options.user.command(
+                options.program, "-c", "mosquitto.conf", capabilities=port_capabilities(options.port)
+            )
+        except FileNotFoundError as error:
+            message = f"{error.filename} is not installed. Run: {install_command('mosquitto')}"
+            raise BrokerFailed(message) from error
+        self._copy_tls_files()
+        with ExitStack() as stack:
+            output = DEVNULL
+            with suppress(OSError):  # The broker must also run while the disk is full.
+                output = os.open(log_file, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+                stack.callback(os.close, output)
             return await asyncio.create_subprocess_exec(
-                self._options.program,
-                "-c",
-                str(path),
+                *command,
                 stdin=DEVNULL,
                 stdout=DEVNULL,
-                stderr=None,
+                stderr=output,
+                cwd=options.directory,
+                env=helper_environment(),
                 preexec_fn=die_with_parent(os.getpid()),
                 start_new_session=True,
             )
-        except FileNotFoundError as error:
-            message = f"{self._options.program} is not installed. Run: {install_command('mosquitto')}"
-            raise BrokerFailed(message) from error
 
     async def _watch(self) -> None:
         """Wait until Mosquitto accepts a connection, and then set the `up` event.

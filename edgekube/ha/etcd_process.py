@@ -1,6 +1,7 @@
 """Start and stop the server's local etcd process.
 
-The command line works with both etcd 3.4 and 3.5.
+The command line works with both etcd 3.4 and 3.5. etcd runs as its own user, which owns only etcd's data
+directory and can read only copies of its TLS files.
 """
 
 import asyncio
@@ -8,24 +9,32 @@ import logging
 import os
 import platform
 import shutil
-from asyncio.subprocess import DEVNULL, PIPE
+from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NoReturn
 
+from edgekube.lib.aio import race
 from edgekube.lib.architecture import goarch
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.files import private_folder
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.process.children import die_with_parent, end_process
+from edgekube.lib.process.helper_users import ETCD_USER, helper_environment, port_capabilities
 from edgekube.store.etcd.client import TIMEOUT_SECONDS, EtcdClient, TlsFiles
 
 log = logging.getLogger(__name__)
 
 ERROR_LOG_LINES = 3
 """The number of etcd's last log lines to include in an error."""
+CERTIFICATE_CHECK_SECONDS = 2.0
+"""The interval at which renewed TLS files are copied for etcd, which reads them at each handshake."""
+TLS_COPIES = TlsFiles(authority=Path("ca.crt"), certificate=Path("member.crt"), key=Path("member.key"))
+"""The names of etcd's copies of its TLS files, relative to its working directory."""
 REMOVAL_MARKERS = (b"permanently removed from the cluster", b"data-dir used by this member must be removed")
 
 
@@ -34,10 +43,14 @@ class EtcdFailed(EdgekubeError):
 
 
 class EtcdExited(EtcdFailed):
-    """etcd has exited. A negative `code` is the number of the signal that killed it."""
+    """etcd has exited.
 
-    def __init__(self, code: int, last_lines: Iterable[str]) -> None:
-        super().__init__("\n".join([f"etcd exited with code {code}:", *last_lines]))
+    A negative `code` is the number of the signal that killed it. None means that etcd could not be started.
+    """
+
+    def __init__(self, code: int | None, last_lines: Iterable[str]) -> None:
+        summary = "etcd could not be started:" if code is None else f"etcd exited with code {code}:"
+        super().__init__("\n".join([summary, *last_lines]))
         self.code = code
 
 
@@ -62,6 +75,11 @@ class EtcdOptions:
     flags: tuple[str, ...] = ()
     checks_corruption: bool = True
     """Whether etcd refuses to start if its data differs from that of another member."""
+
+    @property
+    def working_directory(self) -> Path:
+        """The directory in which etcd starts. It holds the copies of the TLS files."""
+        return self.directory.with_name(f"{self.directory.name}-tls")
 
     def client(self, *, timeout: float = TIMEOUT_SECONDS) -> EtcdClient:
         """Return an etcd client that connects only to this server's etcd member."""
@@ -125,32 +143,71 @@ async def run_once(options: EtcdOptions) -> NoReturn:
         MemberRemoved: etcd reported that this member was removed from the cluster.
         EtcdExited: etcd exited. The message contains its last log lines.
     """
-    process = await asyncio.create_subprocess_exec(
-        *command(options),
-        stdin=DEVNULL,
-        stdout=DEVNULL,
-        stderr=PIPE,
-        limit=8 << 20,
-        env={} if platform.machine() == "x86_64" else {"ETCD_UNSUPPORTED_ARCH": goarch()},
-        preexec_fn=die_with_parent(os.getpid()),
-        start_new_session=True,
-    )
-    assert process.stderr is not None
-    last: deque[str] = deque(maxlen=ERROR_LOG_LINES)
     try:
-        async for line in process.stderr:
-            # Check the caller, because other log lines can quote a key or an untrusted TLS handshake.
-            if b'"caller":"etcdserver/server.go' in line and any(
-                marker in line for marker in REMOVAL_MARKERS
-            ):
-                raise MemberRemoved(options.name)
-            # Use the debug level. While a peer is offline, etcd logs many lines per second, which would wear
-            # out an SD card.
-            log.debug("%s", text := line[:500].decode(errors="replace").rstrip())
-            if (not last or text.startswith(("{", "panic"))) and (
-                '"level":"warn"' not in text or "etcdmain/" in text
-            ):
-                last.append(text)
-        raise EtcdExited(await process.wait(), last)
+        process = await _spawn(options)
+    except OSError as error:
+        raise EtcdExited(None, [str(error)]) from error
+    try:
+        error_at_exit = await race(_follow_log(process, options.name), _keep_tls_files_current(options))
     finally:
         await end_process(process)
+    raise error_at_exit
+
+
+async def _spawn(options: EtcdOptions) -> Process:
+    _copy_tls_files(options)
+    private_folder(options.directory)
+    ETCD_USER.give(options.directory)
+    # etcd's user cannot enter the parent directories, so it reaches its data through a file descriptor.
+    data = os.open(options.directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        arguments = command(replace(options, directory=Path(f"/proc/self/fd/{data}"), tls=TLS_COPIES))
+        architecture = {} if platform.machine() == "x86_64" else {"ETCD_UNSUPPORTED_ARCH": goarch()}
+        return await asyncio.create_subprocess_exec(
+            *ETCD_USER.command(*arguments, capabilities=port_capabilities(options.port)),
+            stdin=DEVNULL,
+            stdout=DEVNULL,
+            stderr=PIPE,
+            limit=8 << 20,
+            cwd=options.working_directory,
+            env=helper_environment(**architecture),
+            pass_fds=(data,),
+            preexec_fn=die_with_parent(os.getpid()),
+            start_new_session=True,
+        )
+    finally:
+        os.close(data)
+
+
+def _copy_tls_files(options: EtcdOptions) -> None:
+    files = {
+        TLS_COPIES.authority.name: options.tls.authority.read_bytes(),
+        TLS_COPIES.key.name: options.tls.key.read_bytes(),
+        TLS_COPIES.certificate.name: options.tls.certificate.read_bytes(),
+    }
+    ETCD_USER.share(options.working_directory, files)
+
+
+async def _keep_tls_files_current(options: EtcdOptions) -> NoReturn:
+    while True:
+        await asyncio.sleep(CERTIFICATE_CHECK_SECONDS)
+        with suppress(OSError):  # The old copies stay valid for months, and the next check tries again.
+            _copy_tls_files(options)
+
+
+async def _follow_log(process: Process, name: str) -> EdgekubeError:
+    """Read etcd's log until etcd exits or is removed from the cluster, and return the reason."""
+    assert process.stderr is not None
+    last: deque[str] = deque(maxlen=ERROR_LOG_LINES)
+    async for line in process.stderr:
+        # Check the caller, because other log lines can quote a key or an untrusted TLS handshake.
+        if b'"caller":"etcdserver/server.go' in line and any(marker in line for marker in REMOVAL_MARKERS):
+            return MemberRemoved(name)
+        # Use the debug level. While a peer is offline, etcd logs many lines per second, which would wear
+        # out an SD card.
+        log.debug("%s", text := line[:500].decode(errors="replace").rstrip())
+        if (not last or text.startswith(("{", "panic"))) and (
+            '"level":"warn"' not in text or "etcdmain/" in text
+        ):
+            last.append(text)
+    return EtcdExited(await process.wait(), last)

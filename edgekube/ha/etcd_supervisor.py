@@ -64,6 +64,7 @@ ENVIRONMENT_ERRORS = (
     "flag provided but not defined",
     "file already locked",
     "cannot be downgraded",
+    "setpriv:",
     "tls:",
     "x509:",
     ".crt",
@@ -109,7 +110,7 @@ def plan_comparison(own: int | None, others: Sequence[int | None]) -> Comparison
 
 def suggests_damage(error: EtcdExited) -> bool:
     """Return whether etcd exited by itself for a reason that may lie in its data."""
-    return error.code > 0 and not any(text in str(error) for text in ENVIRONMENT_ERRORS)
+    return (error.code or 0) > 0 and not any(text in str(error) for text in ENVIRONMENT_ERRORS)
 
 
 class EtcdSupervisor:

@@ -25,7 +25,7 @@ from edgekube.joining.node.client import JoinRefused, ServerUnavailable, fetch_a
 from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.lib.net.tls import ignore_dates
 from edgekube.security.join_tokens import JoinToken
-from edgekube.security.server_files import HISTORY_FILES, ROTATION, write_file
+from edgekube.security.server_files import AUTHORITIES, HISTORY_FILES, ROTATION, write_file
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.peers import call_peer
 
@@ -37,11 +37,7 @@ CALL_TIMEOUT_SECONDS = 2.0
 JOIN_TIMEOUT_SECONDS = 30.0
 MAX_RESPONSE_BYTES = 16 << 20
 SHARED_FILES = (
-    *(
-        f"tls/{name}-ca.{part}"
-        for name in ("server", "client", "broker", "front-proxy", "peer")
-        for part in ("key", "crt")
-    ),
+    *(f"tls/{name}-ca.{part}" for name in AUTHORITIES for part in ("key", "crt")),
     "tls/service-account.key",
     "admin-token",
     "node-token",

@@ -234,7 +234,10 @@ def _export(paths: ServerPaths, state: MemberState) -> None:
     with locked(paths.store):
         shutil.rmtree(folder, ignore_errors=True)
         try:
-            shutil.copytree(paths.etcd, folder / "data", ignore=shutil.ignore_patterns("*.tmp"))
+            # Do not follow links. A compromised etcd could use one to get a copy of a CA key.
+            shutil.copytree(
+                paths.etcd, folder / "data", symlinks=True, ignore=shutil.ignore_patterns("*.tmp")
+            )
             asyncio.run(_snapshot(_private_member(state.name, folder), folder / "state.db"))
             backup.bump(folder / "state.db", paths.store)
         finally:

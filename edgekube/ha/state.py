@@ -163,9 +163,16 @@ def effective_options(options: ServerOptions, state: MemberState) -> ServerOptio
 
 
 def peer_tls(paths: ServerPaths) -> TlsFiles:
-    """Return the TLS files with which servers and their etcd members authenticate each other."""
+    """Return the TLS files with which servers authenticate each other."""
     return TlsFiles(
         authority=paths.trusted("peer"), certificate=paths.tls / "peer.crt", key=paths.tls / "peer.key"
+    )
+
+
+def etcd_tls(paths: ServerPaths) -> TlsFiles:
+    """Return the TLS files with which etcd members and their clients authenticate each other."""
+    return TlsFiles(
+        authority=paths.trusted("etcd"), certificate=paths.tls / "etcd.crt", key=paths.tls / "etcd.key"
     )
 
 
@@ -177,7 +184,7 @@ def etcd_options(options: ServerOptions, state: MemberState) -> EtcdOptions:
         address=state.address,
         port=options.etcd_port,
         directory=paths.etcd,
-        tls=peer_tls(paths),
+        tls=etcd_tls(paths),
         initial_cluster=state.initial_cluster,
         # etcd derives the cluster ID from this token, so it rejects members from before a reset.
         flags=(f"--initial-cluster-token={options.cluster}-{state.generation}",),

@@ -46,7 +46,14 @@ SERVER_OPTIONS = {"HTTPS": _TLS, "GRPC": " proto h2", "GRPCS": f"{_TLS} alpn h2"
 
 Backend certificates are self-signed, so the proxy does not verify them. ingress-nginx does the same.
 """
-NOBODY = 65534
+ADMIN_SOCKET = Path("sockets/admin.sock")
+"""The path of the admin socket, relative to `ProxyOptions.directory`."""
+FILES = Path("/proc/self/fd/0")
+"""The path at which HAProxy finds `ProxyOptions.directory`, which it receives as its standard input.
+
+HAProxy's user may be unable to enter the parent directories. A working directory would not help, because
+HAProxy changes back to it by its full path.
+"""
 NO_HOST = "!none.invalid"
 """An SNI filter that matches no host. Without a filter, HAProxy would use the names in the certificate."""
 
@@ -62,8 +69,6 @@ class ProxyOptions:
     """Whether `*` also includes IPv6 addresses."""
     connections: int = 2000
     """The maximum number of concurrent connections. Each uses up to about 33 KB of memory."""
-    unprivileged: bool = False
-    """Whether the worker processes drop root privileges."""
     generation: int = 0
     """The version number of the configuration. A worker reports the version that it was started with."""
 
@@ -137,16 +142,15 @@ def _backend(settings: BackendSettings) -> Iterator[str]:
     return (f"  {line.format(value)}" for line, value in lines.items() if value)
 
 
-def certificate_list(table: RoutingTable, options: ProxyOptions) -> str:
+def certificate_list(table: RoutingTable) -> str:
     """Return the contents of HAProxy's crt-list file, which assigns certificates to hosts.
 
     The first certificate is the default for hosts that no line names. A certificate without hosts is used
     only as the default, regardless of the names that it contains.
     """
-    folder = options.directory / "certificates"
     fallback = [(name, (NO_HOST,)) for name, (_, hosts) in table.certificates.items() if not hosts]
     named = sorted((name, hosts) for name, (_, hosts) in table.certificates.items() if hosts)
-    entries = (f"{folder / name}.pem {' '.join(hosts)}" for name, hosts in (*fallback, *named))
+    entries = (f"{FILES}/certificates/{name}.pem {' '.join(hosts)}" for name, hosts in (*fallback, *named))
     return "\n".join(entries) + "\n"
 
 
@@ -156,8 +160,7 @@ def _global(options: ProxyOptions) -> Iterator[str]:
         "  log stderr format raw daemon notice",
         f"  maxconn {options.connections}",
         f"  description {options.generation}",
-        *((f"  uid {NOBODY}", f"  gid {NOBODY}") if options.unprivileged else ()),
-        f"  stats socket {options.directory / 'admin.sock'} mode 600 level admin expose-fd listeners",
+        f"  stats socket {FILES / ADMIN_SOCKET} mode 600 level admin expose-fd listeners",
         "  ssl-default-bind-options ssl-min-ver TLSv1.2 no-tls-tickets",
         "  tune.ssl.default-dh-param 2048",
         "",
@@ -183,10 +186,8 @@ def _global(options: ProxyOptions) -> Iterator[str]:
 def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
     yield from ("", "frontend web", f"  bind {_bind_address(options.http, options)}")
     if table.certificates:
-        yield (
-            f"  bind {_bind_address(options.https, options)} ssl "
-            f"crt-list {options.directory / 'certificates.list'} alpn h2,http/1.1"
-        )
+        address = _bind_address(options.https, options)
+        yield f"  bind {address} ssl crt-list {FILES}/certificates.list alpn h2,http/1.1"
     yield from (
         *share_rules(options.connections),
         # With a Host such as "a,b" or "a:@b", the proxy and the application would read different names.

@@ -6,17 +6,27 @@ import logging
 import os
 import shutil
 import signal
-from asyncio.subprocess import DEVNULL, Process
+from asyncio.subprocess import Process
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 from edgekube.ingress.controller import IngressFailed
-from edgekube.ingress.haproxy import ProxyOptions, certificate_list, render, server_commands, servers_of
+from edgekube.ingress.haproxy import (
+    ADMIN_SOCKET,
+    FILES,
+    ProxyOptions,
+    certificate_list,
+    render,
+    server_commands,
+    servers_of,
+)
 from edgekube.ingress.plan import RoutingTable
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.debian_packages import install_command
-from edgekube.lib.filesystem.files import private_folder, write_atomic, write_changed
+from edgekube.lib.filesystem.files import private_folder
 from edgekube.lib.process.children import die_with_parent
+from edgekube.lib.process.helper_users import INGRESS_USER, helper_environment, port_capabilities
 from edgekube.lib.process.programs import run_program
 
 log = logging.getLogger(__name__)
@@ -55,15 +65,19 @@ class HaProxy:
     async def run(self) -> None:
         """Start HAProxy once it has a configuration, and restart it when it exits, until canceled."""
         await self._configured.wait()
+        ports = (int(address.rpartition(":")[2]) for address in (self._options.http, self._options.https))
+        command = INGRESS_USER.command(
+            PROGRAM, "-W", "-f", str(FILES / CONFIG), capabilities=port_capabilities(*ports)
+        )
         while True:
-            self._process = await asyncio.create_subprocess_exec(
-                PROGRAM,
-                "-W",
-                "-f",
-                str(self._options.directory / CONFIG),
-                stdin=DEVNULL,
-                preexec_fn=die_with_parent(os.getpid()),
-            )
+            with _opened(self._options.directory) as files:
+                self._process = await asyncio.create_subprocess_exec(
+                    *command,
+                    stdin=files,
+                    cwd="/",
+                    env=helper_environment(),
+                    preexec_fn=die_with_parent(os.getpid()),
+                )
             try:
                 code = await self._process.wait()
             finally:
@@ -83,7 +97,9 @@ class HaProxy:
         self._checked = None
         trial = replace(self._options, directory=self._options.directory / "trial")
         await asyncio.to_thread(_write, table, trial)
-        exit_code, out, err = await run_program(PROGRAM, "-c", "-f", str(trial.directory / CONFIG))
+        command = INGRESS_USER.command(PROGRAM, "-c", "-f", str(FILES / CONFIG))
+        with _opened(trial.directory) as files:
+            exit_code, out, err = await run_program(*command, stdin=files, cwd="/", env=helper_environment())
         if exit_code:
             return (err or out).decode(errors="replace").strip() or "no reason given"
         self._checked = replace(table, problems=())
@@ -155,13 +171,22 @@ class HaProxy:
         try:
             async with asyncio.timeout(RELOAD_TIMEOUT_SECONDS):
                 reader, writer = await asyncio.open_unix_connection(
-                    str(self._options.directory / "admin.sock")
+                    str(self._options.directory / ADMIN_SOCKET)
                 )
                 with contextlib.closing(writer):
                     writer.write(f"{command}\n".encode())
                     return (await reader.read()).decode(errors="replace").strip()
         except OSError as error:
             return f"no response from HAProxy's admin socket: {error}"
+
+
+@contextlib.contextmanager
+def _opened(folder: Path) -> Iterator[int]:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def _terminate_oldest_workers(master: int) -> None:
@@ -173,12 +198,12 @@ def _terminate_oldest_workers(master: int) -> None:
 def _write(table: RoutingTable, options: ProxyOptions) -> None:
     """Write the certificate files, the crt-list and haproxy.cfg."""
     folder = options.directory / "certificates"
-    private_folder(options.directory)
-    private_folder(folder)
-    for name, (pem, _hosts) in table.certificates.items():
-        write_changed(folder / f"{name}.pem", pem, mode=0o600)
+    INGRESS_USER.share(folder, {f"{name}.pem": pem for name, (pem, _hosts) in table.certificates.items()})
     for path in folder.glob("*.pem"):
         if path.stem not in table.certificates:
             path.unlink()
-    write_atomic(options.directory / "certificates.list", certificate_list(table, options).encode())
-    write_atomic(options.directory / CONFIG, render(table, options).encode())
+    sockets = options.directory / ADMIN_SOCKET.parent
+    private_folder(sockets)
+    INGRESS_USER.give(sockets)
+    files = {"certificates.list": certificate_list(table), CONFIG: render(table, options)}
+    INGRESS_USER.share(options.directory, {name: text.encode() for name, text in files.items()})

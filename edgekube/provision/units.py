@@ -89,9 +89,11 @@ RestrictRealtime=yes
 RestrictSUIDSGID=yes
 RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK AF_PACKET
 CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW CAP_NET_BIND_SERVICE CAP_DAC_READ_SEARCH CAP_SYS_RESOURCE
-# For broker and ingress proxy, which may give up root.
-CapabilityBoundingSet=CAP_SETUID CAP_SETGID CAP_CHOWN CAP_KILL CAP_SYS_CHROOT
-SystemCallFilter=@system-service pidfd_getfd adjtimex clock_adjtime clock_adjtime64 chroot
+# These start and stop the helper programs, which run as other users, and manage etcd's files.
+CapabilityBoundingSet=CAP_SETUID CAP_SETGID CAP_CHOWN CAP_KILL CAP_DAC_OVERRIDE CAP_FOWNER
+# This lets the server enable TCP keep-alive on the broker's sockets with pidfd_getfd.
+CapabilityBoundingSet=CAP_SYS_PTRACE
+SystemCallFilter=@system-service pidfd_getfd adjtimex clock_adjtime clock_adjtime64
 SystemCallErrorNumber=EPERM
 """,
     AGENT: """\

@@ -9,7 +9,7 @@ import os
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -60,6 +60,8 @@ class Authorities:
     """The CA that signs the certificates of the MQTT brokers and their clients."""
     front_proxy: pki.KeyPair
     """The CA that signs the certificate with which this server authenticates to extension API servers."""
+    dashboard: pki.KeyPair
+    """The CA that signs the certificate of the MQTT broker for dashboards."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +103,7 @@ def prepare(options: ServerOptions, paths: ServerPaths, *, now: datetime | None 
     now = now or datetime.now(UTC)
     ca_rotation.install(paths.root)
     for name in server_files.AUTHORITIES:
-        if name != "peer" or options.is_replicated:
+        if name not in server_files.REPLICA_AUTHORITIES or options.is_replicated:
             _create_authority(paths, name, now=now)
     key = _read_or_create(paths, server_files.SERVICE_ACCOUNT_KEY)
     token = _read_or_create(paths, "admin-token")
@@ -169,15 +171,12 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime, *, force: b
     leaves = (
         ("apiserver", authorities.server, api),
         ("broker", authorities.broker, broker),
+        ("dashboard-broker", authorities.dashboard, replace(api, name="dashboard-broker")),
         ("hub", authorities.broker, HUB),
         ("hub-down", authorities.broker, HUB_DOWN),
         ("admin", authorities.client, ADMIN),
         ("front-proxy-client", authorities.front_proxy, FRONT_PROXY),
-        *(
-            _multi_server_leaves(options, _authority(paths, "peer"), broker=authorities.broker)
-            if options.is_replicated
-            else ()
-        ),
+        *(_multi_server_leaves(options, paths, broker=authorities.broker) if options.is_replicated else ()),
     )
     _write_trusted(paths)
     cross_certificates = authority_history.cross_certificates(paths.api_authority)
@@ -205,16 +204,20 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime, *, force: b
 
 
 def _multi_server_leaves(
-    options: ServerOptions, peers: pki.KeyPair, *, broker: pki.KeyPair
+    options: ServerOptions, paths: ServerPaths, *, broker: pki.KeyPair
 ) -> list[tuple[str, pki.KeyPair, pki.Subject]]:
     """Return the additional certificates that a server needs in a multi-server control plane.
 
-    The `peer` certificate is for connections to etcd and the other servers. The `streams` certificate is for
-    the MQTT client that carries logs, exec, attach and port-forward.
+    The `peer` certificate is for connections between servers. The `etcd` certificate is for the etcd member
+    and for connections to etcd. The `streams` certificate is for the MQTT client that carries logs, exec,
+    attach and port-forward.
     """
     hosts = (options.advertise,)
     return [
-        ("peer", peers, pki.Subject(name="peer", hosts=hosts, is_peer=True)),
+        *(
+            (name, _authority(paths, name), pki.Subject(name=name, hosts=hosts, is_peer=True))
+            for name in server_files.REPLICA_AUTHORITIES
+        ),
         # The address is also listed as a host, so that the certificate is reissued when it changes.
         ("streams", broker, pki.Subject(name=gateway_user(options.advertise), hosts=hosts, is_peer=True)),
     ]
@@ -250,7 +253,7 @@ def _touch_idle_data(paths: ServerPaths, now: datetime) -> None:
     """
     newest = max(_data_files(paths), key=os.path.getmtime, default=None)
     if newest is not None and newest.stat().st_mtime < (now - TOUCH_AFTER).timestamp():
-        os.utime(newest, (now.timestamp(), now.timestamp()))
+        os.utime(newest, (now.timestamp(), now.timestamp()), follow_symlinks=False)
 
 
 def _data_files(paths: ServerPaths) -> list[Path]:
@@ -268,6 +271,7 @@ def _authorities(paths: ServerPaths) -> Authorities:
         client=_authority(paths, "client"),
         broker=_authority(paths, "broker"),
         front_proxy=_authority(paths, "front-proxy"),
+        dashboard=_authority(paths, "dashboard"),
     )
 
 

@@ -24,7 +24,12 @@ from edgekube.security.join_tokens import PATTERN
 from edgekube.security.secrets_encryption import decode_configuration
 from edgekube.store.encryption import KEY_BYTES
 
-AUTHORITIES = ("server", "client", "broker", "front-proxy", "peer")
+REPLICA_AUTHORITIES = ("peer", "etcd")
+"""The CAs that exist only in a multi-server control plane.
+
+etcd does not use the peer CA, because a peer certificate can request all keys of the cluster.
+"""
+AUTHORITIES = ("server", "client", "broker", "front-proxy", "dashboard", *REPLICA_AUTHORITIES)
 SERVICE_ACCOUNT_KEY = "tls/service-account.key"
 HISTORY_FILES = ("tls/server-ca-history.crt", "tls/server-ca-chain.crt", "tls/broker-ca-history.crt")
 """The certificates of former CAs (see `edgekube.security.authority_history`). A rotation creates them."""

@@ -79,7 +79,8 @@ def _required_files(paths: ServerPaths) -> list[str]:
     identity = (name for name in server_files.IDENTITY_FILES if name not in REPLACEABLE_FILES)
     names = (*identity, server_files.ENCRYPTION_CONFIG)
     has_peers = has_etcd or (paths.tls / "peer.crt").exists()
-    return [name for name in names if has_peers or "peer-ca" not in name]
+    replica_files = tuple(f"tls/{name}-ca." for name in server_files.REPLICA_AUTHORITIES)
+    return [name for name in names if has_peers or not name.startswith(replica_files)]
 
 
 def _recover_from_snapshot(paths: ServerPaths, names: list[str], *, problems: Problems) -> None:

@@ -3,23 +3,35 @@
 tests/system/high_availability covers more kinds of faults and takes much longer.
 """
 
+import psutil
 import pytest
 
 from edgekube.config.paths import SERVERS_PATH
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.servers import CORE, ControlPlane
+from tests.support.helper_processes import assert_cannot_read, unprivileged_user
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(400)]
 NAMESPACES = "/api/v1/namespaces"
 
 
-@pytest.fixture
-def servers(tmp_path):
-    with running_lab(tmp_path, name="three", servers=3, nodes=1) as cluster:
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with running_lab(tmp_path_factory.mktemp("three"), name="three", servers=3, nodes=1) as cluster:
         servers = ControlPlane(cluster)
         servers.wait_healthy()
         yield servers
+
+
+@pytest.mark.attack("LAN host", "takes over a helper program, and then tries to read the CA keys")
+def test_broker_and_etcd_of_each_server_run_as_different_users_without_access_to_the_ca_keys(servers):
+    for name in servers.names:
+        processes = psutil.Process(servers.lab.machine(name).handle.pid).children(recursive=True)
+        helpers = [each.pid for each in processes if each.name() in {"mosquitto", "etcd"}]
+        assert len(set(map(unprivileged_user, helpers))) == 2
+        for pid in helpers:
+            assert_cannot_read(pid, servers.lab.paths_of(name).tls / "client-ca.key")
 
 
 def test_writes_and_controllers_keep_working_after_the_leader_server_fails(servers):

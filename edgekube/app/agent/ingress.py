@@ -2,12 +2,11 @@
 
 import asyncio
 import contextlib
-import os
 import shutil
 import signal
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from edgekube.apiserver.dialer.allowed_address import resolve_allowed
@@ -73,7 +72,7 @@ async def serve_ingresses(
     """
     informers = Informers(client)
     now = datetime.now(UTC)
-    proxy = HaProxy(replace(options, unprivileged=os.geteuid() == 0))
+    proxy = HaProxy(options)
     name = "edgekube default certificate"
     pair = pki.issue(
         pki.new_authority("edgekube ingress", now), pki.Subject(name=name, hosts=("ingress.invalid",)), now

@@ -10,7 +10,7 @@ from functools import partial
 
 from edgekube.api.edge.board_annotations import JOIN_USER
 from edgekube.api.errors import NotFound, Quarantined
-from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
+from edgekube.api.kinds.core_v1 import CONFIG_MAPS, NAMESPACES, NODES, SECRETS
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import (
@@ -18,7 +18,7 @@ from edgekube.apiserver.base.routes import (
     Route,
 )
 from edgekube.apiserver.base.user import MASTERS, User
-from edgekube.apiserver.bootstrap import advertise, bootstrap
+from edgekube.apiserver.bootstrap import advertise, bootstrap, create_or_replace
 from edgekube.apiserver.server import ApiServer, MiddlewareFactory, Monitoring
 from edgekube.apiserver.upstreams import SummarySource
 from edgekube.app.server import dns_service
@@ -33,6 +33,7 @@ from edgekube.app.server.config import (
     component_client,
     tls_context,
 )
+from edgekube.app.server.dashboards.broker import authority_config_map
 from edgekube.app.server.dashboards.page import DashboardPage
 from edgekube.app.server.health import PeerProblems, ServerHealthMonitor
 from edgekube.app.server.leader import Leader
@@ -311,6 +312,9 @@ async def _create_default_objects(client: Client, options: ServerOptions, secret
     is_new = not (namespaces.items or namespaces.quarantined)
     await bootstrap(client, bootstrap_config(options, secret))
     # A quarantine must not stop the server, because the API is needed to end it.
+    with suppress(Quarantined):
+        authority = authority_config_map(secret.authorities.dashboard.certificate)
+        await create_or_replace(client, CONFIG_MAPS, authority)
     with suppress(Quarantined):
         await dns_service.ensure(client, options.cluster_dns)
     with suppress(Quarantined):

@@ -5,11 +5,13 @@ The relay is a separate process, so that its traffic cannot slow down the API se
 
 import asyncio
 import logging
+import os
 import sys
 from contextlib import suppress
 
 from edgekube.lib.aio import RESTART_DELAY_SECONDS, Signal, keep_running, race
 from edgekube.lib.process.children import end_process
+from edgekube.lib.process.helper_users import helper_environment
 
 log = logging.getLogger(__name__)
 
@@ -44,12 +46,15 @@ class RelayProcess:
     async def _supervise(self) -> None:
         while True:
             await self._changed.until(lambda: bool(self._keys))
+            # These variables can determine where the interpreter finds edgekube.
+            python = {name: value for name, value in os.environ.items() if name.startswith("PYTHON")}
             process = await asyncio.create_subprocess_exec(
                 sys.executable,
                 "-m",
                 "edgekube.network.wireguard.relay",
                 str(self.port),
                 stdin=asyncio.subprocess.PIPE,
+                env=helper_environment(**python),
             )
             assert process.stdin is not None
             try:

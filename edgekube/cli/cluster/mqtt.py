@@ -34,8 +34,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         help=(
             "'connect URL' publishes to your own broker, such as Home Assistant's. 'add-user NAME' "
             "creates a login for the server's broker and prints its password. 'disconnect' and "
-            "'remove-user' undo these. 'list' shows the brokers and users. 'ca' prints the server's "
-            "CA certificate"
+            "'remove-user' undo these. 'list' shows the brokers and users. 'ca' prints the CA "
+            "certificate of the server's broker"
         ),
     )
     option(
@@ -228,9 +228,8 @@ def _list(session: Session, _options: argparse.Namespace) -> None:
 
 
 def _print_authority(session: Session, _options: argparse.Namespace) -> None:
-    print(
-        session.get(f"/api/v1/namespaces/{NAMESPACE}/configmaps/kube-root-ca.crt")["data"]["ca.crt"], end=""
-    )
+    found = session.get(f"/api/v1/namespaces/{NAMESPACE}/configmaps/{settings.AUTHORITY_CONFIG_MAP}")
+    print(found["data"]["ca.crt"], end="")
 
 
 ACTIONS = {

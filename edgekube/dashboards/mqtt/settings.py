@@ -18,6 +18,8 @@ BROKER_TYPE = "edgekube.io/mqtt-broker"
 USER_TYPE = "edgekube.io/mqtt-user"
 BROKER_PREFIX = "mqtt-broker-"
 USER_PREFIX = "mqtt-user-"
+AUTHORITY_CONFIG_MAP = "edgekube-dashboard-ca"
+"""The ConfigMap whose key `ca.crt` holds the CA certificate of the server's broker for dashboards."""
 DISCOVERY_PREFIX = "homeassistant"
 SHORT_FORMS = {"cordon": "node/+/cordon", "reboot": "node/+/reboot", "restart": "+/+/restart"}
 _NAME = r"(\+|[a-z0-9][a-z0-9.-]*)"

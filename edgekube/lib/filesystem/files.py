@@ -37,14 +37,15 @@ def replaceable_parent(folder: Path) -> Path | None:
     return None
 
 
-def write_atomic(path: Path, data: bytes, *, mode: int = 0o600) -> None:
+def write_atomic(path: Path, data: bytes, *, mode: int = 0o600, group: int = -1) -> None:
     """Replace a file so that a power cut leaves either the old or the new content.
 
     Args:
         path: The file to write. Missing parent directories are created.
         mode: The permissions of the new file.
+        group: The group ID of the new file, or -1 for the default.
     """
-    _replace(path, data, mode=mode, sync=True)
+    _replace(path, data, mode=mode, sync=True, group=group)
     sync_folder(path.parent)
 
 
@@ -78,12 +79,14 @@ def write_unsynced(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     _replace(path, data, mode=mode, sync=False)
 
 
-def _replace(path: Path, data: bytes, *, mode: int, sync: bool) -> None:
+def _replace(path: Path, data: bytes, *, mode: int, sync: bool, group: int = -1) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(descriptor, "wb") as file:
             if sys.platform != "win32":
+                if group >= 0:
+                    os.fchown(file.fileno(), -1, group)
                 os.fchmod(file.fileno(), mode)
             file.write(data)
             file.flush()

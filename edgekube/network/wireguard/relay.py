@@ -1,6 +1,7 @@
 """The relay process, which forwards WireGuard datagrams between nodes in different locations.
 
-Run it as `python -m edgekube.network.wireguard.relay PORT`. It needs no privileges.
+Run it as `python -m edgekube.network.wireguard.relay PORT`. It switches to its own user once it has
+opened the port.
 
 The process reads commands from stdin and exits when stdin is closed. The line `SECRET PUBLIC-KEY` admits a
 node, and the line `SECRET` removes it. Both values are hexadecimal.
@@ -13,6 +14,7 @@ import sys
 import time
 from contextlib import suppress
 
+from edgekube.lib.process.helper_users import RELAY_USER
 from edgekube.network.wireguard.relay_table import RelayTable
 
 _IP_PKTINFO = 8
@@ -72,6 +74,8 @@ def serve(udp: socket.socket, commands: int) -> None:
 
 if __name__ == "__main__":
     try:
-        serve(_listen(int(sys.argv[1])), sys.stdin.fileno())
+        listener = _listen(int(sys.argv[1]))
+        RELAY_USER.become()
+        serve(listener, sys.stdin.fileno())
     except OSError as error:
         sys.exit(f"the relay between sites cannot use UDP port {sys.argv[1]}: {error.strerror}")

@@ -8,12 +8,14 @@ import socket
 import subprocess
 import time
 from collections.abc import Mapping
+from pathlib import Path
 
 from edgekube.lib.net.hosts import url_host
+from edgekube.lib.process.helper_users import WIREGUARD_USER, helper_environment
 from edgekube.network.base import NetworkError
 from edgekube.network.wireguard.base import DEVICE, PeerCounters, SocketAddress, TunnelPeer
 
-_SOCKET = f"/var/run/wireguard/{DEVICE}.sock"
+_SOCKET = Path(f"/var/run/wireguard/{DEVICE}.sock")
 _TIMEOUT_SECONDS = 10.0
 _POLL_SECONDS = 0.02
 
@@ -21,7 +23,8 @@ _POLL_SECONDS = 0.02
 class UserspaceWireGuard:
     """Configures a WireGuard device through a wireguard-go child process.
 
-    The process creates the device, and exits if the device is removed.
+    The process creates the device, and exits if the device is removed. It runs as its own user. It keeps
+    CAP_NET_ADMIN, because it always sets the device's MTU when it starts.
     """
 
     def __init__(self) -> None:
@@ -30,12 +33,10 @@ class UserspaceWireGuard:
             raise NetworkError(
                 "this kernel lacks WireGuard. Run 'modprobe wireguard' or 'apt install wireguard-go'"
             )
-        self._process = subprocess.Popen(  # noqa: S603 - constant arguments
-            (program, "--foreground", DEVICE),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-        )
+        try:
+            self._process = _start(program)
+        except OSError as error:
+            raise NetworkError(f"cannot start wireguard-go: {error}") from error
         try:
             self._wait_for("errno")
         except NetworkError:
@@ -72,6 +73,7 @@ class UserspaceWireGuard:
         """Kill the wireguard-go process."""
         self._process.kill()
         self._process.wait()
+        _SOCKET.unlink(missing_ok=True)
 
     def _wait_for(self, name: str) -> str:
         deadline = time.monotonic() + _TIMEOUT_SECONDS
@@ -85,12 +87,34 @@ class UserspaceWireGuard:
         )
 
 
+def _start(program: str) -> "subprocess.Popen[bytes]":
+    """Start wireguard-go with its control socket, which its user cannot create in the shared directory."""
+    _SOCKET.parent.mkdir(exist_ok=True)
+    _SOCKET.parent.chmod(0o755)
+    _SOCKET.unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX) as control:
+        control.bind(str(_SOCKET))
+        _SOCKET.chmod(0o600)
+        # wireguard-go watches the file with inotify, which requires permission to read it.
+        WIREGUARD_USER.give(_SOCKET)
+        control.listen()
+        return subprocess.Popen(  # noqa: S603 - constant arguments
+            WIREGUARD_USER.command(program, "--foreground", DEVICE, capabilities=("net_admin",)),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            cwd="/",
+            env=helper_environment(WG_UAPI_FD=str(control.fileno())),
+            pass_fds=(control.fileno(),),
+        )
+
+
 def _request(*lines: str) -> dict[str, list[str]]:
     """Send a request to wireguard-go, and return the list of values for each key in the response."""
     response: dict[str, list[str]] = {}
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile() as file:
         connection.settimeout(_TIMEOUT_SECONDS)
-        connection.connect(_SOCKET)
+        connection.connect(str(_SOCKET))
         connection.sendall("\n".join((*lines, "\n")).encode())
         while line := file.readline().strip():
             name, _, value = line.partition("=")

@@ -173,7 +173,7 @@ def running_fleet(folder, *, boards):
         )
     )
     with ExitStack() as stack:
-        machines = [Machine(lab, name, folder) for name in ("server1", *lab.names)]
+        machines = [Machine(lab, name) for name in ("server1", *lab.names)]
         stack.callback(lab.down)
         lab.start(())
         for machine in machines:

@@ -26,6 +26,7 @@ async def hold_in_reload(broker, held=None):
     acl = broker.options.directory / "acl"
     acl.unlink()
     os.mkfifo(acl)
+    acl.chmod(0o644)
     broker.reload()
     if held is not None:
         os.close(held)

@@ -109,11 +109,12 @@ def test_servers_powered_off_for_400_days_form_cluster_despite_expired_peer_cert
         control_plane.lab.power(name, "off")
         paths = control_plane.lab.paths_of(name)
         long_ago = datetime.now(UTC) - timedelta(days=400)
-        authority = pki.KeyPair.load(paths.tls / "peer-ca.crt", paths.tls / "peer-ca.key")
-        subject = pki.Subject(name="peer", hosts=(control_plane.lab.address(name),), is_peer=True)
-        expired = pki.issue(authority, subject, datetime.now(UTC))
-        assert has_expired(expired.certificate)
-        expired.save(paths.tls / "peer.crt", paths.tls / "peer.key")
+        for stem in ("peer", "etcd"):
+            authority = pki.KeyPair.load(paths.tls / f"{stem}-ca.crt", paths.tls / f"{stem}-ca.key")
+            subject = pki.Subject(name=stem, hosts=(control_plane.lab.address(name),), is_peer=True)
+            expired = pki.issue(authority, subject, datetime.now(UTC))
+            assert has_expired(expired.certificate)
+            expired.save(paths.tls / f"{stem}.crt", paths.tls / f"{stem}.key")
         for file in paths.etcd.rglob("*"):
             os.utime(file, (long_ago.timestamp(), long_ago.timestamp()))
     control_plane.lab.start(control_plane.names)

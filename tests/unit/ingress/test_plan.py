@@ -152,7 +152,7 @@ def test_real_haproxy_accepts_rendered_configuration(tmp_path):
         )
         assert result.returncode == 0, result.stderr
         assert "WARNING" not in result.stderr
-    assert certificate_list(table, options) == "\n"
+    assert certificate_list(table) == "\n"
 
 
 def test_conflicting_denylist_annotations_block_all_clients():

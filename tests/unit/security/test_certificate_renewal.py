@@ -105,7 +105,7 @@ AHEAD = timedelta(days=400)
 def all_certificates_valid(paths, now):
     """Return True if all of the server's certificates are valid at `now`."""
     files = [file.read_bytes() for file in paths.tls.glob("*.crt")]
-    return len(files) == 10 and all(pki.not_before(file) <= now < pki.not_after(file) for file in files)
+    return len(files) == 17 and all(pki.not_before(file) <= now < pki.not_after(file) for file in files)
 
 
 @pytest.mark.parametrize("first", [True, False], ids=["the first start", "a later start"])

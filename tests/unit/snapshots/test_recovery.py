@@ -55,7 +55,7 @@ def irreplaceable_files(paths):
 @pytest.mark.parametrize("damage", DAMAGES)
 async def test_each_damaged_key_token_or_copy_is_repaired_and_reported(paths, damage):
     before = irreplaceable_files(paths)
-    assert len(before) == 2 * 14
+    assert len(before) == 2 * 16
     for file, content in before.items():
         problems = Problems()
         damage(file)

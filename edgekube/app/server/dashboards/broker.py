@@ -1,20 +1,27 @@
 """Run a separate Mosquitto broker for dashboard clients such as Home Assistant.
 
-It uses the API server's TLS certificate, password authentication and its own access control list (ACL). It is
-a second process, so that dashboards never connect to the broker that carries Secrets to nodes.
+It uses password authentication and its own access control list (ACL). It is a second process, so that
+dashboards never connect to the broker that carries Secrets to nodes. Its certificate has a CA of its own, so
+its key cannot impersonate the API server or the other broker.
 """
 
 import asyncio
-import os
 import secrets
 from collections.abc import Sequence
-from pathlib import Path
 
-from edgekube.broker.mosquitto import Broker, BrokerOptions, limit_connections
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.broker.mosquitto import Broker, BrokerOptions, common_settings, limit_connections
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.dashboards.mqtt.settings import DISCOVERY_PREFIX, BrokerSettings, BrokerUser, hash_password
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.dashboards.mqtt.settings import (
+    AUTHORITY_CONFIG_MAP,
+    DISCOVERY_PREFIX,
+    NAMESPACE,
+    BrokerSettings,
+    BrokerUser,
+    hash_password,
+)
+from edgekube.lib.process.helper_users import DASHBOARD_BROKER_USER
 from edgekube.security.certificate_renewal import CHECK_INTERVAL_SECONDS
 
 MAX_CONNECTIONS = 512
@@ -36,11 +43,20 @@ def dashboard_broker_options(options: ServerOptions) -> BrokerOptions:
         directory=paths.broker / "dashboards",
         cluster=options.cluster,
         port=options.dashboard_broker_port,
-        authority=paths.tls / "server-ca.crt",
-        certificate=paths.tls / "apiserver.crt",
-        key=paths.tls / "apiserver.key",
+        authority=paths.tls / "dashboard-ca.crt",
+        certificate=paths.tls / "dashboard-broker.crt",
+        key=paths.tls / "dashboard-broker.key",
+        user=DASHBOARD_BROKER_USER,
         bind="127.0.0.1" if options.bind == ("127.0.0.1",) else "",
         silence_seconds=60,
+    )
+
+
+def authority_config_map(certificate: bytes) -> core_v1.ConfigMap:
+    """Return the ConfigMap from which `edgekube mqtt ca` reads the dashboard broker's CA certificate."""
+    return core_v1.ConfigMap(
+        metadata=meta_v1.ObjectMeta(namespace=NAMESPACE, name=AUTHORITY_CONFIG_MAP),
+        data={"ca.crt": certificate.decode()},
     )
 
 
@@ -76,43 +92,28 @@ class DashboardBroker(Broker):
             allowed=tuple(topic for user in users for topic in user.allowed),
         )
 
-    def write(self) -> Path:
-        """Write Mosquitto's configuration, password and ACL files.
-
-        Return the path of the configuration file.
-        """
+    def write(self) -> None:
+        """Write Mosquitto's configuration, password and ACL files."""
         options = self.options
-        folder = self.options.directory
         hashes = {user.name: user.password_hash for user in self._users}
         hashes[SERVER_USER] = hash_password(self.settings.password, secrets.token_bytes(12))
         settings = {
-            "listener": f"{options.port} {options.bind}".strip(),
-            "certfile": options.certificate,
-            "keyfile": options.key,
+            **common_settings(options),
             "max_connections": MAX_CONNECTIONS,
-            "allow_anonymous": "false",
-            "password_file": folder / "passwords",
-            "acl_file": folder / "acl",
+            "password_file": "passwords",
             "max_packet_size": 64 << 10,
             "memory_limit": 128 << 20,
             "persistent_client_expiration": "1h",
             # Large enough to queue all retained messages of a large fleet at once.
             "max_queued_messages": 20000,
             "max_queued_bytes": 16 << 20,
-            "sys_interval": 0,
-            "set_tcp_nodelay": "true",
-            "log_dest": f"file {folder / 'mosquitto.log'}",
             "log_type": "error",
-        } | ({"user": "root"} if os.geteuid() == 0 else {})
-        write_atomic(
-            folder / "passwords", "".join(f"{name}:{text}\n" for name, text in hashes.items()).encode()
+        }
+        self._share("passwords", "".join(f"{name}:{text}\n" for name, text in hashes.items()).encode())
+        self._share("acl", dashboard_access(options.cluster, self._users).encode())
+        self._share(
+            "mosquitto.conf", "".join(f"{name} {value}\n" for name, value in settings.items()).encode()
         )
-        write_atomic(folder / "acl", dashboard_access(options.cluster, self._users).encode())
-        write_atomic(
-            folder / "mosquitto.conf",
-            "".join(f"{name} {value}\n" for name, value in settings.items()).encode(),
-        )
-        return folder / "mosquitto.conf"
 
     async def run(self) -> None:
         """Run Mosquitto until canceled, and reload it when its TLS certificate is renewed."""

@@ -189,7 +189,7 @@ async def test_mqtt_broker_for_dashboards_enforces_the_permissions_of_each_user(
         password = capsys.readouterr().out.strip()
         users.append(
             Subscriber(
-                url, username=name, password=password, ca_certificate=served.paths.tls / "server-ca.crt"
+                url, username=name, password=password, ca_certificate=served.paths.tls / "dashboard-ca.crt"
             )
         )
     tasks = [background(each.transport.run()) for each in users]
