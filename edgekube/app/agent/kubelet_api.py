@@ -39,6 +39,7 @@ from edgekube.client.typed import Client
 from edgekube.config import membership
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
+from edgekube.lib.aio import race
 from edgekube.lib.metrics import CONTENT_TYPE, exposition
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.metered_server import UNLIMITED, MeteredServer, renew_allowance
@@ -211,33 +212,46 @@ async def _stream(
     return response
 
 
-async def _tls(client: Client, node: str, *, folder: Path) -> ssl.SSLContext:
-    """Return the TLS context of the kubelet API.
-
-    This waits until the API server provides the CA that verifies client certificates.
-    """
+async def _client_authorities(client: Client) -> str:
+    """Wait until the API server provides the CAs that verify client certificates, and return them as PEM."""
     while True:
         try:
             found = await client.get(CONFIG_MAPS, Key("kube-system", "extension-apiserver-authentication"))
-            break
+            return found.data["client-ca-file"]
         except (StatusError, Unreachable) as error:
             log.debug("waiting for the API server: %s", error)
             await asyncio.sleep(RETRY_SECONDS)
+
+
+async def wait_for_retired_authority(client: Client, trusted: str) -> None:
+    """Wait until a CA rotation stops accepting one of the PEM client CAs in `trusted`.
+
+    A single CA needs no polling. The node's certificate is replaced before that CA is retired, or at the same
+    time, and that restarts this process.
+    """
+    if trusted.count(ssl.PEM_HEADER) == 1:
+        await asyncio.Event().wait()
+    while await _client_authorities(client) == trusted:  # noqa: ASYNC110 - a node may not watch this ConfigMap
+        await asyncio.sleep(REVIEW_CACHE_SECONDS)
+
+
+def _tls(trusted: str, node: str, *, folder: Path) -> ssl.SSLContext:
+    """Return the TLS context of the kubelet API, which accepts client certificates of the CAs `trusted`."""
     now = datetime.now(UTC)
     files = (folder / "kubelet.crt", folder / "kubelet.key")
     pki.issue(
         pki.new_authority(f"{node}-ca"[-64:], now), pki.Subject(name=node[:64], hosts=(node,)), now
     ).save(*files)
-    context = verifying_context(ssl.Purpose.CLIENT_AUTH, cadata=found.data["client-ca-file"])
+    context = verifying_context(ssl.Purpose.CLIENT_AUTH, cadata=trusted)
     context.verify_mode = ssl.CERT_OPTIONAL
     context.load_cert_chain(*files)
     return context
 
 
 async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) -> None:
-    """Serve the kubelet API until the node's certificate is renewed.
+    """Serve the kubelet API until the node's certificate is renewed or a client CA is retired.
 
-    The agent then starts a new process, which uses the new certificate.
+    The agent then starts a new process, which uses the new certificates.
 
     Args:
         port: The TCP port to listen on.
@@ -255,8 +269,14 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) 
         certificate=certificate,
         key=paths.key.read_bytes(),
     )
-    async with HttpsTransport(access) as api:
-        context = await _tls(Client(api), member.node_name, folder=summary.parent)
+
+    async def wait_for_renewal() -> None:
+        while paths.api_certificate.read_bytes() == certificate:  # noqa: ASYNC110 - another process writes it
+            await asyncio.sleep(CERTIFICATE_CHECK_SECONDS)
+
+    async def listen(api: HttpsTransport) -> None:
+        trusted = await _client_authorities(Client(api))
+        context = _tls(trusted, member.node_name, folder=summary.parent)
         handler = KubeletApi(api, member.node_name, summary=summary, configz=configz)
         http = MeteredServer(
             handler.serve,
@@ -270,11 +290,14 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) 
         sock = socket.create_server(
             ("", port), family=socket.AF_INET6 if dual_stack else socket.AF_INET, dualstack_ipv6=dual_stack
         )
-        async with asyncio.TaskGroup() as group:
-            listener = group.create_task(Listener(http, handler.limits).run([sock], context))
-            while paths.api_certificate.read_bytes() == certificate:  # noqa: ASYNC110 - another process writes it
-                await asyncio.sleep(CERTIFICATE_CHECK_SECONDS)
-            listener.cancel()
+        await race(
+            Listener(http, handler.limits).run([sock], context),
+            wait_for_retired_authority(Client(api), trusted),
+        )
+
+    # The API server may refuse the certificate from the start, if the node has missed a CA rotation.
+    async with HttpsTransport(access) as api:
+        await race(listen(api), wait_for_renewal())
 
 
 def main() -> None:
