@@ -171,6 +171,16 @@ class AgentPaths:
         return self.root / "tls" / "node.key"
 
     @property
+    def next_key(self) -> Path:
+        """The key with which the agent on a server's machine replaces its own key after a CA rotation."""
+        return self.root / "tls" / "next.key"
+
+    @property
+    def local_server(self) -> ServerPaths:
+        """The paths of the server on the same machine. They do not exist if the machine has no server."""
+        return ServerPaths(self.root.absolute().parent / "server")
+
+    @property
     def local_credentials(self) -> Path:
         """The PEM file with the TLS credentials for the Kubernetes API that the agent serves on its node.
 

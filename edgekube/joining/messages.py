@@ -28,6 +28,10 @@ class JoinRequest(msgspec.Struct, frozen=True, rename="camel", omit_defaults=Tru
     It is 0 if the certificate is lost. The server decides whether it has expired, because a node that
     was powered off may have a wrong clock.
     """
+    certificate: Annotated[str, msgspec.Meta(max_length=2048)] = ""
+    """The PEM broker certificate of a node that has already joined. It is replaced after a CA rotation."""
+    token_authority: str = ""
+    """The CA hash in the join token. It shows whether the token is older than a CA rotation."""
 
 
 class JoinPending(msgspec.Struct, frozen=True, tag="pending"):
@@ -38,6 +42,8 @@ class JoinPending(msgspec.Struct, frozen=True, tag="pending"):
 
     nonce: str
     message: str
+    authority: str = ""
+    """The hash of the current server CA. The verification code depends on it."""
 
 
 class JoinAnswer(msgspec.Struct, frozen=True, rename="camel", tag="joined"):
@@ -52,5 +58,7 @@ class JoinAnswer(msgspec.Struct, frozen=True, rename="camel", tag="joined"):
     """The node's new certificates, or "" if it has already joined and its certificates are still valid."""
     broker_authority: str
     facts: ClusterFacts
+    authorities: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
+    """The PEM certificate of the current server CA, followed by those that CA rotations have replaced."""
     nonce: str = ""
     pin_proof: str = ""

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from edgekube.board.base import PreflightFailure
 from edgekube.config import membership
 from edgekube.config.options import API_PORT
-from edgekube.config.paths import AgentPaths
+from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
 from edgekube.lib.filesystem.mirrored import copy_of
@@ -83,6 +83,24 @@ def required_authority(paths: AgentPaths) -> str:
     )
 
 
+def pinned_authority(token: JoinToken | None, paths: AgentPaths) -> str:
+    """Return the CA hash with which a node verifies servers, or "" if the node accepts any CA.
+
+    A token from before a CA rotation does not count, because a thief may have the key of that CA.
+
+    Raises:
+        ProblemError: There is no token, and the node has lost the CA hash of its cluster.
+    """
+    if token is None or token.authority in former_authorities(paths):
+        return required_authority(paths)
+    return token.authority
+
+
+def former_authorities(paths: AgentPaths | ServerPaths) -> list[str]:
+    """Return the hashes of the server CAs that a machine has stopped trusting because of CA rotations."""
+    return authority_hashes(paths.api_authority)[1:]
+
+
 def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
     """Check that a join token is for the cluster that this machine already belongs to.
 
@@ -107,7 +125,8 @@ def hash_mismatch(token: JoinToken, stored: str, *, data_dir: Path) -> Preflight
         f"the join token is for the cluster with the CA hash {token.authority[:12]}, "
         f"but this machine belongs to the cluster with the CA hash {stored[:12]}",
         f"{_how_to_leave(data_dir)} To stay in the current cluster, omit the token. "
-        "`sudo edgekube install --unset token-file` removes a stored one.",
+        "`sudo edgekube install --unset token-file` removes a stored one. "
+        "A node that has missed a CA rotation needs no new token either.",
         fatal=True,
         reason="TokenForAnotherCluster",
     )

@@ -20,13 +20,18 @@ def is_certificate_list(data: bytes) -> bool:
     return bool(data) and b"".join(CERTIFICATE.findall(data)) == data
 
 
+def history_file(ca_file: Path) -> Path:
+    """Return the file that lists a CA and its predecessors, newest first."""
+    return ca_file.with_stem(f"{ca_file.stem}-history")
+
+
 def authorities(ca_file: Path) -> list[bytes]:
     """Return the PEM certificate in `ca_file` and then its predecessors, newest first.
 
     The result is empty if `ca_file` is unreadable.
     """
     current = _read(ca_file)[:1]
-    history = _read(ca_file.with_stem(f"{ca_file.stem}-history"))
+    history = _read(history_file(ca_file))
     # The history can be ahead of the CA after a power cut, and unrelated to it after a restore.
     return history[history.index(current[0]) :] if current and current[0] in history else current
 

@@ -87,6 +87,7 @@ class MqttTransport:
         self._addresses = list(dict.fromkeys(map(_parse_broker_url, options.brokers)))
         self._filters: dict[str, list[Handler]] = {}
         self._state_handlers: list[Callable[[ConnectionState], None]] = []
+        self._unverified_handlers: list[Callable[[str], None]] = []
         self._client: aiomqtt.Client | None = None
         self._filters_changed = asyncio.Event()
         self._reconnect_requested = asyncio.Event()
@@ -119,6 +120,10 @@ class MqttTransport:
                 if str(error) != self.last_error:
                     log.info("broker %s:%d: %s", address[1], address[2], error)
                 self.last_error = str(error)
+                # aiomqtt keeps only the text of the TLS error.
+                if "CERTIFICATE_VERIFY_FAILED" in self.last_error:
+                    for handler in self._unverified_handlers:
+                        handler(address[1])
             if loop.time() - started >= STABLE_SECONDS:
                 self._backoff.forget("connect")
             if attempt % len(self._addresses) == 0 or loop.time() - started >= STABLE_SECONDS:
@@ -175,6 +180,10 @@ class MqttTransport:
     def on_connection_change(self, handler: Callable[[ConnectionState], None]) -> None:
         """Call `handler` whenever the connection is established (with all subscriptions) or lost."""
         self._state_handlers.append(handler)
+
+    def on_unverified_broker(self, handler: Callable[[str], None]) -> None:
+        """Call `handler` with a broker's host whenever that broker's certificate cannot be verified."""
+        self._unverified_handlers.append(handler)
 
     def set_brokers(self, brokers: Sequence[str]) -> None:
         """Set the broker URLs for future connections.

@@ -360,6 +360,13 @@ The reply is the PEM certificate.
 """
 
 
+AUTHORITY_REQUEST = "authority"
+"""The subject of a REQUEST whose body is the hash of the server CA that the node trusts, as hex text.
+
+The reply is the hash of the hub's server CA. It changes together with the key for ServiceAccount tokens.
+"""
+
+
 HISTORY_REQUEST = "history"
 """The subject of a REQUEST whose body is a list of PastUsage. The reply is empty."""
 

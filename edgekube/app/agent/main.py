@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from edgekube.api.edge.offline_policy import FENCING_LABEL
-from edgekube.app.agent import autonomy, health, nameservers
+from edgekube.app.agent import authority, autonomy, health, nameservers
 from edgekube.app.agent.broker_list import KEEP_ALIVE_SECONDS, BrokerList
 from edgekube.app.agent.network import NetworkOptions, NodeNetwork, current_node_ips
 from edgekube.app.agent.removal import RemovalNotice
@@ -275,6 +275,7 @@ async def serve(
         )
         group.create_task(link.run(kubelet.stream_handler), name="link")
         group.create_task(node_certificates.keep_renewed(link, paths), name="certificate")
+        group.create_task(authority.follow(link, paths, workers=kubelet.workers), name="authority")
         group.create_task(_run_kubelet(options, kubelet, podman=service), name="kubelet")
         group.create_task(_watch_hardware(options, kubelet, board_devices), name="hardware")
         group.create_task(
@@ -511,7 +512,7 @@ def _kubelet_config(
 ) -> KubeletConfig:
     node = options.node
     # A server on the same machine has created its directory before the agent can join it.
-    runs_server = (options.data_dir.parent / "server").is_dir()
+    runs_server = AgentPaths(options.data_dir).local_server.root.is_dir()
     kube_reserved, system_reserved = reservations(node, runs_server=runs_server)
     config = KubeletConfig(
         node_name=name,

@@ -50,6 +50,7 @@ from edgekube.config.paths import (
     SCHEDULED_SNAPSHOTS_PATH,
     SNAPSHOT_KEY_PATH,
     SNAPSHOT_PATH,
+    AgentPaths,
     ServerPaths,
 )
 from edgekube.control.informer import Informers
@@ -60,7 +61,7 @@ from edgekube.lib.aio import keep_running
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
 from edgekube.network.netlink.host_addresses import LinuxHostAddresses
-from edgekube.security import credentials
+from edgekube.security import authority_history, credentials
 from edgekube.security.certificate_renewal import CertificateRenewal
 from edgekube.security.credentials import Credentials
 from edgekube.security.join_tokens import JoinToken, build_token_secret
@@ -114,10 +115,11 @@ class ControlPlane:
         self.joining = JoinHandler(
             client_for=lambda token: Client(self.api.audited(_joining_user(token))),
             facts=cluster_facts(options),
-            authority=secret.authorities.server.certificate,
+            authorities=authority_history.authorities(paths.api_authority),
             renew=board_renewer(secret.authorities),
             needs_token=not options.discovery,
-            broker_authority=secret.authorities.broker.certificate,
+            broker_authorities=authority_history.authorities(paths.tls / "broker-ca.crt"),
+            local_agent=AgentPaths(paths.root.parent / "agent"),
             admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - created below
         )
         self.snapshots = Snapshots(encryption, paths.snapshot_key)
@@ -181,9 +183,7 @@ class ControlPlane:
         )
 
     async def _show_authority(self, _request: Request) -> Response:
-        return Response(
-            body=self.secret.authorities.server.certificate, content_type="application/x-pem-file"
-        )
+        return Response(body=b"".join(self.joining.authorities), content_type="application/x-pem-file")
 
     def build_leader(self, informers: Informers, *, transport: Transport, downward: Transport) -> Leader:
         """Create the leader-only components after this server has been elected leader.

@@ -26,13 +26,15 @@ from edgekube.control.reconcile import Controller
 from edgekube.controllers.all_controllers import build_controllers
 from edgekube.controllers.context import Runnable
 from edgekube.hub.hub import Hub
+from edgekube.hub.requests.authority import AuthorityHandler
+from edgekube.lib import pki
 from edgekube.lib.metrics import MetricFamily
 from edgekube.scheduler import metrics as scheduler_metrics
 from edgekube.scheduler.scheduler import Scheduler
 from edgekube.security.credentials import Credentials
 from edgekube.transport.base import Transport
 from edgekube.transport.topics import Topics
-from edgekube.transport.wire import HISTORY_REQUEST
+from edgekube.transport.wire import AUTHORITY_REQUEST, HISTORY_REQUEST
 
 
 def build_hub(
@@ -56,17 +58,24 @@ def build_hub(
         transport: The MQTT connection on which the hub receives messages from nodes.
         downward: The MQTT connection on which the hub sends messages to nodes.
     """
-    return Hub(
+
+    def clients(node: str) -> Client:
+        return Client(api.local(node_user(node)), field_manager="kubelet")
+
+    hub = Hub(
         transport,
         component_client(api, "system:edgekube-hub"),
         informers,
         Topics(options.cluster),
         epoch=secrets.token_hex(6),
-        clients=lambda node: Client(api.local(node_user(node)), field_manager="kubelet"),
+        clients=clients,
         sign_certificate=board_renewer(secret.authorities),
         downlink_transport=downward,
         system_clock=LinuxClock(),
     )
+    authority = pki.fingerprint(secret.authorities.server.certificate)
+    hub.requests.register(AUTHORITY_REQUEST, AuthorityHandler(authority, informers, clients=clients).handle)
+    return hub
 
 
 class Leader:

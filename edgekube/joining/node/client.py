@@ -2,6 +2,9 @@
 
 The server is untrusted at first. Its CA certificate is downloaded without TLS verification and compared with
 the expected hash. All later requests verify the server against that CA.
+
+After a CA rotation, the server also offers its former CAs. Each of them still verifies the server, because it
+has signed its successor.
 """
 
 import contextlib
@@ -25,6 +28,7 @@ from edgekube.lib.net.tls import ignore_dates, verifying_context
 CONNECT_TIMEOUT_SECONDS = 10.0
 RESPONSE_TIMEOUT_SECONDS = 20.0
 MAX_RESPONSE_BYTES = 64 << 10
+PEM_HEADER = ssl.PEM_HEADER.encode()
 
 
 class _Status(msgspec.Struct):
@@ -44,7 +48,7 @@ def fetch_authority(server: str, expected: str) -> bytes:
 
     Args:
         server: The URL of the server.
-        expected: The required hash of the certificate, or "" to accept any certificate.
+        expected: The hash of the server's current CA or of a former one, or "" to accept any current CA.
 
     Raises:
         JoinRefused: The response is not a certificate, or it has a different hash.
@@ -55,11 +59,12 @@ def fetch_authority(server: str, expected: str) -> bytes:
     unverified.verify_mode = ssl.CERT_NONE
     data = _check_status(*_call(server, AUTHORITY_PATH, context=unverified))
     try:
-        # The hash covers only the first certificate, so any further ones must be discarded.
-        authority = pki.first_certificate(data)
+        # The hash covers only one certificate, so the others must be discarded.
+        offered = [pki.first_certificate(PEM_HEADER + part) for part in data.split(PEM_HEADER)[1:] or [b""]]
     except ValueError as error:
         raise JoinRefused("did not send a CA certificate, so it is not an edgekube server") from error
-    if expected and pki.fingerprint(authority) != expected:
+    authority = next((each for each in offered if expected in {"", pki.fingerprint(each)}), None)
+    if authority is None:
         raise JoinRefused(
             "has a CA that does not match the join token or the stored membership, so it is "
             "another cluster's server. Check --server, or use a token that this server created"

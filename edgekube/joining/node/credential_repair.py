@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from edgekube.config.paths import AgentPaths, ServerPaths
+from edgekube.config.paths import AgentPaths
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.checked_mirror import repair_checked_mirror
@@ -153,7 +153,7 @@ class CredentialRepair:
         if codes := join_status.read_codes(self._paths):
             flags = ["--replace"] if self._paths.key in lost else []
             approval = shlex.join([self._node_name, "--code", codes[0], *flags])
-        kubeconfig = ServerPaths(self._paths.root.absolute().parent / "server").kubeconfig
+        kubeconfig = self._paths.local_server.kubeconfig
         return plan_problem(lost, approval=approval, kubeconfig=kubeconfig if kubeconfig.exists() else None)
 
     async def _keep_requesting(self) -> None:

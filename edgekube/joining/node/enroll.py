@@ -43,7 +43,9 @@ def enroll(options: argparse.Namespace) -> bool:
     screen = options.root if options.screen else None
     if not options.await_token_file:
         _read_token(options.token_file)
-    applicant = Applicant.load(paths, options.node_name, files=SystemFiles(options.root))
+    applicant = Applicant.load(
+        paths, options.node_name, files=SystemFiles(options.root), replace_key=options.replace_key
+    )
     urls = [url for url in dict.fromkeys(options.server) if url != AUTO]
     enrollment = Enrollment(applicant, urls, searches=AUTO in options.server)
     status = join_status.JoinStatus(paths, screen)
@@ -91,6 +93,11 @@ def main() -> int:
         "--await-token-file",
         action="store_true",
         help="wait until the file given by --token-file exists (the server writes it at startup)",
+    )
+    parser.add_argument(
+        "--replace-key",
+        action="store_true",
+        help="request certificates for a new key from the server on this machine",
     )
     parser.add_argument("--node-name", required=True)
     parser.add_argument("--data-dir", type=Path, required=True)

@@ -1,7 +1,7 @@
 """Run `enroll`, the subprocess that joins this node to a cluster, on behalf of the agent.
 
 The agent runs the subprocess at its first start, and again whenever no MQTT broker has been reachable for a
-while.
+while, or the brokers have a new CA.
 """
 
 import asyncio
@@ -19,16 +19,18 @@ from edgekube.board.facts import serial_number
 from edgekube.board.system_files import SystemFiles
 from edgekube.config import membership
 from edgekube.config.membership import Membership, NotJoined
-from edgekube.config.options import AUTO, AgentOptions
-from edgekube.config.paths import AgentPaths
+from edgekube.config.options import API_PORT, AUTO, AgentOptions
+from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.joining import trust
-from edgekube.lib.aio import run_until_event
+from edgekube.lib.aio import race, run_until_event
+from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
-from edgekube.lib.net.hosts import is_loopback
+from edgekube.lib.net.hosts import is_loopback, url_host
 from edgekube.lib.process.children import die_with_parent
 from edgekube.security.join_tokens import InvalidToken, JoinToken
-from edgekube.transport.base import ConnectionState, Transport
+from edgekube.transport.base import ConnectionState
+from edgekube.transport.mqtt import MqttTransport
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +38,8 @@ FIRST_SEARCH_SECONDS = 20.0
 """The time without a broker connection before the first search for the server."""
 MAX_SEARCH_SECONDS = 200.0
 """The maximum delay between searches. The delay doubles after each search."""
+FIRST_SWITCH_SECONDS = 0.5
+"""The time after a broker could not be verified until the node requests new CAs. The delay then doubles."""
 
 
 def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
@@ -74,8 +78,23 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
 
 def _refuse_token_of_another_cluster(options: AgentOptions, paths: AgentPaths) -> None:
     token = _read_token(options)
-    if token and (failure := trust.hash_mismatch(token, trust.known_authority(paths), data_dir=paths.root)):
+    if token is None or token.authority in trust.former_authorities(paths):
+        return
+    failure = trust.hash_mismatch(token, trust.known_authority(paths), data_dir=paths.root)
+    if failure and not _has_token_server_rotated(options, paths):
         raise NotJoined(f"{failure.problem}. {failure.fix}")
+
+
+def _has_token_server_rotated(options: AgentOptions, paths: AgentPaths) -> bool:
+    """Return whether the token file is in the directory of a server that has replaced this node's CA."""
+    return options.token_file is not None and trust.known_authority(paths) in trust.former_authorities(
+        ServerPaths(options.token_file.parent)
+    )
+
+
+def _is_on_server(options: AgentOptions, paths: AgentPaths) -> bool:
+    """Return whether this agent joins the server that runs on the same machine."""
+    return options.token_file is not None and options.token_file.absolute() == paths.local_server.node_token
 
 
 def _read_token(options: AgentOptions) -> JoinToken | None:
@@ -142,7 +161,7 @@ def leave_if_copied(options: AgentOptions, paths: AgentPaths) -> None:
 
 
 class ServerSearch:
-    """Reconnects a node whose server has a new address or whose certificates have expired.
+    """Reconnects a node whose server has a new address or new CAs, or whose certificates have expired.
 
     Pods keep running during the search. No join token is sent unless the node has lost its key, so a node
     that was removed from the cluster cannot rejoin this way.
@@ -159,7 +178,7 @@ class ServerSearch:
         options: AgentOptions,
         member: Membership,
         *,
-        transport: Transport,
+        transport: MqttTransport,
         found: Callable[[Membership], None],
     ) -> None:
         self._options = options
@@ -170,12 +189,15 @@ class ServerSearch:
         self._enrolling = asyncio.Lock()
         self._connected = asyncio.Event()
         self._disconnected = asyncio.Event()
+        self._unverified_host = ""
+        self._has_unverified_broker = asyncio.Event()
         transport.on_connection_change(self._connection_changed)
+        transport.on_unverified_broker(self._broker_unverified)
 
     async def run(self) -> None:
         """Search for the server whenever the node is disconnected. Run until canceled."""
         while True:
-            await run_until_event(self._connected, self._search())
+            await run_until_event(self._connected, race(self._search(), self._switch_authorities()))
             if self._paths.join_status.exists():
                 from edgekube.joining import status as join_status  # noqa: PLC0415 - rarely needed
 
@@ -184,11 +206,31 @@ class ServerSearch:
 
     def _connection_changed(self, state: ConnectionState) -> None:
         if state is ConnectionState.CONNECTED:
+            self._has_unverified_broker.clear()
             self._disconnected.clear()
             self._connected.set()
         else:
             self._connected.clear()
             self._disconnected.set()
+
+    def _broker_unverified(self, host: str) -> None:
+        self._unverified_host = host
+        self._has_unverified_broker.set()
+
+    async def _switch_authorities(self) -> None:
+        """Request new CAs and certificates whenever a broker cannot be verified, as after a CA rotation.
+
+        Only the server of that broker is contacted, because a search that waits for dead servers could last
+        until the node is marked NotReady.
+        """
+        backoff = Backoff[str](first=FIRST_SWITCH_SECONDS, limit=MAX_SEARCH_SECONDS)
+        while True:
+            await self._has_unverified_broker.wait()
+            await asyncio.sleep(backoff.next("switch"))
+            port = urlsplit(self._member.server).port or API_PORT
+            url = f"https://{url_host(self._unverified_host)}:{port}"
+            await self.refresh(self._options.server if _is_on_server(self._options, self._paths) else url)
+            self._has_unverified_broker.clear()
 
     async def _search(self) -> None:
         pause = FIRST_SEARCH_SECONDS
@@ -198,27 +240,33 @@ class ServerSearch:
             pause = min(2 * pause, MAX_SEARCH_SECONDS)
             await self.refresh()
 
-    async def refresh(self) -> None:
+    async def refresh(self, server: str = "") -> None:
         """Send a join request, save the settings and certificates in the response, and reconnect.
 
         If the request needs approval, this waits for it. Failures are logged.
+
+        Args:
+            server: The URL of the only server to contact, or "" to try all that the node knows or finds.
         """
         async with self._enrolling:
             try:
-                if await self._enroll():
+                if await self._enroll(server):
                     self._member = membership.load(self._paths.membership)
                     self._found(self._member)
                     self._transport.reconnect()
             except (NotJoined, OSError) as error:
                 log.warning("cannot search for the server: %s", error)
 
-    def _prepare_command(self) -> list[str]:
+    def _prepare_command(self, server: str) -> list[str]:
         """Return the command line of the subprocess. Raise NotJoined if the membership was deleted."""
         if not self._paths.membership.exists():
             raise NotJoined(f"{self._paths.membership} was deleted. Restart the agent to join again")
         # The running agent still knows its membership, even if both files were damaged since it started.
+        with contextlib.suppress(NotJoined):
+            self._member = membership.load(self._paths.membership)
         membership.save(self._paths.membership, self._member)
-        command = _command(self._paths, self._member.node_name, _known_servers(self._options, self._member))
+        servers = [server] if server else _known_servers(self._options, self._member)
+        command = _command(self._paths, self._member.node_name, servers)
         try:
             read_checked_mirror(self._paths.key)
         except (FileNotFoundError, DamagedFile):
@@ -226,10 +274,15 @@ class ServerSearch:
             token = _read_token(self._options)
             if token is not None and token.authority == self._member.authority:
                 command += ["--token-file", str(self._options.token_file)]
+        if _is_on_server(self._options, self._paths) and _has_token_server_rotated(
+            self._options, self._paths
+        ):
+            # Whoever has a copy of the server's disk also has this node's key.
+            command.append("--replace-key")
         return command
 
-    async def _enroll(self) -> bool:
-        command = await asyncio.to_thread(self._prepare_command)
+    async def _enroll(self, server: str) -> bool:
+        command = await asyncio.to_thread(self._prepare_command, server)
         process = await asyncio.create_subprocess_exec(*command, preexec_fn=die_with_parent(os.getpid()))
         try:
             return await process.wait() == 0

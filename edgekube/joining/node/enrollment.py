@@ -1,6 +1,7 @@
 """Make one attempt to join: find servers, send each a request, and decide which one to trust.
 
-A node that knows a CA hash, from its token or from an earlier join, trusts no other CA.
+A node that knows a CA hash, from its token or from an earlier join, trusts no other CA. After a CA
+rotation, a server that this CA verifies sends the new CA, and the node trusts only the new one from then on.
 
 A node without a CA hash can join only with `--insecure-join`. If it has seen only one cluster, it trusts that
 cluster. If it has seen several, it trusts the cluster whose administrator entered the PIN that the node shows
@@ -114,13 +115,15 @@ class Enrollment:
             ProblemError: There is no token, and the node has lost the CA hash of its cluster.
             OSError: The node's files cannot be read or written.
         """
-        pinned = token.authority if token else trust.required_authority(self._applicant.paths)
+        pinned = trust.pinned_authority(token, self._applicant.paths)
         servers = [Candidate(url, pinned) for url in self._urls]
         if self._searches:
             servers += [each for each in self._search(pinned) if each.url not in self._urls]
         request = self._request(token, needs_pin=not pinned and len(self._clusters) > 1)
         with ThreadPoolExecutor(MAX_SERVERS) as pool:
-            replies = list(pool.map(lambda server: self._contact(server, request), servers))
+            replies = list(
+                pool.map(lambda server: self._contact(server, request, is_pinned=bool(pinned)), servers)
+            )
         self._verified = {
             server: reply.certificate
             for server, reply in zip(servers, replies, strict=True)
@@ -132,7 +135,7 @@ class Enrollment:
             if isinstance(reply.answer, JoinAnswer) and (
                 pinned or self._is_trusted(reply.server, reply.answer)
             ):
-                self._applicant.save(reply.answer, reply.certificate, server=reply.server.url)
+                self._applicant.save(reply.answer, server=reply.server.url)
                 return None
         return self._status(replies, request)
 
@@ -142,15 +145,23 @@ class Enrollment:
 
     def _request(self, token: JoinToken | None, *, needs_pin: bool) -> JoinRequest:
         board = self._applicant
-        end = None
+        end = certificate = None
         if board.is_member:
             # A lost certificate counts as expired.
             certificate = read_credential(board.paths.broker_certificate)
             end = pki.not_after(certificate).timestamp() if certificate else 0.0
-        return JoinRequest(board.csr, board.model, token.bearer if token else "", needs_pin, end)
+        return JoinRequest(
+            csr=board.csr,
+            model=board.model,
+            token=token.bearer if token else "",
+            needs_pin=needs_pin,
+            certificate_end=end,
+            certificate=(certificate or b"").decode(),
+            token_authority=token.authority if token else "",
+        )
 
     def _search(self, pinned: str) -> list[Candidate]:
-        """Discover servers on the LAN. If `pinned` is not "", keep only those with that CA hash."""
+        """Discover servers on the LAN. If `pinned` is not "", keep only those that have or had that CA."""
         from edgekube.board.interfaces import lan_interfaces  # noqa: PLC0415 - only needed for LAN discovery
         from edgekube.transport.coap.search import find_servers  # noqa: PLC0415
 
@@ -159,16 +170,16 @@ class Enrollment:
         for offer in offers:
             self._record_cluster(offer.authority)
         found = {
-            Candidate(offer.url, offer.authority, host)
+            Candidate(offer.url, pinned or offer.authority, host)
             for offer, host in offers.items()
-            if pinned in {"", offer.authority}
+            if not pinned or offer.lists(pinned)
         }
         # Also contact the servers that responded last time, even if this search missed them.
         previous = [each for each in self._verified if each.coap_host and pinned in {"", each.authority}]
         distinct = list({each[:2]: each for each in (*found, *previous)}.values())
         return sorted(random.sample(distinct, min(len(distinct), MAX_SERVERS)))
 
-    def _contact(self, server: Candidate, request: JoinRequest) -> ServerReply:
+    def _contact(self, server: Candidate, request: JoinRequest, *, is_pinned: bool) -> ServerReply:
         """Verify one server, send it the join request and return the result."""
         reply = ServerReply(server=server)
         known = self._verified.get(server)
@@ -183,6 +194,9 @@ class Enrollment:
         except JoinRefused as error:
             return ServerReply(server=server, certificate=certificate, problem=str(error))
         verified = server._replace(authority=pki.fingerprint(certificate))
+        # An unverified server could name another cluster's CA here, to show that cluster's verification code.
+        if is_pinned and isinstance(answer, JoinPending) and answer.authority:
+            verified = server._replace(authority=answer.authority)
         return ServerReply(server=verified, certificate=certificate, answer=answer)
 
     def _send(self, url: str, authority: bytes, *, request: JoinRequest) -> JoinAnswer | JoinPending:

@@ -47,11 +47,14 @@ async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -
     from edgekube.transport.coap.protocol import ServerOffer  # noqa: PLC0415
     from edgekube.transport.coap.responder import JoinResponder  # noqa: PLC0415
 
-    authority = pki.fingerprint(joining.authority)
+    authority, *former = map(pki.fingerprint, joining.authorities)
     bound = frozenset(options().bind)
     responder = JoinResponder(
         lambda: ServerOffer(
-            options().cluster, authority, f"https://{url_host(options().advertise)}:{options().port}"
+            options().cluster,
+            authority,
+            f"https://{url_host(options().advertise)}:{options().port}",
+            tuple(former),
         ),
         partial(handle_coap_request, joining),
     )

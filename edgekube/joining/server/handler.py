@@ -5,6 +5,10 @@ decides whether the key may become the requested Node. The node polls for the re
 request.
 
 Replaying a request is harmless. It yields at most the certificates, which are useless without the node's key.
+
+After a CA rotation, a node shows its unexpired certificate from a former CA and gets new certificates without
+approval. The node on the server's own machine replaces its key at the same time, because that key is in every
+copy of the server's disk.
 """
 
 import asyncio
@@ -14,7 +18,7 @@ import ipaddress
 import logging
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from edgekube.api.edge import board_annotations
@@ -43,14 +47,18 @@ from edgekube.apiserver.base.routes import (
 )
 from edgekube.client.typed import Client
 from edgekube.config.membership import ClusterFacts
+from edgekube.config.paths import AgentPaths
 from edgekube.controllers.certificates import signers
 from edgekube.controllers.certificates.join_requests import Request, find_token, is_from_join, token_id
 from edgekube.joining.messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.joining.server.quota import NO_TOKEN, POOL_LABEL, JoinQuota
 from edgekube.lib import pki
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
+from edgekube.security.node_certificates import PEM_HEADER
 
 log = logging.getLogger(__name__)
 
@@ -91,9 +99,12 @@ class JoinHandler:
     """Returns an API client that acts as the join token with the given ID, or as a node without a token if
     the ID is "".
     """
-    authority: bytes
-    """The API servers' CA certificate."""
-    broker_authority: bytes
+    authorities: Sequence[bytes]
+    """The API servers' current CA certificate, followed by those that CA rotations have replaced."""
+    broker_authorities: Sequence[bytes]
+    """The brokers' CA certificates, in the same order."""
+    local_agent: AgentPaths
+    """The paths of the agent on this server's machine. They do not exist if the machine has no agent."""
     facts: ClusterFacts
     """The current cluster settings. They are replaced when the server's address changes."""
     admitted: Callable[[str], Awaitable[None]]
@@ -105,6 +116,8 @@ class JoinHandler:
     clock: Callable[[], float] = time.time
     _quota: JoinQuota = field(default_factory=JoinQuota)
     _unauthenticated_limit: SourceRateLimit = field(default_factory=_unauthenticated_rate_limit)
+    _switching_limit: SourceRateLimit = field(default_factory=_unauthenticated_rate_limit)
+    """An additional limit for each certificate of a former CA, because many nodes can share one address."""
     _log_lines: TokenBucket = field(default_factory=lambda: TokenBucket(1 / 60, 10))
 
     async def route(self, request: ApiRequest) -> Response:
@@ -129,19 +142,22 @@ class JoinHandler:
         attempt = await self._read(body, address)
         client = self.client_for(attempt.token.id if attempt.token else "")
         if (end := attempt.message.certificate_end) is not None:
+            is_local = await self._accept_local_key(client, attempt)
             if not await _is_member(client, attempt.name, attempt.csr_info.key):
                 raise Forbidden(
                     "this board was removed from the cluster and is no longer the node "
                     f"{attempt.name}. To join again, delete membership.json and copies/membership.json in "
                     "the agent's data directory and restart the agent"
                 )
-            if end > self.clock():
-                return JoinAnswer(attempt.name, "", self.broker_authority.decode(), self.facts)
-            if user_name == signers.NODE + attempt.name:
-                # The node has lost its broker certificate, but has shown a valid certificate for the API.
+            shown = attempt.message.certificate.encode()
+            if end > self.clock() and pki.is_intact_certificate(shown, self.broker_authorities[0]):
+                return self._answer(attempt.name, b"")
+            # A node that has lost its broker certificate can show a valid certificate for the API instead.
+            if user_name == signers.NODE + attempt.name or self._may_switch(attempt, is_local=is_local):
                 node = await client.get(NODES, Key("", attempt.name))
                 issued = await asyncio.to_thread(self.renew, node, attempt.message.csr.encode())
-                return JoinAnswer(attempt.name, issued.decode(), self.broker_authority.decode(), self.facts)
+                await self._wait_admitted(attempt.name)
+                return self._answer(attempt.name, issued)
         request = await self._find(client, attempt) or await self._create(client, attempt)
         self._quota.touch(request.metadata.name)
         if (
@@ -152,17 +168,63 @@ class JoinHandler:
             await client.patch(CERTIFICATE_SIGNING_REQUESTS, attempt.key, patch)
         return await self._build_response(await _wait_for_signer(client, request))
 
+    def _answer(self, name: str, certificates_pem: bytes, *, nonce: str = "", proof: str = "") -> JoinAnswer:
+        return JoinAnswer(
+            node_name=name,
+            certificates=certificates_pem.decode(),
+            broker_authority=self.broker_authorities[0].decode(),
+            facts=self.facts,
+            authorities=tuple(each.decode() for each in self.authorities),
+            nonce=nonce,
+            pin_proof=proof,
+        )
+
+    def _former_identity(self, message: JoinRequest) -> str:
+        """Return the identity in the request's certificate if a former broker CA signed it, or else ""."""
+        shown = message.certificate.encode()
+        is_former = any(pki.is_intact_certificate(shown, each) for each in self.broker_authorities[1:])
+        return pki.common_name(shown) if is_former else ""
+
+    def _may_switch(self, attempt: _ValidatedRequest, *, is_local: bool) -> bool:
+        """Return whether a member has shown its own unexpired certificate from before a CA rotation.
+
+        The certificate of the node on this machine may be for the key that the node has just replaced.
+        """
+        identity = self._former_identity(attempt.message)
+        own = board_annotations.board_identity({board_annotations.KEY_ANNOTATION: attempt.csr_info.key})
+        return (
+            bool(identity)
+            and (is_local or identity == own)
+            and pki.not_after(attempt.message.certificate.encode()).timestamp() > self.clock()
+        )
+
+    async def _accept_local_key(self, client: Client, attempt: _ValidatedRequest) -> bool:
+        """Return whether a request is for a key of this machine's agent, and bind a new key to its Node.
+
+        The key files are the proof, because only root on this machine can write them.
+        """
+        current, following = await asyncio.to_thread(_key_fingerprints, self.local_agent)
+        if attempt.csr_info.key == following and current and await _is_member(client, attempt.name, current):
+            patch = {"metadata": {"annotations": {board_annotations.KEY_ANNOTATION: following}}}
+            await client.patch(NODES, Key("", attempt.name), patch)
+            log.info("node %s has replaced its key", attempt.name)
+        return attempt.csr_info.key in {current, following}
+
     async def _read(self, body: bytes, address: str) -> _ValidatedRequest:
         """Decode, authenticate, rate limit and validate a join request."""
         try:
             message = decode_json(body, JoinRequest)
         except MalformedData as error:
             raise BadRequest(f"join request: {error}") from error
-        token = await self._token(message.token, address) if message.token else None
+        try:
+            token = await self._token(message.token, address) if message.token else None
+        except Unauthorized:
+            if message.token_authority not in map(pki.fingerprint, self.authorities[1:]):
+                raise
+            # A CA rotation has revoked the token, but an administrator can still approve the node.
+            token = None
         is_unauthenticated = token is None or token.unusable_reason(self.clock()) is not None
-        if is_unauthenticated and not self._unauthenticated_limit.take(
-            address, asyncio.get_running_loop().time()
-        ):
+        if is_unauthenticated and not self._is_within_rate_limit(message, address):
             raise TooManyRequests(
                 "too many join requests without a valid join token. Try again in a few seconds", retry_after=5
             )
@@ -173,6 +235,13 @@ class JoinHandler:
         if csr_info is None or problem:
             raise BadRequest(f"join request: csr: {problem}")
         return _ValidatedRequest(message, csr_info, token, address)
+
+    def _is_within_rate_limit(self, message: JoinRequest, address: str) -> bool:
+        now = asyncio.get_running_loop().time()
+        if self._unauthenticated_limit.take(address, now):
+            return True
+        identity = self._former_identity(message)
+        return bool(identity) and self._switching_limit.take(identity, now)
 
     async def _token(self, bearer: str, address: str) -> TokenTerms:
         """Look up a join token and return the data of its Secret, even if the token has expired.
@@ -212,6 +281,8 @@ class JoinHandler:
         elif state == "Issued":
             certificates_pem = base64.b64decode(found.status.certificate)
             is_valid = pki.not_after(certificates_pem).timestamp() > self.clock()
+            broker_certificate = PEM_HEADER + certificates_pem.rpartition(PEM_HEADER)[2]
+            is_valid = is_valid and pki.is_issued_by(broker_certificate, self.broker_authorities[0])
             is_current = is_valid and await _is_member(
                 client, _node_name(certificates_pem), attempt.csr_info.key
             )
@@ -230,7 +301,7 @@ class JoinHandler:
             self._quota.reserve(client, pool, address=attempt.address) if pool else contextlib.nullcontext()
         )
         async with reservation:
-            fresh = await asyncio.to_thread(_new_request, attempt, pool, self.authority)
+            fresh = await asyncio.to_thread(_new_request, attempt, pool, self.authorities[0])
             try:
                 return await client.create(CERTIFICATE_SIGNING_REQUESTS, fresh)
             except AlreadyExists as error:
@@ -265,25 +336,33 @@ class JoinHandler:
                 raise Conflict(condition.message)
         nonce = annotations.get(board_annotations.NONCE_ANNOTATION, "")
         if not request.status.certificate:
-            return JoinPending(nonce, annotations.get(board_annotations.MESSAGE_ANNOTATION, ""))
+            message = annotations.get(board_annotations.MESSAGE_ANNOTATION, "")
+            return JoinPending(nonce, message, pki.fingerprint(self.authorities[0]))
         certificates_pem = base64.b64decode(request.status.certificate)
+        await self._wait_admitted(_node_name(certificates_pem))
+        proof = annotations.get(board_annotations.PIN_PROOF_ANNOTATION, "")
+        return self._answer(_node_name(certificates_pem), certificates_pem, nonce=nonce, proof=proof)
+
+    async def _wait_admitted(self, name: str) -> None:
         try:
-            await self.admitted(_node_name(certificates_pem))
+            await self.admitted(name)
         except TimeoutError as error:
             raise ServiceUnavailable(
                 "the join request is approved, but the MQTT broker does not accept this node "
                 "yet. Try again in a moment",
                 retry_after=1,
             ) from error
-        proof = annotations.get(board_annotations.PIN_PROOF_ANNOTATION, "")
-        return JoinAnswer(
-            _node_name(certificates_pem),
-            certificates_pem.decode(),
-            self.broker_authority.decode(),
-            self.facts,
-            nonce,
-            proof,
-        )
+
+
+def _key_fingerprints(paths: AgentPaths) -> list[str]:
+    """Return the fingerprints of an agent's key and of its next key, with "" for one that is unreadable."""
+    found = []
+    for path in (paths.key, paths.next_key):
+        try:
+            found.append(pki.key_fingerprint(read_checked_mirror(path)))
+        except (OSError, DamagedFile, ValueError):
+            found.append("")
+    return found
 
 
 def _new_request(attempt: _ValidatedRequest, pool: str, authority: bytes) -> Request:

@@ -159,6 +159,11 @@ class NodeLink:
         """Wait until the agent is connected to an MQTT broker."""
         await self._connection.connected.wait()
 
+    async def wait_resynced(self) -> None:
+        """Wait until a resync has completed since the last call. Only one task may use this method."""
+        await self._resync.completed.wait()
+        self._resync.completed.clear()
+
     async def run(self, stream_handler: StreamHandler | None = None) -> None:
         """Exchange messages with the server until canceled, and then announce the agent's shutdown.
 

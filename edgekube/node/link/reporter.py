@@ -148,6 +148,10 @@ class NodeReporter:
         """
         return await self._tokens.get(key, audience, seconds, pod)
 
+    def forget_tokens(self) -> None:
+        """Drop the cached ServiceAccount tokens, because the server has a new key for signing them."""
+        self._tokens.clear()
+
     async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
         """Request a certificate for a pod's key from the server, and return it.
 

@@ -41,11 +41,14 @@ class ResyncLoop:
         self._used_services = used_services
         self._wakeup = asyncio.Event()
         self.state = ResyncState.REQUEST_DUE
+        self.completed = asyncio.Event()
 
     def handle(self, event: ResyncEvent) -> None:
         """Apply an event to the resync state machine, and wake the loop that sends resync requests."""
         self.state = transition(self.state, event)
         self._wakeup.set()
+        if event is ResyncEvent.SNAPSHOT_COMPLETE:
+            self.completed.set()
 
     async def run(self) -> None:
         """Request a resynchronization of the agent's cached objects whenever one is needed.

@@ -71,6 +71,10 @@ class Tokens:
         """Drop the cached ServiceAccount tokens of a deleted pod."""
         self._cache = {request: cached for request, cached in self._cache.items() if request.uid != uid}
 
+    def clear(self) -> None:
+        """Drop all cached ServiceAccount tokens."""
+        self._cache = {}
+
     async def _fetch(self, request: TokenRequest) -> Token:
         try:
             return decode_msgpack(

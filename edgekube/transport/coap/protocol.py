@@ -34,6 +34,9 @@ ATTRIBUTES = {
     "api": re.compile(r"https://([a-zA-Z0-9.-]{1,253}|\[[0-9a-f:.]{2,45}\]):[0-9]{1,5}"),
 }
 """The valid form of each link attribute, in the order of the fields of ServerOffer."""
+FORMER_DIGITS = 8
+MAX_FORMER = 32
+"""The number of former CAs that an offer lists, each with the first FORMER_DIGITS digits of its hash."""
 
 Interfaces = Mapping[int, Sequence[IPv4Interface | IPv6Interface]]
 """The IP addresses of each network interface, by interface index."""
@@ -49,11 +52,25 @@ class ServerOffer:
     cluster: str
     authority: str
     url: str
+    former: tuple[str, ...] = ()
+    """The hashes of the CAs that rotations have replaced, newest first. A decoded offer has only prefixes."""
+
+    def lists(self, authority: str) -> bool:
+        """Return whether the server claims to have the CA with this hash, or to have had it."""
+        return authority == self.authority or authority.startswith(self.former)
 
     def encode(self) -> bytes:
         """Encode this description of a server in the CoRE Link Format (RFC 6690)."""
         path = "/" + "/".join(JOIN_PATH)
-        link = linkformat.Link(path, rt=RESOURCE_TYPE, title=self.cluster, ca=self.authority, api=self.url)
+        former = ",".join(each[:FORMER_DIGITS] for each in self.former[:MAX_FORMER])
+        link = linkformat.Link(
+            path,
+            rt=RESOURCE_TYPE,
+            title=self.cluster,
+            ca=self.authority,
+            api=self.url,
+            **{"was": former} if former else {},
+        )
         return str(link).encode()
 
     @classmethod
@@ -75,7 +92,9 @@ class ServerOffer:
                 pattern.fullmatch(attributes.get(name) or "") for name, pattern in ATTRIBUTES.items()
             )
             if is_valid and attributes.get("rt") == RESOURCE_TYPE:
-                return cls(*(attributes[name] for name in ATTRIBUTES))
+                cluster, authority, url = (attributes[name] for name in ATTRIBUTES)
+                former = re.findall(f"[0-9a-f]{{{FORMER_DIGITS}}}", attributes.get("was") or "")
+                return cls(cluster, authority, url, tuple(former))
         return None
 
 

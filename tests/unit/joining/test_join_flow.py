@@ -2,11 +2,15 @@
 
 import asyncio
 import base64
+import contextlib
+import itertools
 import json
+import os
 import re
 import shutil
 import socket
 import time
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -35,7 +39,7 @@ from edgekube.cli import main
 from edgekube.cli.parsing import UsageError
 from edgekube.client.typed import Client
 from edgekube.config import membership
-from edgekube.config.options import ServerOptions
+from edgekube.config.options import AgentOptions, ServerOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
@@ -44,6 +48,7 @@ from edgekube.controllers.context import ControllerContext, ControllerOptions
 from edgekube.joining import status as join_status
 from edgekube.joining.messages import JoinRequest
 from edgekube.joining.node.credential_repair import repair_credentials
+from edgekube.joining.node.enroll_process import ensure_member
 from edgekube.joining.node.enrollment import Enrollment
 from edgekube.joining.node.identity import Applicant
 from edgekube.joining.server.handler import JoinHandler
@@ -53,7 +58,7 @@ from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
 from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
 from edgekube.lib.problems import ProblemError
-from edgekube.security import credentials
+from edgekube.security import authority_history, ca_rotation, credentials
 from edgekube.security.join_tokens import JoinToken, build_token_secret
 from tests.support.controllers.certificates import CLIENT, SignerHarness, request
 from tests.support.joining import FACTS
@@ -141,12 +146,13 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
         )
 
     async def authority(*_):
-        return Response(body=authorities.server.certificate)
+        return Response(body=b"".join(handler.authorities))
 
     handler = JoinHandler(
         client_for=client_for,
-        authority=authorities.server.certificate,
-        broker_authority=b"CA",
+        authorities=[authorities.server.certificate],
+        broker_authorities=[authorities.broker.certificate],
+        local_agent=AgentPaths(tmp_path / "agent"),
         facts=FACTS,
         renew=board_renewer(authorities),
         admitted=lambda _node: asyncio.sleep(0),
@@ -164,12 +170,29 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
     )
     client = Client(api.local(User("admin", ("system:masters",))))
     informers = Informers(client)
-    chosen = ControllerOptions(sign_board=board_signer(authorities))
+    chosen = ControllerOptions(sign_board=lambda *args: board_signer(authorities)(*args))  # noqa: PLW0108 - rotated
     context = ControllerContext(client, informers, chosen, EventBroadcaster(client, chosen.clock))
     tasks = [asyncio.create_task(api.run()), asyncio.create_task(api.serve([listener], tls))]
     await api.ready.wait()
     tasks += [asyncio.create_task(part.run()) for part in (signer.build(context), informers)]
+
+    def rotate():
+        """Replace the CAs, as a complete rotation does. The store is not changed."""
+        nonlocal authorities
+        rotation = ca_rotation.new_rotation(paths.root, overlap_seconds=0, now=datetime.now(UTC))
+        ca_rotation.save(paths.root, replace(rotation, phase=ca_rotation.Phase.RETIRED))
+        authorities = credentials.prepare(options, paths).authorities
+        handler.authorities = authority_history.authorities(paths.api_authority)
+        handler.broker_authorities = authority_history.authorities(paths.tls / "broker-ca.crt")
+        handler.renew = board_renewer(authorities)
+        tls.load_cert_chain(paths.tls / "apiserver.crt", paths.tls / "apiserver.key")
+        tls.load_verify_locations(paths.tls / "client-ca.crt")
+        return authorities
+
     yield Fleet(
+        rotate=rotate,
+        tls=tls,
+        paths=paths,
         folder=tmp_path,
         url=f"https://127.0.0.1:{port}",
         kubeconfig=paths.kubeconfig,
@@ -361,6 +384,131 @@ async def test_renewing_an_expired_node_certificate_requires_approval_and_keeps_
     assert await board.try_join() is None
     assert pki.not_after(board.paths.broker_certificate.read_bytes()) > datetime.now(UTC)
     assert await fleet.keys() == keys
+
+
+def assert_switched(board, authorities):
+    paths = board.paths
+    assert read_checked_mirror(paths.api_authority) == authorities.server.certificate
+    assert read_checked_mirror(paths.broker_authority) == authorities.broker.certificate
+    assert pki.is_issued_by(read_checked_mirror(paths.api_certificate), authorities.client.certificate)
+    pair = pki.KeyPair(read_checked_mirror(paths.broker_certificate), read_checked_mirror(paths.key))
+    assert pki.is_intact_pair(pair, authorities.broker.certificate)
+    assert membership.load(paths.membership).authority == pki.fingerprint(authorities.server.certificate)
+
+
+async def test_node_that_missed_two_ca_rotations_switches_without_approval_and_keeps_its_pods(fleet):
+    board = await fleet.joined_board("shed", "aa")
+    board.paths.desired_state.mkdir()
+    fleet.rotate()
+    authorities = fleet.rotate()
+    assert await board.try_join() is None
+    assert_switched(board, authorities)
+    assert board.paths.desired_state.exists()
+
+
+@pytest.mark.attack("stolen server", "impersonates the server after a CA rotation")
+async def test_switched_node_never_trusts_the_old_ca_again_even_with_its_old_token(fleet, tmp_path):
+    token = await fleet.token()
+    switched, offline = [await fleet.joined_board(name, name) for name in ("aa", "bb")]
+    stolen = shutil.copytree(fleet.paths.tls, tmp_path / "stolen")
+    authorities = fleet.rotate()
+    assert await switched.try_join() is None
+    (tmp_path / "token").write_text(str(token))
+    assert ensure_member(AgentOptions(token_file=tmp_path / "token"), switched.paths).node_name == "aa"
+    # The thief offers both CAs, but can sign only with the old one.
+    fleet.tls.load_cert_chain(stolen / "apiserver.crt", stolen / "apiserver.key")
+    for each in (None, token):
+        assert "CERTIFICATE_VERIFY_FAILED" in (await switched.try_join(each)).text
+    assert_switched(switched, authorities)
+    assert await offline.try_join() is None, "a node that has not switched still trusts the old CA"
+
+
+@pytest.mark.attack("stolen board", "uses a CA rotation to get new certificates")
+async def test_ca_rotation_renews_no_certificate_that_is_expired_foreign_or_of_a_removed_node(fleet):
+    expired, borrower, removed, healthy = [await fleet.joined_board(name, name) for name in "abcd"]
+    long_ago = datetime.now(UTC) - timedelta(days=400)
+    subject = pki.Subject(name=pki.common_name(read_checked_mirror(expired.paths.broker_certificate)))
+    csr = base64.b64encode(pki.request(expired.applicant.key, subject)).decode()
+    old = pki.sign_as_requested(fleet.authorities.broker, csr, usages=(), now=long_ago, seconds=600)
+    await fleet.run_cli("board remove c")
+    fleet.rotate()
+
+    async def request_with(board, certificate):
+        claim = JoinRequest(
+            board.applicant.csr, certificate_end=time.time() + 999, certificate=certificate.decode()
+        )
+        return await fleet.handler.join(msgspec.json.encode(claim), "10.0.0.9")
+
+    valid = read_checked_mirror(healthy.paths.broker_certificate)
+    assert "has the key of node a" in (await request_with(expired, old)).message
+    assert "has the key of node b" in (await request_with(borrower, valid)).message
+    assert "was removed" in (await removed.try_join()).text
+    # Many nodes behind one address can switch, even if that address has reached its rate limit.
+    flood = [fleet.handler.join(b'{"csr":"x"}', "10.0.0.9") for _ in range(99)]
+    assert TooManyRequests in map(type, await asyncio.gather(*flood, return_exceptions=True))
+    assert (await request_with(healthy, valid)).certificates
+
+
+async def test_card_with_a_token_from_before_a_ca_rotation_joins_after_approval(fleet):
+    token = await fleet.token()
+    await fleet.client.delete(SECRETS, token.key)
+    board = fleet.board("shed", "aa")
+    assert "is unknown" in (await board.try_join(token)).text
+    authorities = fleet.rotate()
+    (code,) = (await board.try_join(token)).codes
+    await fleet.run_cli(f"board approve {code}")
+    assert await board.try_join(token) is None
+    assert_switched(board, authorities)
+
+
+@pytest.mark.attack("stolen server", "uses the key of the server's own node after a CA rotation")
+async def test_only_the_node_on_the_servers_machine_replaces_its_key_without_approval(fleet):
+    own = Board(fleet.folder, fleet.url, "own", "aa")
+    assert await own.try_join(await fleet.token()) is None
+    thief = fleet.board("own", "aa")
+    shutil.copytree(own.paths.root, thief.paths.root)
+    assert await thief.try_join() is None
+    authorities = fleet.rotate()
+    for board in (thief, own):
+        Applicant.load(board.paths, "own", files=SystemFiles(board.root), replace_key=True)
+    assert "was removed" in (await thief.try_join()).text
+    assert await own.try_join() is None
+    assert_switched(own, authorities)
+    assert await fleet.keys() == {"own": pki.key_fingerprint(read_checked_mirror(own.paths.key))}
+    remove_mirrored(thief.paths.next_key)
+    assert "was removed" in (await thief.try_join()).text
+
+
+async def test_switch_to_new_cas_and_a_new_key_is_completed_after_a_crash_at_any_step(fleet, monkeypatch):
+    board = Board(fleet.folder, fleet.url, "own", "aa")
+    assert await board.try_join(await fleet.token()) is None
+    before = shutil.copytree(board.paths.root, fleet.folder / "before")
+    old_key = {"metadata": {"annotations": {board_annotations.KEY_ANNOTATION: (await fleet.keys())["own"]}}}
+    authorities = fleet.rotate()
+    monkeypatch.setattr(os, "fsync", lambda _descriptor: None)
+    rename = os.replace
+    for crash_at in itertools.count():
+        shutil.rmtree(board.paths.root)
+        shutil.copytree(before, board.paths.root)
+        await fleet.client.patch(NODES, Key("", "own"), old_key)
+        Applicant.load(board.paths, "own", files=SystemFiles(board.root), replace_key=True)
+        steps = itertools.count()
+
+        def crashing_rename(*args, steps=steps, crash_at=crash_at, **kwargs):
+            if next(steps) == crash_at:
+                raise InterruptedError
+            rename(*args, **kwargs)
+
+        with monkeypatch.context() as patch, contextlib.suppress(InterruptedError):
+            patch.setattr(os, "replace", crashing_rename)
+            assert await board.try_join() is None
+            break
+        assert repair_credentials(board.paths).lost == ()
+        # The agent sends another request only if it cannot verify the broker.
+        if read_checked_mirror(board.paths.broker_authority) != authorities.broker.certificate:
+            assert await board.try_join() is None
+        assert_switched(board, authorities)
+    assert crash_at > 10
 
 
 def empty_both_copies(*paths):

@@ -164,7 +164,7 @@ def test_node_that_joins_another_cluster_discards_the_pods_saved_from_its_previo
     paths.desired_state.mkdir()
     remove_mirrored(paths.membership)
     applicant = Applicant.load(paths, "pi", files=SystemFiles(tmp_path))
-    applicant.save(JoinAnswer("pi", "", "", FACTS), authority.certificate, server="")
+    applicant.save(JoinAnswer("pi", "", "", FACTS, (authority.certificate.decode(),)), server="")
     assert paths.desired_state.exists() == are_kept
 
 

@@ -142,6 +142,7 @@ def test_tokenless_join_stops_and_suggests_the_pin_flag_if_the_server_ca_changes
         "brokers": []
     }
     joined = {"type": "joined", "nodeName": "pi", "certificates": "", "brokerAuthority": "", "facts": facts}
+    joined["authorities"] = [server.authority.decode()]
     for answer in ({"type": "pending", "nonce": "", "message": ""}, joined):
         authority = pki.new_authority("ca", datetime.now(UTC))
         files = (tmp_path / "x.crt", tmp_path / "x.key")

@@ -20,7 +20,7 @@ from tests.support.joining import FACTS
 pytestmark = pytest.mark.root
 
 CERTIFICATE = pki.new_authority("test", datetime.now(UTC)).certificate.decode()
-ANSWER = JoinAnswer("barn", 2 * CERTIFICATE, CERTIFICATE, FACTS)
+ANSWER = JoinAnswer("barn", 2 * CERTIFICATE, CERTIFICATE, FACTS, (CERTIFICATE,))
 
 
 class PowerCut(BaseException):
@@ -44,7 +44,7 @@ class FailingSync:
 
 
 def save(applicant):
-    applicant.save(ANSWER, CERTIFICATE.encode(), server="https://10.0.0.1:6443")
+    applicant.save(ANSWER, server="https://10.0.0.1:6443")
 
 
 def test_interrupted_join_is_completed_with_the_same_key_and_still_detects_a_copied_card(

@@ -17,6 +17,14 @@ from edgekube.transport.coap import protocol, search
 from edgekube.transport.coap.protocol import ServerOffer, decode_message
 
 OFFER = ServerOffer("home", "ab" * 32, "https://[fd00::1]:6443")
+
+
+def test_offer_lists_the_cas_that_rotations_have_replaced():
+    offer = ServerOffer.decode(ServerOffer("home", "a" * 64, OFFER.url, ("b" * 64, "c" * 64)).encode())
+    assert [offer.lists(digit * 64) for digit in "abcd"] == [True, True, True, False]
+    assert not ServerOffer.decode(OFFER.encode()).lists("b" * 64)
+
+
 LINKS = """
 ip link set lo up; n=0
 for name in eth0 wlan0 ek0a0b0c0d; do
