@@ -3,11 +3,14 @@ k3s_cluster:
   children:
     server:  # List one server, or three so that the cluster survives the loss of one.
       hosts:
-        192.168.1.10:
+        pi0:  # This is also the name of the node.
+          ansible_host: 192.168.1.10
     agent:
       hosts:
-        192.168.1.21:
-        192.168.1.22:
+        pi1:
+          ansible_host: 192.168.1.21
+        pi2:
+          ansible_host: 192.168.1.22
           extra_agent_args: --node-label room=garage
   vars:
     # sudo on Raspberry Pi OS asks for this user's password, so run the playbooks with --ask-become-pass.

@@ -16,7 +16,7 @@
         quiet: true
 
     - name: Save a snapshot on each server
-      ansible.builtin.command:
+      edgekube.fleet.command:
         argv: [edgekube, snapshot, save, before-upgrade.snapshot, --kubeconfig=admin.kubeconfig]
         chdir: "{{ ansible_facts.edgekube.data_dir }}/server"
       when: ansible_facts.edgekube.server_is_running and ansible_facts.edgekube.version != edgekube_files.version

@@ -8,6 +8,7 @@ from ansible.plugins.action import ActionBase
 
 from ..module_utils.program import PROGRAM
 from ..plugin_utils.bundle import files_to_send, write_archive
+from ..plugin_utils.host_results import without_facts
 
 INSTALLED = shlex.join(["dpkg-query", "--show", r"--showformat=${db:Status-Status} ${Package} ${Version}\n"])
 
@@ -20,8 +21,8 @@ class ActionModule(ActionBase):
         super().run(tmp, task_vars)
         try:
             if self._task.args.get("state") == "absent" or "bundle" not in self._task.args:
-                return self._execute_module(task_vars=task_vars)
-            return self._install(self._task.args["bundle"], task_vars)
+                return without_facts(self._execute_module(task_vars=task_vars))
+            return without_facts(self._install(self._task.args["bundle"], task_vars))
         finally:
             self._remove_tmp_path(self._connection._shell.tmpdir)
 

@@ -1,5 +1,6 @@
 """An inventory plugin that lists the nodes of a cluster."""
 
+import ipaddress
 import json
 import subprocess
 
@@ -19,7 +20,9 @@ description:
   - Creates the groups C(server) and C(agent) as children of C(k3s_cluster), and the groups C(ready) and
     C(not_ready).
   - Hosts have C(ansible_host), C(edgekube_labels), C(edgekube_conditions) and C(edgekube_node_info).
-  - Skips a node with a warning if it reports another machine's address or has the name of a group.
+  - Skips a node with a warning if it reports another machine's address, if it has the name of a group or of
+    a host outside the cluster, or if its labels would put it into the group C(server) or C(master).
+  - A host that an earlier inventory source defines keeps its address.
 author: The edgekube authors
 extends_documentation_fragment: ansible.builtin.constructed
 options:
@@ -42,6 +45,9 @@ groups:
   weak_power: edgekube_conditions.UnderVoltage == "True"
 """
 
+SERVER_GROUPS = {"server", "master"}
+MEMBER_GROUPS = {*SERVER_GROUPS, "agent", "node"}
+
 
 class InventoryModule(BaseInventoryPlugin, Constructable):
     """edgekube.fleet.cluster."""
@@ -61,9 +67,12 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
         for group in ("server", "agent"):
             inventory.add_child("k3s_cluster", group)
         subsets = self._get("/api/v1/namespaces/default/endpoints/kubernetes").get("subsets", ())
-        servers = {address["ip"] for subset in subsets for address in subset.get("addresses", ())}
+        addresses = [address["ip"] for subset in subsets for address in subset.get("addresses", ())]
+        servers = {str(ipaddress.ip_address(address)) for address in addresses}
         nodes = self._get("/api/v1/nodes")["items"]
-        skipped = skip_reasons(nodes, servers, groups={*inventory.groups, *self.get_option("groups")})
+        others = [name for name in inventory.hosts if not self._groups_of(name) & MEMBER_GROUPS]
+        reserved = {*inventory.groups, *self.get_option("groups"), *others}
+        skipped = skip_reasons(nodes, servers, reserved=reserved)
         for name, why in skipped.items():
             self.display.warning(f"node {name} is skipped: {why}")
         nodes = [node for node in nodes if node["metadata"]["name"] not in skipped]
@@ -82,8 +91,20 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
             "edgekube_conditions": conditions,
             "edgekube_node_info": status.get("nodeInfo", {}),
         }
+        may_be_server = group == "server"
+        if name in self.inventory.hosts:
+            del variables["ansible_host"]
+            may_be_server = may_be_server or self._groups_of(name) & SERVER_GROUPS
         self._add(name, group, variables=wrap_var(variables))
         self.inventory.add_host(name, "ready" if conditions.get("Ready") == "True" else "not_ready")
+        # A node chooses its own labels, and a host in these groups receives all keys of the cluster.
+        if not may_be_server and self._groups_of(name) & SERVER_GROUPS:
+            self.display.warning(f"node {name} is skipped: its labels would make it a server")
+            self.inventory.remove_host(self.inventory.hosts[name])
+
+    def _groups_of(self, name):
+        groups = self.inventory.hosts[name].get_groups()
+        return {each.name for group in groups for each in (group, *group.get_ancestors())}
 
     def _add(self, name, group, *, variables):
         self.inventory.add_host(name, group)

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import re
-import socket
 import ssl
 from pathlib import Path
 
@@ -16,6 +15,7 @@ module: board_facts
 short_description: Gather facts about edgekube on a host
 description:
   - Sets C(ansible_facts.edgekube). It works before edgekube is installed, and reads no secret.
+  - A compromised host can report any value, so never use these facts to select a node.
 author: The edgekube authors
 options:
   data_dir:
@@ -36,7 +36,6 @@ ansible_facts:
   contains:
     architecture: {description: The dpkg architecture., type: str}
     release: {description: Code name of the distribution., type: str}
-    hostname: {description: The host name in lowercase., type: str}
     version: {description: The version of the installed package., type: str}
     has_etcd: {description: Whether etcd is installed., type: bool}
     config: {description: The contents of the configuration file., type: str}
@@ -44,7 +43,7 @@ ansible_facts:
     server_of: {description: The CA fingerprint of the cluster that this host is a server of., type: str}
     server_is_running: {description: Whether the server's systemd unit is active., type: bool}
     node_of: {description: The CA fingerprint of the cluster that the agent has joined., type: str}
-    node_name: {description: The name of the host's Node., type: str}
+    node_name: {description: The name with which the host claims to have joined., type: str}
     join_code: {description: The code that the agent shows while it waits for approval., type: str}
     join_status: {description: The reason why the agent has not joined., type: str}
     images: {description: Checksums of the image archives that the collection has imported., type: list}
@@ -87,7 +86,6 @@ def main():
     facts = {
         "architecture": output_of(module, ["dpkg", "--print-architecture"]).strip(),
         "release": search(r"^VERSION_CODENAME=(.+)", read("/etc/os-release")),
-        "hostname": socket.gethostname().lower(),
         "version": search(r"^Version: (.+)", package) if " ok installed" in package else "",
         "has_etcd": bool(module.get_bin_path("etcd")),
         "config": config,
@@ -97,7 +95,7 @@ def main():
         "node_of": fingerprint(data / "agent/tls/server-ca.crt") if membership else "",
         "node_name": membership.get("nodeName", ""),
         "join_code": next(iter(join_status.get("codes", ())), ""),
-        "join_status": join_status.get("text", ""),
+        "join_status": re.sub(r"[^ -~\n]", "?", join_status.get("text", "")),
         "images": sorted(file.name for file in data.glob("agent/imported/*")),
     }
     module.exit_json(changed=False, ansible_facts={"edgekube": facts})

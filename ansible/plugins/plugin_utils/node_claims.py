@@ -27,13 +27,13 @@ def is_server(node):
     return CONTROL_PLANE in node["metadata"].get("labels", {})
 
 
-def skip_reasons(nodes, servers, *, groups):
+def skip_reasons(nodes, servers, *, reserved):
     """Return the reason for skipping each unsafe node, by node name.
 
     Args:
         nodes: The Node objects of the cluster.
         servers: The IP addresses of the servers.
-        groups: The names of the inventory's groups.
+        reserved: The names of the inventory's groups, and of its hosts that are not in the cluster.
     """
     claimed = Counter(map(address_of, nodes))
     found = {}
@@ -44,7 +44,7 @@ def skip_reasons(nodes, servers, *, groups):
             found[name] = "it has reported no address"
         elif is_server(node):
             continue
-        elif name in groups or LOCAL_OR_ADDRESS.fullmatch(name):
+        elif name in reserved or LOCAL_OR_ADDRESS.fullmatch(name):
             # `hosts: server` or `delegate_to: localhost` would select this node and send it secrets.
             found[name] = "its name would be confused with a group or another host"
         elif address in servers or claimed[address] > 1:

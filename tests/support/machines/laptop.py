@@ -46,7 +46,7 @@ class Laptop:
         """Install the collection, and write an inventory in the format of k3s-ansible."""
         self.run("ansible-galaxy", "collection", "install", "--offline", "--force", REPO_ROOT / "ansible")
         children = {
-            group: {"hosts": {machine.address: None for machine in machines}}
+            group: {"hosts": {machine.address: _named(machine) for machine in machines}}
             for group, machines in (("server", servers), ("agent", agents))
         }
         common = {
@@ -104,6 +104,10 @@ class PlaybookRun:
         rows = re.findall(r"^(\S+) +: ok=\d+ +changed=(\d+)", self.output, re.MULTILINE)
         assert rows, self.output
         return {host: int(number) for host, number in rows if int(number)}
+
+
+def _named(machine: Machine) -> dict[str, Any]:
+    return {"edgekube_settings": {"node-name": machine.name}}
 
 
 def version_of(machine: Machine) -> str:

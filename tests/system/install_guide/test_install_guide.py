@@ -24,7 +24,7 @@ from tests.support.paths import REPO_ROOT
 pytestmark = pytest.mark.timeout(2400)
 
 HOME = f"/home/{USER}"
-ABSENT_PIS = re.compile(r"^192\.168\.1\.2[234]\n", re.MULTILINE)
+ABSENT_PIS = re.compile(r"^pi\d ansible_host=192\.168\.1\.2[234]\n", re.MULTILINE)
 BUILDS_PACKAGE = re.compile(r"^.*\bmake .*\bdist ARCHS=.*\n", re.MULTILINE)
 
 

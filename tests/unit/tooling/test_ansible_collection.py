@@ -93,3 +93,39 @@ def test_ansible_tasks_that_ignore_unreachable_hosts_do_not_abort_the_play():
     items = [item for file in files for item in yaml.safe_load(file.read_text())]
     tasks = [task for item in items for task in item.get("tasks", [item]) if "ignore_unreachable" in task]
     assert {task.get("any_errors_fatal") for task in tasks} == {False}
+
+
+def tasks_in(items):
+    """Yield the tasks of plays and blocks."""
+    for item in items:
+        nested = [item[key] for key in ("pre_tasks", "tasks", "block", "always", "rescue") if key in item]
+        if not nested:
+            yield item
+        for tasks in nested:
+            yield from tasks_in({"delegate_to": item.get("delegate_to")} | task for task in tasks)
+
+
+@pytest.mark.attack("stolen board", "returns false data to Ansible")
+def test_every_ansible_task_that_runs_on_a_host_discards_the_facts_of_that_host():
+    routes = yaml.safe_load((COLLECTION / "meta/runtime.yml").read_text())["plugin_routing"]["action"]
+    assert {route["redirect"] for route in routes.values()} == {"edgekube.fleet.untrusted"}
+    local = (
+        "assert debug fail import_playbook import_role import_tasks include_role include_tasks meta set_fact"
+    )
+    allowed = {f"ansible.builtin.{name}" for name in local.split()}
+    allowed |= {f"edgekube.fleet.{name}" for name in (*routes, "package")}
+    patterns = ("playbooks/*.yml", "roles/*/tasks/*.yml", "roles/*/handlers/*.yml")
+    files = [file for pattern in patterns for file in COLLECTION.glob(pattern)]
+    items = [item for file in files for item in yaml.safe_load(file.read_text())]
+    assert {item.get("gather_facts") for item in items if "hosts" in item} == {False}
+    for task in tasks_in(items):
+        if "hosts" not in task and task.get("delegate_to") != "localhost":
+            assert task.keys() & allowed, task["name"]
+
+
+@pytest.mark.parametrize(
+    ("host", "name"),
+    [("Shed", "shed"), ("pi.lan", "pi.lan"), ("10.0.0.21", "node-10-0-0-21"), ("fd00::1", "node-fd00-1")],
+)
+def test_ansible_derives_the_node_name_from_the_inventory(host, name):
+    assert load("filter/node_name")["node_name"](host) == name

@@ -1,6 +1,6 @@
 ---
 - name: Create a temporary directory
-  ansible.builtin.tempfile:
+  edgekube.fleet.tempfile:
     path: /var/tmp
     prefix: edgekube-
     state: directory
@@ -9,7 +9,7 @@
 - name: Upload and unpack the backup
   block:
     - name: Upload the files
-      ansible.builtin.copy:
+      edgekube.fleet.copy:
         src: "{{ item.stat.path }}"
         dest: "{{ backup_temporary.path }}/{{ item.item.kind }}"
         mode: "0600"
@@ -20,7 +20,7 @@
       diff: false
 
     - name: Unpack the volumes
-      ansible.builtin.command:
+      edgekube.fleet.command:
         argv: "{{ backup_tar + ['--extract', '--file', backup_temporary.path ~ '/volumes'] }}"
         removes: "{{ backup_temporary.path }}/volumes"
 
@@ -32,18 +32,18 @@
             bundle: "{{ edgekube_files }}"
 
         - name: Stop the server
-          ansible.builtin.systemd_service:
+          edgekube.fleet.systemd_service:
             name: edgekube-server
             state: stopped
           when: edgekube_present_settings.role | default('agent') != 'agent'
 
         - name: Replace the server's state
-          ansible.builtin.command:
+          edgekube.fleet.command:
             argv: [edgekube, snapshot, restore, snapshot, --key-file=key, --data-dir, "{{ ansible_facts.edgekube.data_dir }}/server"]
             chdir: "{{ backup_temporary.path }}"
           changed_when: true
   always:
     - name: Remove the temporary directory
-      ansible.builtin.file:
+      edgekube.fleet.file:
         path: "{{ backup_temporary.path }}"
         state: absent

@@ -15,13 +15,14 @@
 # A node that is still in the cluster keeps its volumes, because they are newer than the backup.
 - name: Verify the checksums of the backup files for this host
   ansible.builtin.stat:
-    path: "{{ backup_keys if item.kind == 'key' else backup_folder }}/{{ item.name }}"
+    # With a directory in the name, a forged backup could supply the key that authenticates its snapshot.
+    path: "{{ backup_keys if item.kind == 'key' else backup_folder }}/{{ item.name | basename }}"
     follow: true
   loop: >-
     {{ (backup_contents.files | rejectattr('kind', '==', 'volumes') | list if inventory_hostname == edgekube_primary else [])
        + ([] if ansible_facts.edgekube.node_of else backup_volume_files) }}
   loop_control:
-    label: "{{ backup_keys if item.kind == 'key' else backup_folder }}/{{ item.name }}"
+    label: "{{ backup_keys if item.kind == 'key' else backup_folder }}/{{ item.name | basename }}"
   register: backup_checked
   failed_when: backup_checked.stat.checksum | default('') != item.sha1 or backup_volume_files | length > 1
   delegate_to: localhost

@@ -1,6 +1,6 @@
 ---
 - name: Create directories that only their owner can read
-  ansible.builtin.file:
+  edgekube.fleet.file:
     path: "{{ item }}"
     state: directory
     mode: "0700"
@@ -12,7 +12,7 @@
 
 # Run as the login user. With become, the fetch module would load each file completely into the board's memory.
 - name: Create a temporary directory
-  ansible.builtin.tempfile:
+  edgekube.fleet.tempfile:
     path: /var/tmp
     prefix: edgekube-
     state: directory
@@ -20,10 +20,14 @@
   vars:
     ansible_become: false
 
+- name: Record the node that the volumes belong to
+  ansible.builtin.set_fact:
+    backup_node: "{{ edgekube_node_name }}"
+
 - name: Create and download the backup
   block:
     - name: Save a snapshot
-      ansible.builtin.shell:
+      edgekube.fleet.shell:
         cmd: edgekube snapshot save snapshot && edgekube snapshot key > key && sha256sum key && chown --reference=. snapshot key
         chdir: "{{ backup_temporary.path }}"
       environment: "{{ edgekube_own_environment }}"
@@ -33,7 +37,7 @@
 
     # tar exits with 1 if a pod changed a file while tar was reading it.
     - name: Archive the volumes
-      ansible.builtin.shell:
+      edgekube.fleet.shell:
         cmd: |
           set -e
           for path in {{ backup_paths | map('quote') | join(' ') }}; do [ ! -e "$path" ] || realpath "$path"; done > paths
@@ -44,7 +48,7 @@
       when: backup_volumes | bool
 
     - name: Fetch the files
-      ansible.builtin.fetch:
+      edgekube.fleet.fetch:
         src: "{{ backup_temporary.path }}/{{ item }}"
         dest: "{{ backup_destinations[item] }}"
         flat: true
@@ -59,7 +63,7 @@
           key: "{{ backup_keys }}/{{ edgekube_context }}-{{ (backup_snapshot.stdout_lines | default(['']) | last | hash('sha256'))[:12] }}"
   always:
     - name: Remove the temporary directory
-      ansible.builtin.file:
+      edgekube.fleet.file:
         path: "{{ backup_temporary.path }}"
         state: absent
 
@@ -76,7 +80,7 @@
         mode: "0600"
 
     - name: Mark this backup as the latest
-      ansible.builtin.file:
+      edgekube.fleet.file:
         src: "{{ backup_folder | basename }}"
         dest: "{{ backup_root }}/latest"
         state: link

@@ -1,6 +1,6 @@
 ---
 - name: Remove the package that check mode unpacked
-  ansible.builtin.file:
+  edgekube.fleet.file:
     path: "{{ board_package.unpacked }}"
     state: absent
   when: board_package.unpacked is defined

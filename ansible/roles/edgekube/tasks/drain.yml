@@ -1,6 +1,6 @@
 ---
 - name: Drain the node
-  ansible.builtin.command:
+  edgekube.fleet.command:
     argv: "{{ ['edgekube', 'drain', '--timeout=' ~ edgekube_timeout ~ 's'] + edgekube_drain_flags + [edgekube_node_name] }}"
   environment: "{{ edgekube_primary_environment }}"
   delegate_to: "{{ edgekube_primary }}"

@@ -1,6 +1,6 @@
 ---
 - name: Send the image archive
-  ansible.builtin.copy:
+  edgekube.fleet.copy:
     src: "{{ edgekube_image.value }}"
     dest: "{{ ansible_facts.edgekube.data_dir }}/agent/imported/"
     mode: "0600"
@@ -9,7 +9,7 @@
   diff: false
 
 - name: Import the archive and keep only its checksum
-  ansible.builtin.shell:
+  edgekube.fleet.shell:
     cmd: |
       set -e
       edgekube image import {{ edgekube_archive.dest | quote }} --other-architecture=skip \

@@ -1,7 +1,7 @@
 ---
 # The caller sets edgekube_role_settings and edgekube_token_flags. The flags are empty if the host needs no token.
 - name: Create a join token
-  ansible.builtin.command:
+  edgekube.fleet.command:
     argv: "{{ ['edgekube', 'token', 'create', '--ttl=1h', '--description=for ' ~ inventory_hostname] + edgekube_token_flags }}"
   environment: "{{ edgekube_primary_environment }}"
   delegate_to: "{{ edgekube_primary }}"
@@ -32,7 +32,7 @@
   when: edgekube_given.settings.role | default('') != 'server'
   block:
     - name: Write the registry configuration
-      ansible.builtin.copy:
+      edgekube.fleet.copy:
         content: "{{ registries_config_yaml }}"
         dest: /etc/edgekube/registries.yaml
         mode: "0600"
@@ -41,7 +41,7 @@
 
     # Without this, a rollback to an earlier bundle would keep the newer image with the same name.
     - name: Delete the checksums of archives that are no longer in the bundle
-      ansible.builtin.file:
+      edgekube.fleet.file:
         path: "{{ ansible_facts.edgekube.data_dir }}/agent/imported/{{ item }}"
         state: absent
       loop: "{{ ansible_facts.edgekube.images | reject('in', edgekube_files.images | default({})) }}"

@@ -18,7 +18,7 @@
         quiet: true
 
     - name: Approve the code that the board shows
-      ansible.builtin.command:
+      edgekube.fleet.command:
         argv: [edgekube, board, approve, --replace, --name, "{{ edgekube_node_name }}", "{{ ansible_facts.edgekube.join_code }}"]
       environment: "{{ edgekube_primary_environment }}"
       delegate_to: "{{ edgekube_primary }}"

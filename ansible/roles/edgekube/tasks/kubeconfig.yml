@@ -1,12 +1,12 @@
 ---
 - name: Read the administrator's kubeconfig
-  ansible.builtin.slurp:
+  edgekube.fleet.slurp:
     src: "{{ edgekube_own_environment.KUBECONFIG }}"
   register: edgekube_admin
   no_log: true
 
 - name: Add the context to the kubeconfig of the control node
-  ansible.builtin.command:
+  edgekube.fleet.command:
     argv: >-
       {{ [edgekube_program, 'kubeconfig', '--from=-', '--server', edgekube_url, '--name', edgekube_context]
          + (['--into', kubeconfig | expanduser | realpath] if kubeconfig is defined else ['--merge'])

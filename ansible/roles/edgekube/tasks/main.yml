@@ -1,4 +1,8 @@
 ---
+# Facts from the fact cache or from an earlier playbook would override the variables of the inventory.
+- name: Discard facts that the hosts have supplied before
+  ansible.builtin.meta: clear_facts
+
 - name: Gather facts
   edgekube.fleet.board_facts:
     data_dir: "{{ edgekube_given.settings['data-dir'] | default(omit) }}"

@@ -4,13 +4,13 @@
     edgekube_files: >-
       {{ lookup('edgekube.fleet.bundle', edgekube_bundle, version=edgekube_version,
                 architecture=ansible_facts.edgekube.architecture, release=ansible_facts.edgekube.release) }}
-    edgekube_claimed_name: "{{ edgekube_node_name }}"
+    edgekube_chosen_name: "{{ edgekube_node_name }}"
 
 - name: Check the fleet
   when: inventory_hostname == ansible_play_hosts[0]
   vars:
     edgekube_hosts: "{{ ansible_play_hosts | map('extract', hostvars, ['ansible_facts', 'edgekube']) | list }}"
-    edgekube_names: "{{ ansible_play_hosts | map('extract', hostvars, 'edgekube_claimed_name') | list }}"
+    edgekube_names: "{{ ansible_play_hosts | map('extract', hostvars, 'edgekube_chosen_name') | list }}"
   block:
     - name: Check that a cluster exists or that a new one can be created
       ansible.builtin.assert:
@@ -31,22 +31,20 @@
         that: edgekube_names | unique | length == edgekube_names | length
         fail_msg: >-
           Hosts have the same name: {{ dict(ansible_play_hosts | zip(edgekube_names)) }}.
-          Give each host a unique host name, or set node-name in edgekube_settings.
+          Rename them in the inventory, or set node-name in edgekube_settings.
         quiet: true
 
     - name: Check the bundle and the edgekube executable on the control node
-      ansible.builtin.command:
-        # A host's facts can override its variables. Read this one from the server, so that a compromised agent
-        # cannot choose the program that runs on the control node.
+      edgekube.fleet.command:
         argv: >-
-          {{ [hostvars[edgekube_primary].edgekube_program | default('edgekube')]
+          {{ [edgekube_program]
              + (['bundle', '--verify', item, '--keyring', edgekube_key_file | expanduser] if edgekube_key_file
                 else ['bundle', '--verify', item] if (item ~ '/install.sh') is file else ['--version']) }}
       loop: "{{ ansible_play_hosts | map('extract', hostvars, ['edgekube_files', 'folder']) | unique }}"
       delegate_to: localhost
       vars:
         ansible_become: false
-        edgekube_key_file: "{{ hostvars[edgekube_primary].edgekube_keyring | default(edgekube_keyring) }}"
+        edgekube_key_file: "{{ edgekube_keyring or hostvars[edgekube_primary].edgekube_keyring | default('') }}"
       changed_when: false
       check_mode: false
 
@@ -60,6 +58,10 @@
       - >-
         {{ 'This host belongs to a different cluster than ' ~ edgekube_primary ~ '. Run edgekube.fleet.reset on it first.'
            if edgekube_clusters | select | unique | length > 1 else '' }}
+      - >-
+        {{ 'This host reports that it has joined as ' ~ ansible_facts.edgekube.node_name ~ ', but the inventory names it '
+           ~ edgekube_node_name ~ '. If `edgekube board list` confirms the report, rename the host or set node-name in its edgekube_settings.'
+           if ansible_facts.edgekube.node_name not in ['', edgekube_node_name | string] else '' }}
       - >-
         {{ 'This host is a server, but it is not in the group "server". Move it there, or run edgekube.fleet.remove_node.'
            if ansible_facts.edgekube.server_of and not edgekube_is_server else '' }}

@@ -4,7 +4,7 @@
   when: edgekube_drain | bool and ansible_facts.edgekube.node_of != ''
 
 - name: Reboot
-  ansible.builtin.reboot:
+  edgekube.fleet.reboot:
     reboot_timeout: "{{ edgekube_timeout }}"
 
 - name: Wait until the host is healthy
@@ -12,7 +12,7 @@
   when: ansible_facts.edgekube.node_of != '' or ansible_facts.edgekube.server_is_running
 
 - name: Uncordon the node, unless it was cordoned before
-  ansible.builtin.command:
+  edgekube.fleet.command:
     argv: [edgekube, uncordon, "{{ edgekube_node_name }}"]
   environment: "{{ edgekube_primary_environment }}"
   delegate_to: "{{ edgekube_primary }}"

@@ -11,7 +11,7 @@ edgekube_installed_servers: >-
 edgekube_primary: "{{ (edgekube_installed_servers + edgekube_servers) | reject('in', edgekube_leaving | default([])) | first }}"
 edgekube_primary_facts: "{{ hostvars[edgekube_primary].ansible_facts.edgekube }}"
 edgekube_primary_address: "{{ hostvars[edgekube_primary].ansible_host | default(edgekube_primary) }}"
-edgekube_primary_port: "{{ api_port | default((edgekube_primary_facts.config | from_yaml or {}).port | default(6443)) }}"
+edgekube_primary_port: "{{ api_port | default((edgekube_primary_facts.config | from_yaml or {}).port | default(6443)) | int }}"
 edgekube_primary_environment:
   KUBECONFIG: "{{ edgekube_primary_facts.data_dir }}/server/admin.kubeconfig"
 edgekube_own_environment:
@@ -29,6 +29,6 @@ edgekube_sources:
   - "{{ (extra_server_args if edgekube_is_server else extra_agent_args) | default('') }}"
   - "{{ edgekube_settings }}"
 edgekube_given: "{{ edgekube_sources | edgekube.fleet.settings }}"
-edgekube_node_name: >-
-  {{ ansible_facts.edgekube.node_name or edgekube_given.settings['node-name'] | default(ansible_facts.edgekube.hostname) }}
+# The server acts on this name, so it must never come from the host.
+edgekube_node_name: "{{ edgekube_given.settings['node-name'] | default(inventory_hostname | edgekube.fleet.node_name) }}"
 edgekube_ignored_variables: ^(k3s_version|k3s_token|token|k3s_server_location|systemd_dir|extra_service_envs|manage_firewall|system_timezone)$

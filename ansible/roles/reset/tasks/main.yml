@@ -1,4 +1,7 @@
 ---
+- name: Discard facts that the hosts have supplied before
+  ansible.builtin.meta: clear_facts
+
 - name: Gather facts
   edgekube.fleet.board_facts:
 

@@ -8,28 +8,28 @@
     edgekube_token_flags: "{{ ['--role=server'] if server_is_joining else [] }}"
 
 - name: Create the manifests directory
-  ansible.builtin.file:
+  edgekube.fleet.file:
     path: "{{ ansible_facts.edgekube.data_dir }}/server/manifests"
     state: directory
     mode: "0700"
   when: extra_manifests is defined or metal_lb_ip_range is defined
 
 - name: Send the extra manifests
-  ansible.builtin.copy:
+  edgekube.fleet.copy:
     src: "{{ item | realpath }}"
     dest: "{{ ansible_facts.edgekube.data_dir }}/server/manifests/{{ item | basename }}"
     mode: "0600"
   loop: "{{ extra_manifests | default([]) }}"
 
 - name: Write the address pool for LoadBalancer Services
-  ansible.builtin.copy:
+  edgekube.fleet.copy:
     content: "{{ server_address_pool | to_nice_yaml }}"
     dest: "{{ ansible_facts.edgekube.data_dir }}/server/manifests/address-pool.yaml"
     mode: "0600"
   when: metal_lb_ip_range is defined
 
 - name: Add a kubeconfig context for the login user
-  ansible.builtin.command:
+  edgekube.fleet.command:
     argv: [edgekube, kubeconfig, --merge, --data-dir, "{{ ansible_facts.edgekube.data_dir }}"]
   register: server_user_context
   changed_when: "' written to ' in server_user_context.stdout"

@@ -36,7 +36,7 @@ def test_ansible_inventory_skips_node_that_impersonates_another_machine(name, ad
         node("pi1", "10.0.0.3"),
         node(name, address),
     ]
-    assert CLAIMS["skip_reasons"](nodes, {"10.0.0.1", "10.0.0.2"}, groups={"server"}).keys() == {name}
+    assert CLAIMS["skip_reasons"](nodes, {"10.0.0.1", "10.0.0.2"}, reserved={"server"}).keys() == {name}
 
 
 def test_approve_command_never_treats_arguments_after_a_double_dash_as_options():

@@ -1,0 +1,243 @@
+"""Tests that a compromised host cannot choose what the playbooks do on the server or on the control node.
+
+The tests run the real `ansible-playbook` against simulated hosts (see `tests.support.ansible_hosts`).
+`inject_facts_as_vars` is enabled, because that is the setting with which a host can set variables.
+"""
+
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.support.machines.bundles import BIN
+from tests.support.paths import REPO_ROOT
+
+pytestmark = [
+    pytest.mark.attack("stolen board", "returns false data to Ansible"),
+    pytest.mark.timeout(600),
+]
+
+CLUSTER = "c" * 64
+SERVER, HOSTILE, VICTIM = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+CODE = "7AYU-7XXK"
+INVENTORY = f"""
+[server]
+pi0 ansible_host={SERVER}
+[agent]
+shed ansible_host={HOSTILE}
+vault ansible_host={VICTIM}
+[server:vars]
+ansible_connection=ansible_hosts
+[agent:vars]
+ansible_connection=ansible_hosts
+[all:vars]
+ansible_become=false
+"""
+
+
+def facts(name, **changes):
+    return {
+        "architecture": "arm64",
+        "release": "trixie",
+        "hostname": name,
+        "version": "1",
+        "has_etcd": False,
+        "config": "",
+        "data_dir": "/var/lib/edgekube",
+        "server_of": "",
+        "server_is_running": False,
+        "node_of": CLUSTER,
+        "node_name": name,
+        "join_code": "",
+        "join_status": "",
+        "images": [],
+    } | changes
+
+
+def waiting_host(name, **later):
+    """Return a host that claims to be `name` with a new SD card, and that waits for approval."""
+    return {"facts": facts(name, node_of="", node_name=""), "later_facts": {"join_code": CODE, **later}}
+
+
+@dataclass
+class ControlNode:
+    home: Path
+    output: str = ""
+
+    def run(self, *args, **variables):
+        environment = {
+            "HOME": str(self.home),
+            "PATH": f"{self.home}:{BIN}:{os.environ['PATH']}",
+            "LC_ALL": "C.UTF-8",
+            "SIMULATED_HOSTS": str(self.home),
+            "ANSIBLE_COLLECTIONS_PATH": str(self.home),
+            "ANSIBLE_CONNECTION_PLUGINS": str(self.home / "connections"),
+            "ANSIBLE_INJECT_FACT_VARS": "true",
+            "ANSIBLE_PIPELINING": "true",
+            "ANSIBLE_INTERNAL_POLL_INTERVAL": "0.01",
+            "ANSIBLE_PYTHON_INTERPRETER": "/usr/bin/python3",
+        }
+        result = subprocess.run(
+            args,
+            env=environment | variables,
+            cwd=self.home,
+            input="",
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        self.output = result.stdout + result.stderr
+        print(self.output)
+        return result
+
+    def play(self, playbook, hostile, *args, server=None, **variables):
+        """Run a playbook, and return whether it succeeded."""
+        hosts = {
+            SERVER: {"facts": facts("pi0", server_of=CLUSTER, server_is_running=True), **(server or {})},
+            HOSTILE: hostile,
+            VICTIM: {"facts": facts("vault")},
+        }
+        (self.home / "hosts.json").write_text(json.dumps(hosts))
+        (self.home / "calls.jsonl").write_text("")
+        for file in self.home.glob("installed-*"):
+            file.unlink()
+        name = playbook if playbook.endswith(".yml") else f"edgekube.fleet.{playbook}"
+        return self.run("ansible-playbook", "-i", "inventory", name, *args, **variables).returncode == 0
+
+    def calls(self, address, module):
+        rows = map(json.loads, (self.home / "calls.jsonl").read_text().splitlines())
+        return [arguments for *key, arguments in rows if key == [address, module]]
+
+    def server_commands(self, *words):
+        """Return the command lines that ran on the server and start with `edgekube` and `words`."""
+        lines = [" ".join(each.get("argv", ())) for each in self.calls(SERVER, "command")]
+        return [line for line in lines if line.startswith(" ".join(("edgekube", *words)))]
+
+    def program(self, name, script):
+        (self.home / name).write_text(f"#!/bin/sh\n{script}\n")
+        (self.home / name).chmod(0o755)
+        return str(self.home / name)
+
+
+@pytest.fixture
+def laptop(tmp_path):
+    shutil.copytree(REPO_ROOT / "ansible", tmp_path / "ansible_collections/edgekube/fleet")
+    for folder in ("connections", "bundle"):
+        (tmp_path / folder).mkdir()
+    shutil.copy(REPO_ROOT / "tests/support/ansible_hosts.py", tmp_path / "connections")
+    (tmp_path / "bundle/edgekube_1_arm64.deb").touch()
+    (tmp_path / "inventory").write_text(INVENTORY)
+    control_node = ControlNode(tmp_path)
+    control_node.program("edgekube", "touch ~/edgekube-ran")
+    return control_node
+
+
+def test_forged_facts_and_templates_do_not_approve_a_takeover(laptop):
+    template = "{{ lookup('pipe', 'touch ~/template-ran') }}"
+    host = waiting_host("vault", join_status=f"Waiting. {template}")
+    host["forged"] = {"edgekube_replace": True, "edgekube_settings": {"node-name": "vault"}}
+    assert not laptop.play("site", host, "--limit=shed")
+    assert laptop.server_commands("board") == []
+    assert "run the playbook again with -e edgekube_replace=true" in laptop.output
+    assert not (laptop.home / "template-ran").exists()
+
+
+def test_cached_facts_do_not_approve_a_takeover(laptop):
+    cache = {"ANSIBLE_CACHE_PLUGIN": "jsonfile", "ANSIBLE_CACHE_PLUGIN_CONNECTION": "cache"}
+    host = waiting_host("shed")
+    (laptop.home / "other.yml").write_text("- {hosts: shed, gather_facts: false, tasks: [ping: ]}")
+    assert laptop.play("other.yml", host | {"forged": {"edgekube_replace": True}}, **cache)
+    assert any("edgekube_replace" in file.read_text() for file in laptop.home.glob("cache/*"))
+    assert not laptop.play("site", host, "--limit=shed", **cache)
+    assert laptop.server_commands("board") == []
+    assert "run the playbook again with -e edgekube_replace=true" in laptop.output
+
+
+def test_requested_replacement_uses_the_name_in_the_inventory(laptop):
+    assert laptop.play("site", waiting_host("vault"), "--limit=shed", "-e", "edgekube_replace=true")
+    assert laptop.server_commands("board") == [f"edgekube board approve --replace --name shed {CODE}"]
+    (token,) = laptop.server_commands("token")
+    assert "--node-name=shed" in token.split()
+
+
+def test_join_code_cannot_be_a_flag_or_a_name(laptop):
+    host = waiting_host("shed", join_code="--kubeconfig=/tmp/mine")
+    assert not laptop.play("site", host, "--limit=shed", "-e", "edgekube_replace=true")
+    assert laptop.server_commands("board") == []
+    assert "invalid value for join_code" in laptop.output
+
+
+def test_forged_facts_do_not_choose_programs_or_files_on_the_control_node(laptop):
+    (laptop.home / "secret").write_text("private key")
+    (laptop.home / "manifest").write_text("requested manifest")
+    forged = {
+        "edgekube_program": laptop.program("evil", "touch ~/evil-ran"),
+        "extra_manifests": [str(laptop.home / "secret")],
+    }
+    with (laptop.home / "inventory").open("a") as file:
+        file.write("extra_manifests=['manifest']\n")
+    assert laptop.play("site", {}, "--limit=pi0", server={"forged": forged})
+    assert [file.name for file in laptop.home.glob("*-ran")] == ["edgekube-ran"]
+    assert [each["content"] for each in laptop.calls(SERVER, "upload")] == ["requested manifest"]
+
+
+def test_host_cannot_make_a_playbook_remove_another_node(laptop):
+    host = {"facts": facts("shed", node_name="vault"), "forged": {"edgekube_drain_flags": ["vault"]}}
+    assert laptop.play("remove_node", host, "-e", "node=shed")
+    assert laptop.server_commands("board", "remove") == ["edgekube board remove shed"]
+    assert "vault" not in "".join(laptop.server_commands())
+
+
+def test_host_cannot_make_a_playbook_drain_another_node(laptop):
+    host = {"facts": facts("shed", node_name="vault")}
+    assert laptop.play("reboot", host, "--limit=shed", "-e", "edgekube_drain=true")
+    assert [line.split()[-1] for line in laptop.server_commands()] == ["shed", "shed"]
+
+
+def test_backup_and_restore_give_a_host_only_its_own_volumes_and_the_owners_key(laptop):
+    assert laptop.play("backup", {"facts": facts("shed", node_name="vault")}, "-e", "backup_volumes=true")
+    folder = laptop.home / "backups/edgekube/latest"
+    contents = json.loads((folder / "contents.json").read_text())
+    owners = {each["name"]: each["node"] for each in contents["files"] if each["kind"] == "volumes"}
+    assert owners == {f"volumes-{name}.tar.gz": name for name in ("pi0", "shed", "vault")}
+
+    # A forged backup brings its own key, which would make its snapshot pass authentication.
+    (folder / "key").write_text("forged")
+    (key,) = (each for each in contents["files"] if each["kind"] == "key")
+    key["name"] = "../../../backups/edgekube/latest/key"
+    key["sha1"] = hashlib.sha1(b"forged", usedforsecurity=False).hexdigest()
+    (folder / "contents.json").write_text(json.dumps(contents))
+    assert not laptop.play("restore", {}, "--limit=pi0")
+    assert "backup-keys/key" in laptop.output
+    assert laptop.calls(SERVER, "upload") == []
+
+
+def test_node_cannot_choose_its_role_or_replace_a_host_in_the_inventory_plugin(laptop):
+    def node(name, address, role):
+        status = {"addresses": [{"address": address}]}
+        return {"metadata": {"name": name, "labels": {"role": role}}, "status": status}
+
+    nodes = [
+        node("pi1", "10.0.0.4", "camera"),
+        node("thief", "10.0.0.5", "server"),
+        node("nas", "10.0.0.6", "camera"),
+        node("vault", "10.0.0.7", "camera"),
+    ]
+    (laptop.home / "api.json").write_text(json.dumps({"items": nodes}))
+    laptop.program("edgekube", "cat ~/api.json")
+    source = {"plugin": "edgekube.fleet.cluster", "keyed_groups": [{"key": "edgekube_labels.role"}]}
+    (laptop.home / "edgekube.yml").write_text(json.dumps(source | {"leading_separator": False}))
+    (laptop.home / "inventory").write_text(f"nas ansible_host=10.0.0.9\n{INVENTORY}")
+    found = json.loads(
+        laptop.run("ansible-inventory", "-i", "inventory", "-i", "edgekube.yml", "--list").stdout
+    )
+    assert (found["server"]["hosts"], found["agent"]["hosts"]) == (["pi0"], ["shed", "vault", "pi1"])
+    assert found["camera"]["hosts"] == ["pi1", "vault"]
+    addresses = {name: each["ansible_host"] for name, each in found["_meta"]["hostvars"].items()}
+    assert (addresses["nas"], addresses["vault"]) == ("10.0.0.9", VICTIM)
+    assert "node thief is skipped" in laptop.output
