@@ -272,7 +272,10 @@ def bearer_authorization(body: bytes) -> str:
         token_response = decode_json(body, dict[str, object])
     except MalformedData as error:
         raise RegistryRefusal(f"the registry's token is malformed: {error}") from error
-    return f"Bearer {token_response.get('token') or token_response.get('access_token')}"
+    token = token_response.get("token") or token_response.get("access_token")
+    if not isinstance(token, str) or not re.fullmatch(r"[!-~]+", token):
+        raise RegistryRefusal("the registry's token server returned no valid token or access_token")
+    return f"Bearer {token}"
 
 
 def _resolve(base: str, location: str) -> str:

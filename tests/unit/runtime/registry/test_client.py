@@ -14,6 +14,7 @@ from edgekube.runtime.registry.client import (
     RegistryConnectionError,
     RegistryRefusal,
     basic_authorization,
+    bearer_authorization,
 )
 from edgekube.runtime.registry.configuration import RegistryEndpoint
 from edgekube.runtime.registry.pull_through import ROOT, PullThroughRegistry
@@ -153,3 +154,10 @@ async def test_unresponsive_registry_is_not_retried_after_the_time_limit_for_fet
             assert await manifest(relay) == b""
         assert "no response" in relay.connection_error
         assert len(requests) == 1
+
+
+@pytest.mark.parametrize("body", [b"{}", b'{"token": null}', b'{"token": 5}', b'{"token": "a\\r\\nHost: b"}'])
+def test_token_response_without_a_usable_token_is_refused(body):
+    with pytest.raises(RegistryRefusal, match="no valid token"):
+        bearer_authorization(body)
+    assert bearer_authorization(b'{"token": "", "access_token": "a.b-c="}') == "Bearer a.b-c="
