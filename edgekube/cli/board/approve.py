@@ -78,6 +78,7 @@ def run(options: argparse.Namespace) -> int:
     with open_server_session(options) as session:
         for word in options.boards:
             application = _find(session, word, options)
+            _check_serial_claim(application, word, options)
             path = f"{REQUESTS}/{application.request}"
             if annotations := _approval_annotations(session, application, options):
                 version = application.tree["metadata"]["resourceVersion"]
@@ -89,7 +90,7 @@ def run(options: argparse.Namespace) -> int:
                 set_decision(
                     session, application, condition="Approved", message="Approved by edgekube board approve."
                 )
-            _wait_until_signed(session, path)
+            _wait_until_signed(session, path, name=application.name)
             print(f'board "{application.name}" approved (code {application.code})')
     return 0
 
@@ -130,6 +131,19 @@ def _with_code(waiting: list[Application], code: str) -> list[Application]:
     return found
 
 
+def _check_serial_claim(application: Application, word: str, options: argparse.Namespace) -> None:
+    """Raise UsageError if approving the name in `word` would replace a node with a different name.
+
+    A board chooses its serial number, and thereby the node that it replaces.
+    """
+    replaces = application.annotation(board_annotations.REPLACES_ANNOTATION)
+    if replaces and not options.name and word == application.requested_name != application.name:
+        raise UsageError(
+            f"{word} reports the serial number of the node {application.name}, and would replace that node. "
+            f"To confirm this, add --name {application.name}. To create a new node, add --name {word}"
+        )
+
+
 def _approval_annotations(
     session: Session, application: Application, options: argparse.Namespace
 ) -> dict[str, str]:
@@ -149,14 +163,17 @@ def _approval_annotations(
             "join this one, pass the PIN that it shows: edgekube board approve "
             f"{application.code} --pin PIN"
         )
-    if application.conditions:
-        return annotations
     reason = application.annotation(board_annotations.REASON_ANNOTATION)
     name = options.name or (
         application.requested_name if options.replace and reason == "NameTaken" else application.name
     )
     if name == application.name:
         return annotations
+    if application.conditions:
+        raise UsageError(
+            f"this board is already approved as {application.name}, so --name and --replace come too late. "
+            f"Omit them, or run `edgekube board remove {application.name}` and approve it again"
+        )
     if reason == "KnownKey":
         raise UsageError(
             f"cannot name this board {name}, because it has already joined as the node {application.name}. "
@@ -182,7 +199,7 @@ def _key_of_node(session: Session, name: str) -> str:
     return str(meta.get("annotations", {}).get(board_annotations.KEY_ANNOTATION, ""))
 
 
-def _wait_until_signed(session: Session, path: str) -> None:
+def _wait_until_signed(session: Session, path: str, *, name: str) -> None:
     deadline = time.monotonic() + SIGNING_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         application = Application(session.get(path))
@@ -191,3 +208,7 @@ def _wait_until_signed(session: Session, path: str) -> None:
         if application.tree["status"].get("certificate"):
             return
         time.sleep(POLL_SECONDS)
+    raise UsageError(
+        f"the approval of {name} is recorded, but the server has not issued its certificates within "
+        f"{SIGNING_TIMEOUT_SECONDS:.0f} seconds. Check the server with: edgekube status"
+    )

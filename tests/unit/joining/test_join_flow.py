@@ -610,3 +610,34 @@ def test_join_progress_output_is_rate_limited_and_escaped_for_the_login_console(
     assert len(capsys.readouterr().err.splitlines()) < 40
     join_status.clear(paths, tmp_path)
     assert not [*tmp_path.rglob("edgekube*"), *tmp_path.rglob("join*")]
+
+
+@pytest.mark.parametrize("flag", ["--name attic", "--replace"])
+async def test_approve_refuses_to_rename_a_board_that_is_already_approved(fleet, flag):
+    await fleet.joined_board("pi", "aa")
+    (code,) = (await fleet.board("pi", "bb").try_join()).codes
+    await fleet.run_cli(f"board approve {code}")
+    with pytest.raises(UsageError, match="already approved as pi-bb"):
+        await fleet.run_cli(f"board approve {code} --pin 2222-2222-2222 {flag}")
+    assert "approved" in await fleet.run_cli(f"board approve {code} --pin 2222-2222-2222")
+
+
+async def test_approve_fails_if_the_certificates_are_not_issued_in_time(fleet, monkeypatch):
+    (code,) = (await fleet.board("pi", "aa").try_join()).codes
+    monkeypatch.setattr("edgekube.cli.board.approve.SIGNING_TIMEOUT_SECONDS", 0)
+    with pytest.raises(UsageError, match="has not issued its certificates"):
+        await fleet.run_cli(f"board approve {code}")
+    assert "approved" not in fleet.capsys.readouterr().out
+
+
+@pytest.mark.parametrize("flags", ["", "--replace"])
+async def test_approving_a_name_does_not_replace_the_node_whose_serial_number_the_board_claims(fleet, flags):
+    await fleet.joined_board("vault", "aa")
+    before = await fleet.keys()
+    board = fleet.board("attic", "aa")
+    await board.try_join()
+    with pytest.raises(UsageError, match="serial number of the node vault"):
+        await fleet.run_cli(f"board approve attic {flags}")
+    await fleet.run_cli("board approve attic --name attic")
+    assert await board.try_join() is None
+    assert (board.node, (await fleet.keys())["vault"]) == ("attic", before["vault"])
