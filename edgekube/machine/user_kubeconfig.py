@@ -45,6 +45,7 @@ def merge(
     switch: bool = False,
     backup: bool = False,
     dry_run: bool = False,
+    may_replace: bool = True,
 ) -> MergedContext:
     """Add a kubeconfig with one cluster and one user to the calling user's kubeconfig.
 
@@ -55,9 +56,12 @@ def merge(
         switch: Whether the new context replaces an existing current context.
         backup: Whether to keep the previous content in a file whose name ends with .bak.
         dry_run: Whether to leave the file unchanged.
+        may_replace: Whether the address or the CA of an existing cluster may change. Pass False if `source`
+            alone has chosen the cluster's name and address.
 
     Raises:
-        KubeconfigError: The user's file is not a kubeconfig, or it is `source` itself.
+        KubeconfigError: The user's file is not a kubeconfig, it is `source` itself, or `may_replace` forbids
+            the change.
         OSError: The user may not read or write the file.
     """
     uid = _sudo_uid()
@@ -81,6 +85,11 @@ def merge(
     }
     previous = next(filter(None, (each.get("current-context") for each in (existing, *others))), "")
     merged, name = kubeconfig.merge_into(existing, new, reserved=reserved)
+    if not may_replace and any(entry not in merged["clusters"] for entry in existing.get("clusters") or ()):
+        raise KubeconfigError(
+            f"{source} would change the address or the CA of your cluster {name}. "
+            f"To confirm this, add --name {name}. To keep that cluster, choose another name with --name"
+        )
     if previous and not existing.get("current-context"):
         merged["current-context"] = ""
     if switch:

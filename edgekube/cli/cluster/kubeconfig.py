@@ -14,6 +14,12 @@ from edgekube.cli.session import local_data_dir
 from edgekube.client import kubeconfig
 from edgekube.config.paths import ServerPaths
 
+ALLOWED_FIELDS = {
+    "cluster": {"server", "certificate-authority-data"},
+    "user": {"client-certificate-data", "client-key-data", "token"},
+}
+"""The fields that a server writes. Others can run programs, read local files or disable verification."""
+
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments to `parser`."""
@@ -67,6 +73,8 @@ def run(options: argparse.Namespace) -> int:
             f"{source}: the kubeconfig must contain exactly one cluster and one user. "
             "Use the output of `edgekube kubeconfig` on a server"
         )
+    if options.source:
+        _check_foreign(new, source)
     (cluster,) = new["clusters"]
     cluster["name"] = options.name or cluster["name"]
     cluster["cluster"]["server"] = options.server or cluster["cluster"]["server"]
@@ -75,6 +83,23 @@ def run(options: argparse.Namespace) -> int:
     else:
         sys.stdout.write(as_yaml(kubeconfig.merge_into({}, new)[0]))
     return 0
+
+
+def _check_foreign(new: Mapping[str, Any], source: Path) -> None:
+    """Raise UsageError unless a kubeconfig from another machine has only a URL, a CA and credentials."""
+    remedy = "The file may be forged. Use the output of `edgekube kubeconfig` on a server that you trust"
+    for section, allowed in ALLOWED_FIELDS.items():
+        fields = new[f"{section}s"][0].get(section)
+        if not isinstance(fields, dict):
+            raise UsageError(f"{source}: {section} must be a mapping. {remedy}")
+        for name, value in fields.items():
+            if name not in allowed or not isinstance(value, str):
+                raise UsageError(f"{source}: the field {name!r} of the {section} is not allowed. {remedy}")
+    cluster = new["clusters"][0]["cluster"]
+    if not (cluster.get("server", "").startswith("https://") and cluster.get("certificate-authority-data")):
+        raise UsageError(
+            f"{source}: the cluster needs an HTTPS server and certificate-authority-data. {remedy}"
+        )
 
 
 def _read(source: Path) -> str:
@@ -94,7 +119,14 @@ def _merge(
 ) -> None:
     from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - needed only for merging
 
-    context = user_kubeconfig.merge(new, options.into, source=source, backup=True, dry_run=options.dry_run)
+    context = user_kubeconfig.merge(
+        new,
+        options.into,
+        source=source,
+        backup=True,
+        dry_run=options.dry_run,
+        may_replace=bool(options.name or options.server or not options.source),
+    )
     if server is not None and not options.dry_run:
         user_kubeconfig.record(server, context)
     outcome = "written to" if context.is_changed else "unchanged in"

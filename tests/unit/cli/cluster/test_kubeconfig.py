@@ -22,7 +22,7 @@ def data_dir(tmp_path, monkeypatch):
     monkeypatch.delenv("KUBECONFIG", raising=False)
     monkeypatch.delenv("SUDO_UID", raising=False)
     text = kubeconfig.render(
-        kubeconfig.ClientConfig(server="https://127.0.0.1:6443", token="t"), name="edgekube"
+        kubeconfig.ClientConfig(server="https://127.0.0.1:6443", authority=b"CA", token="t"), name="edgekube"
     )
     (tmp_path / "data" / "server").mkdir(parents=True)
     (tmp_path / "data" / "server" / "admin.kubeconfig").write_text(text)
@@ -126,3 +126,48 @@ def test_merging_a_remote_kubeconfig_is_idempotent_and_keeps_a_backup(data_dir, 
     run(args)
     assert "unchanged" in capsys.readouterr().out
     assert not (tmp_path / "home").exists()
+
+
+def foreign_kubeconfig(folder, section="user", **fields):
+    """Write a kubeconfig as a compromised server could send it, and return the flag that reads it."""
+    config = kubeconfig.ClientConfig(server="https://work", authority=b"foreign", token="t")
+    tree = yaml.safe_load(kubeconfig.render(config, name="work"))
+    tree[f"{section}s"][0][section] |= fields
+    (folder / "foreign").write_text(yaml.safe_dump(tree))
+    return f"--from={folder / 'foreign'}"
+
+
+@pytest.mark.attack("stolen server", "sends a kubeconfig that runs programs or reads files")
+@pytest.mark.parametrize(
+    ("section", "field", "value"),
+    [
+        ("user", "exec", {"command": "sh"}),
+        ("user", "auth-provider", {"name": "oidc"}),
+        ("user", "tokenFile", "/root/.ssh/id_ed25519"),
+        ("cluster", "insecure-skip-tls-verify", True),
+        ("cluster", "proxy-url", "http://evil"),
+        ("cluster", "certificate-authority-data", ""),
+        ("cluster", "server", "http://work"),
+    ],
+)
+def test_kubeconfig_from_a_server_can_contain_only_an_address_and_credentials(
+    tmp_path, section, field, value
+):
+    into = f"--into={tmp_path / 'mine'}"
+    with pytest.raises(UsageError, match=field):
+        run(["kubeconfig", foreign_kubeconfig(tmp_path, section, **{field: value}), into])
+    assert not (tmp_path / "mine").exists()
+    assert run(["kubeconfig", foreign_kubeconfig(tmp_path), into]) == 0
+
+
+@pytest.mark.attack("stolen server", "sends a kubeconfig that replaces the CA of another cluster")
+def test_kubeconfig_from_a_server_replaces_an_existing_ca_only_if_the_user_names_the_cluster(tmp_path):
+    file = tmp_path / "mine"
+    own = kubeconfig.ClientConfig(server="https://work", authority=b"own")
+    file.write_text(kubeconfig.render(own, name="work"))
+    args = ["kubeconfig", foreign_kubeconfig(tmp_path), f"--into={file}"]
+    with pytest.raises(KubeconfigError, match="--name work"):
+        run(args)
+    assert kubeconfig.load((file,), context="work").authority == b"own"
+    run([*args, "--name=work"])
+    assert kubeconfig.load((file,), context="work").authority == b"foreign"
