@@ -113,15 +113,38 @@ install_edgekube() {
     return $status
 }
 
-# Delete the secrets, because every user on the board can read the boot partition.
+# Replace the file $1 with the file $2, and then overwrite the old content.
+# The file must exist at all times. Otherwise, cloud-init would configure the board as a new machine.
+replace() {
+    exec 4<> "$1"
+    sync
+    mv "$2" "$1"
+    sync
+    shred --iterations=1 - >&4
+    exec 4>&-
+}
+
+# Erase the secrets, because every user on the board and every computer can read the boot partition.
+# After a power cut, the marker makes the next boot repeat only this function.
 finish() {
     sync
-    for file in token wifi.nmconnection wpa_supplicant.conf undo-first-boot.json; do
-        [ ! -e "$here/$file" ] || shred --iterations=1 --remove=unlink "$here/$file"
-    done
-    rm "$here/first-boot.env"
+    : > "$here/installed"
     sync
-    rm -rf "$here/bundle" "$here/prepared-at" /etc/systemd/system/$unit /etc/systemd/system/*.wants/$unit
+    for file in "$here/token" "$here/wifi.nmconnection" "$here/wpa_supplicant.conf" \
+        "$here/undo-first-boot.json" "$here"/.[!.]*; do
+        [ ! -f "$file" ] || shred --iterations=1 --remove=unlink "$file"
+    done
+    [ ! -e "$here/user-data.erased" ] || replace "$boot/user-data" "$here/user-data.erased"
+    # cloud-init has copied the network settings to the root file system. With this text, it leaves them alone.
+    if grep -Eqs '^[^#]*(password|psk|key)' "$boot/network-config"; then
+        printf '# edgekube erased the secrets in this file after the first boot.\nnetwork: {config: disabled}\n' \
+            > "$here/network-config.erased"
+        replace "$boot/network-config" "$here/network-config.erased"
+    fi
+    rm -f "$here/first-boot.env"
+    sync
+    rm -rf "$here/bundle" "$here/prepared-at" "$here/installed" \
+        /etc/systemd/system/$unit /etc/systemd/system/*.wants/$unit
     echo "done"
 }
 
@@ -138,11 +161,13 @@ keep_log() {
 if [ "${1:-}" = run ]; then
     exec 3>&1 > /run/edgekube-first-boot.log 2>&1
     trap keep_log EXIT
-    advance_clock
-    set_name
-    [ -z "$WIFI_COUNTRY" ] || unblock_wifi
-    [ -z "$SSH_KEYS" ] || add_ssh_keys
-    install_edgekube
+    if [ ! -e "$here/installed" ]; then
+        advance_clock
+        set_name
+        [ -z "$WIFI_COUNTRY" ] || unblock_wifi
+        [ -z "$SSH_KEYS" ] || add_ssh_keys
+        install_edgekube
+    fi
     finish
 else
     enable

@@ -182,6 +182,8 @@ def _plan_own_files(boot: Path, settings: CardSettings) -> list[Step]:
     )
     for name, text in secrets.items():
         steps += plan_file(edgekube_dir / name, text.encode() or None, mode=0o600, secret=True)
+    # With this marker of an earlier first boot, the board would skip the installation.
+    steps += plan_file(edgekube_dir / "installed", None)
     lines = (f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
     return steps + plan_file(edgekube_dir / SETTINGS, "".join(lines).encode())
 

@@ -10,11 +10,15 @@ from typing import Any, TypeVar
 
 from edgekube.lib.formats import yaml
 from edgekube.provision.firmware.wifi import Wifi
-from edgekube.provision.steps import FileChange, ProvisionError, Step, content_of
+from edgekube.provision.steps import FileChange, ProvisionError, Step, content_of, plan_file
 
 HEADER = "#cloud-config"
 SCRIPT = "/boot/firmware/edgekube/first-boot.sh"
 COMMAND = f"[ ! -e {SCRIPT} ] || sh {SCRIPT}"
+ERASED_USER_DATA = "edgekube/user-data.erased"
+"""A copy of user-data without secrets. first-boot.sh replaces user-data with it."""
+SECRET_KEYS = frozenset(("password", "chpasswd", "ssh_keys", "passwd", "hashed_passwd", "plain_text_passwd"))
+"""The keys for passwords and SSH host keys. cloud-init applies them only at the first boot."""
 
 Part = TypeVar("Part", list[Any], dict[str, Any])
 
@@ -31,7 +35,7 @@ class _UserDataChange(FileChange):
 
 
 def plan_user_data(boot: Path, name: str) -> list[Step]:
-    """Return the step that makes cloud-init set the hostname and run edgekube's first-boot.sh.
+    """Return the steps that make cloud-init set the hostname and run edgekube's first-boot.sh.
 
     Raises:
         ProvisionError: The existing user-data file cannot be extended.
@@ -52,7 +56,16 @@ def plan_user_data(boot: Path, name: str) -> list[Step]:
         if COMMAND not in commands:
             commands.insert(0, COMMAND)
     after = f"{HEADER}\n{yaml.dump(desired)}".encode()
-    return [] if desired == current else [_UserDataChange(path, before, after, secret=True)]
+    erased = _without_secrets(desired)
+    content = None if erased == desired else f"{HEADER}\n{yaml.dump(erased)}".encode()
+    steps = plan_file(boot / ERASED_USER_DATA, content, secret=True)
+    return steps if desired == current else [*steps, _UserDataChange(path, before, after, secret=True)]
+
+
+def _without_secrets(tree: Any) -> Any:
+    if isinstance(tree, dict):
+        return {key: _without_secrets(value) for key, value in tree.items() if key not in SECRET_KEYS}
+    return list(map(_without_secrets, tree)) if isinstance(tree, list) else tree
 
 
 def plan_network_config(boot: Path, wifi: Wifi) -> list[Step]:

@@ -82,6 +82,7 @@ def test_node_with_pi_os_13_joins_through_cloud_init_despite_power_cut_during_in
     machine.start()
     assert_joined(laptop, machine, "pi-13")
     machine.run("cloud-init schema -c /boot/firmware/user-data")
+    machine.run("cd /boot/firmware; ! grep -i passw user-data network-config")
 
 
 def test_node_with_pi_os_12_joins_through_raspberry_pi_imager_first_run_script(laptop, prepared):
