@@ -7,16 +7,19 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from edgekube import __version__
+from edgekube.board.facts import serial_number
+from edgekube.board.system_files import SystemFiles
 from edgekube.client import kubeconfig
 from edgekube.client.errors import KubeconfigError
 from edgekube.config import membership
 from edgekube.config.membership import Membership, NotJoined
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import RUN, AgentPaths, ServerPaths
+from edgekube.joining import token_erasure
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.provision import fixed_settings, systemd, units
 from edgekube.provision.install import DesiredInstallation, ObservedServices, fingerprint
-from edgekube.provision.settings import AGENT, BOTH, SANDBOX, SERVER, Settings, local_url
+from edgekube.provision.settings import AGENT, BOTH, SANDBOX, SERVER, Settings, below, local_url
 from edgekube.provision.steps import ProvisionError, content_of
 
 ROOT = Path("/")
@@ -97,6 +100,25 @@ def member(settings: Settings) -> Membership | None:
         return membership.load(AgentPaths(settings.data_dir / AGENT).membership)
     except NotJoined:
         return None
+
+
+def has_joined(settings: Settings, root: Path) -> bool:
+    """Return whether the service that uses the installed join token no longer needs its secret.
+
+    Args:
+        settings: The machine's settings.
+        root: The directory at which the machine's file system is mounted.
+    """
+    from edgekube.ha.state import MembershipError, Phase, load_state  # noqa: PLC0415 - loads the etcd client
+
+    data_dir = below(root, settings.data_dir)
+    if SERVER not in settings.services:
+        return token_erasure.has_joined(AgentPaths(data_dir / AGENT), serial_number(SystemFiles(root)))
+    try:
+        state = load_state(ServerPaths(data_dir / SERVER))
+    except MembershipError:
+        return False
+    return state is not None and state.phase is not Phase.REMOVED
 
 
 def check_change(before: Settings, after: Settings) -> None:

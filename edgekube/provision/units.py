@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from edgekube.provision import health_socket
-from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
+from edgekube.provision.settings import AGENT, SANDBOX, SERVER, TOKEN_FILE, Settings
 from edgekube.provision.steps import ProvisionError
 
 FOLDER = Path("/etc/systemd/system")
@@ -149,11 +149,13 @@ def render(settings: Settings, program: Sequence[str]) -> dict[str, str]:
         writable.append(str(Path(audit_log).parent))
     if (store := str(settings.values.get("store", ""))).startswith("sqlite:"):
         writable.append(str(Path("/", store.removeprefix("sqlite:").lstrip("/")).parent))
+    # A server that joins other servers erases the secret of its token afterward.
+    token = [TOKEN_FILE] if "server" in settings.values else []
     fields = {
         "program": _quoted(program),
         "data_dir": _quoted([str(settings.data_dir)]),
         "writable": _quoted(writable),
-        "optional": _quoted([f"-{path}" for path in writable]),
+        "optional": _quoted([f"-{path}" for path in (*writable, *token)]),
     }
     texts = {SLICE: _SLICE}
     if AGENT in settings.services:

@@ -55,6 +55,10 @@ class JoinToken:
         """The namespace and name of the Secret that stores the bootstrap token."""
         return Key("kube-system", f"bootstrap-token-{self.id}")
 
+    def without_secret(self) -> "JoinToken":
+        """Return the short form of this token, which only identifies the cluster."""
+        return JoinToken(self.authority, "", "")
+
     @classmethod
     def parse(cls, text: str) -> "JoinToken":
         """Parse a join token.

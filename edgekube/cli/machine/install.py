@@ -84,7 +84,7 @@ def run(options: argparse.Namespace) -> int:
         problems += preflight.failures_of(new_settings, remember=not options.dry_run)
     if not options.dry_run:
         preflight.raise_if_fatal(problems)
-    token_file = f"{new_token}\n".encode() if new_token else None
+    token_file = _token_to_store(new_token, new_settings, root=root) if new_token else None
     desired_services = installation.desired(
         new_settings, arguments, token=b"" if removes_token else token_file
     )
@@ -146,6 +146,14 @@ def _take_token(new_settings: Settings) -> tuple[Settings, JoinToken | None]:
         return Settings(new_settings.role, values), None if text is None else JoinToken.parse(str(text))
     except InvalidToken as error:
         raise UsageError(f"token: {error}") from error
+
+
+def _token_to_store(token: JoinToken, new_settings: Settings, *, root: Path) -> bytes:
+    """Return the content of the token file, which has no secret if the machine has already joined."""
+    if token.bearer and installation.has_joined(new_settings, root):
+        print("This machine has already joined, so the token's secret is not stored.", file=sys.stderr)
+        token = token.without_secret()
+    return f"{token}\n".encode()
 
 
 def _check_token_usage(

@@ -21,7 +21,7 @@ from edgekube.config import membership
 from edgekube.config.membership import Membership, NotJoined
 from edgekube.config.options import API_PORT, AUTO, AgentOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
-from edgekube.joining import trust
+from edgekube.joining import token_erasure, trust
 from edgekube.lib.aio import race, run_until_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.checked import DamagedFile
@@ -59,6 +59,7 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
     else:
         _refuse_token_of_another_cluster(options, paths)
         if not membership.is_copied(paths, serial_number(SystemFiles(Path("/")))):
+            _erase_unneeded_token(options, paths)
             return member
         servers = _known_servers(options, member)
     command = _command(paths, options.node_name, servers)
@@ -73,7 +74,13 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
         raise NotJoined("joining the cluster failed. See the messages above")
     member = membership.load(paths.membership)
     log.info("joined the cluster %s as node %s", member.facts.cluster, member.node_name)
+    _erase_unneeded_token(options, paths)
     return member
+
+
+def _erase_unneeded_token(options: AgentOptions, paths: AgentPaths) -> None:
+    if token_erasure.has_joined(paths, serial_number(SystemFiles(Path("/")))):
+        token_erasure.erase_secret(options.token_file)
 
 
 def _refuse_token_of_another_cluster(options: AgentOptions, paths: AgentPaths) -> None:
@@ -254,6 +261,7 @@ class ServerSearch:
                     self._member = membership.load(self._paths.membership)
                     self._found(self._member)
                     self._transport.reconnect()
+                    await asyncio.to_thread(_erase_unneeded_token, self._options, self._paths)
             except (NotJoined, OSError) as error:
                 log.warning("cannot search for the server: %s", error)
 

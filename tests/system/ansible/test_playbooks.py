@@ -4,6 +4,7 @@ The tests run in order, and each starts from the state that the previous one lef
 Ansible control node) nor the machines have a default route, and apt has no package source.
 """
 
+import base64
 import json
 import re
 import shutil
@@ -153,7 +154,11 @@ def test_main_ansible_playbook_creates_three_ready_nodes_without_logging_secrets
         "node/pi2",
     ]
     admin = yaml.safe_load(SERVER.path("/var/lib/edgekube/server/admin.kubeconfig").read_text())
-    secrets = [machine.path("/etc/edgekube/token").read_text().strip()[-16:] for machine in (PI1, PI2)]
+    stored = laptop.kubectl("get", "secrets", "-n", "kube-system", "-o", "jsonpath={..token-secret}")
+    secrets = [base64.b64decode(each).decode() for each in stored.split()]
+    assert len(secrets) >= 2
+    for machine in (PI1, PI2):
+        assert re.fullmatch(r"edge1::\w{64}\n", machine.path("/etc/edgekube/token").read_text())
     secrets.append(PASSWORD)
     logs = (
         run.output

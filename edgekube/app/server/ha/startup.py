@@ -27,6 +27,7 @@ from edgekube.ha.state import (
     save_state,
     set_etcd_data_aside,
 )
+from edgekube.joining.token_erasure import erase_secret
 from edgekube.lib.aio import cancel_and_wait, race
 from edgekube.lib.problems import Problem, ProblemError, Problems
 from edgekube.security import credentials
@@ -87,6 +88,7 @@ async def _initial_state(options: ServerOptions, paths: ServerPaths) -> MemberSt
     state = state or MemberState(phase=Phase.FOUNDING, is_external=bool(options.store))
     if state.phase is Phase.REMOVED:
         raise _removed_error(paths)
+    await asyncio.to_thread(erase_secret, options.token_file)
     if state.phase is Phase.FOUNDING:
         if not options.is_advertise_fixed and ipaddress.ip_address(options.advertise).is_loopback:
             raise MembershipError(
