@@ -21,7 +21,7 @@ def aggregate_rules(role: Role, roles: Iterable[Role]) -> tuple[rbac_v1.PolicyRu
     selectors = rule.cluster_role_selectors if rule else ()
     found: list[rbac_v1.PolicyRule] = []
     for other in sorted(roles, key=lambda r: r.metadata.name):
-        if other.metadata.name == role.metadata.name:
+        if other.metadata.name == role.metadata.name or other.metadata.deletion_timestamp:
             continue
         if any(matches(selector, other.metadata.labels) for selector in selectors):
             found += [policy_rule for policy_rule in other.rules if policy_rule not in found]

@@ -51,6 +51,9 @@ class RbacAuthorizer:
 
     It also resolves a user's rules for access reviews and the privilege escalation check. Each namespace has
     its own index, so its roles and bindings can slow down only requests in that namespace.
+
+    Unlike in Kubernetes, a deleted role or binding grants nothing while a finalizer keeps it. Otherwise, a
+    user could delay the loss of a permission indefinitely.
     """
 
     def __init__(self, caches: WatchCaches) -> None:
@@ -78,10 +81,12 @@ class RbacAuthorizer:
         """Return the rules of the role that a binding in `namespace` refers to, or None if it is missing."""
         if ref.kind == "Role":
             entry = self._caches.of(ROLES).get(namespace, ref.name)
-            return msgspec.json.decode(entry.raw, type=Role).rules if entry else None
+            found = msgspec.json.decode(entry.raw, type=Role) if entry else None
+            return None if found is None or found.metadata.deletion_timestamp else found.rules
         cache = self._caches.of(CLUSTER_ROLES)
         if cache.revision != self._cluster_roles[0]:
-            roles = [msgspec.json.decode(entry.raw, type=ClusterRole) for entry in cache.page().entries]
+            stored = (msgspec.json.decode(entry.raw, type=ClusterRole) for entry in cache.page().entries)
+            roles = [role for role in stored if not role.metadata.deletion_timestamp]
             self._cluster_roles = (
                 cache.revision,
                 {role.metadata.name: _aggregated(role, roles) for role in roles},
@@ -136,7 +141,7 @@ class RbacAuthorizer:
         for entry in bindings:
             # A ClusterRoleBinding has the same fields.
             binding = msgspec.json.decode(entry.raw, type=RoleBinding)
-            if rules := role(binding.role_ref, entry.namespace):
+            if not binding.metadata.deletion_timestamp and (rules := role(binding.role_ref, entry.namespace)):
                 for subject in binding.subjects:
                     grants = built.by_subject.setdefault(_subject(subject, entry.namespace), {})
                     grants.setdefault(binding.role_ref, BoundRules(rules, binding, subject))

@@ -62,6 +62,10 @@ class EscalationCheck:
             Forbidden: The user lacks a granted permission, or the role is too large to check.
             NotFound: A binding refers to a role that does not exist.
         """
+        if all(
+            each and each["metadata"].get("deletionTimestamp") for each in (attributes.old, attributes.obj)
+        ):
+            return  # The object grants nothing, and removing its finalizer must be possible without its role.
         target = attributes.target
         obj = attributes.obj
         user = attributes.user

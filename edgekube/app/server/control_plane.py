@@ -332,10 +332,10 @@ async def _create_token(client: Client, token: JoinToken) -> None:
 
 async def _is_revoked(client: Client, token: JoinToken) -> bool:
     try:
-        await client.get(SECRETS, token.key)
+        secret = await client.get(SECRETS, token.key)
     except NotFound:
         return True
-    return False
+    return bool(secret.metadata.deletion_timestamp)
 
 
 def _joining_user(token: str) -> User:

@@ -43,7 +43,7 @@ class CertificateSigningRequestReconciler:
         Return the seconds until the request expires and must be deleted.
         """
         request = self.requests.get(key)
-        if request is None:
+        if request is None or request.metadata.deletion_timestamp:
             return None
         state = signers.request_state(request.status)
         state_entered_at = self._times.parse(signers.state_since(request))

@@ -70,7 +70,7 @@ class BoardRequestReconciler:
         if request is None or request.spec.signer_name != SIGNER or self._sign is None:
             return None
         state = signers.request_state(request.status)
-        if state not in {"Pending", "Approved"}:
+        if state not in {"Pending", "Approved"} or request.metadata.deletion_timestamp:
             return None
         info = await asyncio.to_thread(signers.parse_request, request.spec.request)
         usages = frozenset(request.spec.usages)

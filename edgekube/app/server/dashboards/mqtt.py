@@ -57,6 +57,8 @@ The state is stored in an Event, which would otherwise expire.
 @dataclass(frozen=True, slots=True)
 class _Bridge:
     publisher: RetainedPublisher
+    commands: "asyncio.Task[None]"
+    """The task that runs commands. It stops first, because withdrawing the topics can take a long time."""
     tasks: Sequence["asyncio.Task[None]"]
 
 
@@ -117,10 +119,11 @@ class MqttDashboards:
         If `key` names the server's built-in broker for dashboard clients, that broker is also restarted. The
         restart closes the sessions of deleted users.
         """
-        sources = list(
-            self._users if key == BUILTIN_BROKER else filter(None, (self._brokers.get(Key(NAMESPACE, key)),))
-        )
+        stored = self._users if key == BUILTIN_BROKER else (self._brokers.get(Key(NAMESPACE, key)),)
+        # A finalizer must not keep a deleted account or connection alive.
+        sources = [secret for secret in stored if secret and not secret.metadata.deletion_timestamp]
         if old := self._bridges.pop(key, None):
+            await cancel_and_wait(old.commands)
             if not sources:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(WITHDRAW_TIMEOUT_SECONDS):
@@ -186,13 +189,14 @@ class MqttDashboards:
         loops: list[Loop] = [
             partial(self._report_state_changes, sources, state),
             partial(self._follow_server_problems, publisher),
-            commands.run,
             publisher.run,
             transport.run,
         ]
         loops += (broker.run,) if broker else ()
         self._bridges[key] = _Bridge(
-            publisher, [self._group.create_task(keep_running(each, self.name)) for each in loops]
+            publisher,
+            self._group.create_task(keep_running(commands.run, self.name)),
+            [self._group.create_task(keep_running(each, self.name)) for each in loops],
         )
 
     async def _follow_server_problems(self, publisher: RetainedPublisher) -> None:

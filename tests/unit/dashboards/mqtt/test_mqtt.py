@@ -9,9 +9,9 @@ import subprocess
 import pytest
 
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
-from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.resource import Key
-from edgekube.dashboards.mqtt.settings import InvalidSettings, parse_broker, parse_user
+from edgekube.dashboards.mqtt.settings import USER_PREFIX, InvalidSettings, parse_broker, parse_user
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.transport.base import Message
 from edgekube.transport.mqtt import open_transport
@@ -202,6 +202,8 @@ async def test_mqtt_broker_for_dashboards_enforces_the_permissions_of_each_user(
     assert [each["command"] for each in reader.results] == ["cordon"] and not any(
         "forged" in topic for topic in reader
     )
+    finalizer = {"metadata": {"finalizers": ["example.com/stay"]}}
+    await fleet.client.patch(SECRETS, Key("kube-system", f"{USER_PREFIX}operator"), finalizer)
     await served.edgekube("mqtt", "remove-user", "operator")
     await until(lambda: "Not authorized" in operator.transport.last_error)
     await cancel_and_wait(*tasks)
