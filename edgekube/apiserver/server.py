@@ -5,6 +5,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from ipaddress import IPv4Network, IPv6Network
 
 from edgekube.api.kinds.core_v1 import SERVICES
@@ -267,7 +268,8 @@ class ApiServer:
         await self.ready.wait()
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(keep_running(self.http.reauthorizer.run, "reauthorization"))
+                reauthorize = partial(self.http.reauthorizer.run, self.caches)
+                group.create_task(keep_running(reauthorize, "reauthorization"))
                 await Listener(self.http.protocols, self.http.limits).run(sockets, context)
         finally:
             await self.http.close()

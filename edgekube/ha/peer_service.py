@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import ssl
+import time
 from dataclasses import replace
 from typing import TypeVar
 
@@ -110,5 +111,17 @@ class PeerService:
         except OSError:
             accepted.close()
             return
+        connection = PeerConnection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
+        # TLS does not check the certificate's dates when a session is resumed. The timer uses the monotonic
+        # clock, so that a jump of this server's clock does not disconnect it from the others.
+        certificate = transport.get_extra_info("peercert")
+        seconds = ssl.cert_time_to_seconds(certificate["notAfter"]) - time.time() if certificate else 0
+        if seconds <= 0:
+            connection.close()
+            return
         self._limits.authenticated(transport, User(host))
-        await PeerConnection(reader, asyncio.StreamWriter(transport, protocol, reader, loop)).run(methods)
+        expiry = loop.call_later(seconds, connection.close)
+        try:
+            await connection.run(methods)
+        finally:
+            expiry.cancel()

@@ -22,12 +22,6 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
     token: str = ""
     certificate: Mapping[str, Any] = msgspec.field(default_factory=dict)
-    may_have_expired: bool = False
-    """Whether an expired token is accepted.
-
-    This is set when a running request is checked again, because an `exec` session may outlive the token that
-    started it.
-    """
 
 
 class Authenticator(Protocol):

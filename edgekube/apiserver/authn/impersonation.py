@@ -3,6 +3,7 @@
 See "User impersonation" in the Kubernetes documentation.
 """
 
+import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
 from urllib.parse import unquote
 
@@ -65,13 +66,15 @@ def impersonated_user(
             raise InternalError("requested impersonation without impersonating a user")
         return user
     requested = User(name, groups, uid, extra)
-    acting = User(name, _groups(requested), uid, extra)
+    acting = User(name, _groups(requested), uid, extra, user.expires)
     for mode, identity in _constrained_modes(user, requested):
         if authorization.allows(user, replace(action, verb=f"{VERB}-on:{mode}:{action.verb}")) and all(
             authorization.allows(user, replace(access, verb=f"{VERB}:{mode}", group=AUTHENTICATION_GROUP))
             for access in identity
         ):
-            return node_user(name.removeprefix(PREFIX)) if name.startswith(PREFIX) else acting
+            if name.startswith(PREFIX):
+                return dataclasses.replace(node_user(name.removeprefix(PREFIX)), expires=user.expires)
+            return acting
     for access in _required_permissions(requested):
         authorization.require(user, access)
     return acting

@@ -8,7 +8,7 @@ import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -33,9 +33,10 @@ MAX_CACHED_TOKENS = 4096
 MAX_CACHED_TOKEN_LENGTH = 2048
 """The maximum length of a cached token. Users choose the audiences, so they can make a token very long."""
 DELETION_LEEWAY = timedelta(seconds=60)
-"""The time a token stays valid after the deletionTimestamp of its bound object, as in Kubernetes.
+"""The time a token stays valid after the deletionTimestamp of its pod, as in Kubernetes.
 
-This matters when a finalizer keeps the object.
+The containers of a terminating pod still need their token. Deleting any other object invalidates its tokens
+immediately, even if a finalizer keeps the object.
 """
 
 
@@ -119,24 +120,20 @@ class ServiceAccountTokens:
         """Return the user of a valid ServiceAccount token, or None for any other credentials."""
         if not jwt.looks_like_jwt(credentials.token):
             return None
-        return await self.user_of(
-            credentials.token, self.config.audiences, may_have_expired=credentials.may_have_expired
-        )
+        return await self.user_of(credentials.token, self.config.audiences)
 
-    async def user_of(
-        self, token: str, audiences: Sequence[str], *, may_have_expired: bool = False
-    ) -> User | None:
+    async def user_of(self, token: str, audiences: Sequence[str]) -> User | None:
         """Return the ServiceAccount user of a token, or None if the token is not valid.
 
         Args:
             token: The bearer token.
             audiences: The accepted audiences. The token must have at least one of them.
-            may_have_expired: Whether to skip the expiration check, for a request that is already running.
         """
         claims = self._claims(token)
         if claims is None or not _matches_issuer_and_audience(claims, self.config.issuer, audiences):
             return None
-        if not may_have_expired and self._has_expired(claims):
+        expires = self._expires(claims)
+        if self._times.now() >= expires:
             return None
         private = claims[KUBERNETES_CLAIM]
         namespace = private["namespace"]
@@ -159,7 +156,7 @@ class ServiceAccountTokens:
                 extra |= {
                     f"authentication.kubernetes.io/{kind}-{key}": (reference[key],) for key in reference
                 }
-        return service_account(namespace, account["name"], account["uid"], extra)
+        return replace(service_account(namespace, account["name"], account["uid"], extra), expires=expires)
 
     def audiences(self, token: str, requested: Sequence[str]) -> list[str]:
         """Return the requested audiences that the token is valid for."""
@@ -170,26 +167,26 @@ class ServiceAccountTokens:
         """Return the public keys that verify this cluster's tokens, as JSON Web Keys."""
         return [each.public() for each in self._verifiers]
 
-    def _has_expired(self, claims: Mapping[str, Any]) -> bool:
-        """Return whether a token's lifetime has elapsed, regardless of changes to the system clock.
+    def _expires(self, claims: Mapping[str, Any]) -> float:
+        """Return the Unix time at which a token expires, corrected for changes to the system clock.
 
         The `nbf` (not before) claim is not checked here, because a valid signature already proves that this
         cluster issued the token in the past. Tokens contain that claim only for other verifiers.
         """
         issued: int = claims.get("iat", 0)
-        return bool(self._times.now() - self._times.past(issued) >= claims.get("exp", 0) - issued)
+        expires: int = claims.get("exp", 0)
+        return self._times.past(issued) + expires - issued
 
     async def _exists(self, resource: AnyResource, namespace: str, reference: Mapping[str, str]) -> bool:
         """Return whether the object that a token is bound to still exists with the same UID.
 
-        An object that is being deleted counts as existing until `DELETION_LEEWAY` has passed since its
-        deletionTimestamp.
+        An object with a deletionTimestamp counts as deleted. See `DELETION_LEEWAY` for the exception.
         """
         found = await self._objects.find_as(resource, Key(namespace, reference["name"]), shape=_BoundObject)
         if found is None or found.metadata.uid != reference["uid"]:
             return False
         deleted = found.metadata.deletion_timestamp
-        return not deleted or self._now() - DELETION_LEEWAY < parse_datetime(deleted)
+        return not deleted or (resource is PODS and self._now() - DELETION_LEEWAY < parse_datetime(deleted))
 
     def _claims(self, token: str) -> dict[str, Any] | None:
         digest = hashlib.sha256(token.encode()).digest()

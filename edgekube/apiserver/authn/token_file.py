@@ -42,7 +42,7 @@ def _users(text: str) -> Iterator[tuple[str, User]]:
 class TokenFileAuthenticator:
     """Authenticates the tokens in a file, and reloads the file when it changes.
 
-    If the changed file is malformed, the previous tokens stay valid.
+    If the changed file is malformed, the previous tokens stay valid. Deleting the file revokes all tokens.
     """
 
     def __init__(self, path: Path, clock: Callable[[], float]) -> None:
@@ -77,6 +77,9 @@ class TokenFileAuthenticator:
             if stamp != self._loaded_stamp:
                 self._tokens = StaticTokenAuthenticator(read_tokens(self._path.read_text()))
                 self._loaded_stamp = stamp
+        except FileNotFoundError:
+            self._tokens = StaticTokenAuthenticator({})
+            self._loaded_stamp = (0, 0, 0)
         except (OSError, InvalidTokenFile) as error:
             log.warning("cannot reload the token file %s: %s; keeping the previous tokens", self._path, error)
 

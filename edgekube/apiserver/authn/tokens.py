@@ -2,6 +2,7 @@
 
 import hashlib
 import hmac
+import math
 import re
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -12,7 +13,6 @@ from edgekube.api.resource import Key
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.base.admission import ObjectReader
 from edgekube.apiserver.base.user import User, with_authenticated_group
-from edgekube.lib.clock import parse_datetime
 
 BOOTSTRAP_TOKEN = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
 BOOTSTRAP_TYPE = "bootstrap.kubernetes.io/token"
@@ -69,17 +69,10 @@ class BootstrapTokenAuthenticator:
         data = terms.fields
         if not hmac.compare_digest(data.get("token-secret", "").encode(), secret.encode()):
             return None
-        if data.get("usage-bootstrap-authentication") != "true" or self._expired(data.get("expiration", "")):
+        expires = math.inf if terms.end is None else terms.end
+        if data.get("usage-bootstrap-authentication") != "true" or expires <= self._now().timestamp():
             return None
         extra = tuple(group for group in data.get("auth-extra-groups", "").split(",") if group)
         if terms.id != name or terms.is_used_up or not all(map(EXTRA_GROUP.fullmatch, extra)):
             return None
-        return User(f"system:bootstrap:{name}", (BOOTSTRAPPERS_GROUP, *extra))
-
-    def _expired(self, expiration: str) -> bool:
-        if not expiration:
-            return False
-        try:
-            return parse_datetime(expiration) <= self._now()
-        except ValueError:
-            return True
+        return User(f"system:bootstrap:{name}", (BOOTSTRAPPERS_GROUP, *extra), expires=expires)

@@ -1,7 +1,8 @@
 """Defines the authenticated user of a request (UserInfo in authentication.k8s.io/v1)."""
 
+import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 MASTERS = "system:masters"
@@ -20,6 +21,8 @@ class User:
     groups: tuple[str, ...] = ()
     uid: str = ""
     extra: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    expires: float = field(default=math.inf, compare=False)
+    """The Unix time at which the credential that authenticated this user expires."""
 
     def tree(self) -> dict[str, Any]:
         """Return the user as a UserInfo JSON object, without empty fields."""
@@ -39,7 +42,7 @@ def with_authenticated_group(user: User) -> User:
     """Return the user with the group `system:authenticated` added."""
     if AUTHENTICATED in user.groups:
         return user
-    return User(user.name, (*user.groups, AUTHENTICATED), user.uid, user.extra)
+    return replace(user, groups=(*user.groups, AUTHENTICATED))
 
 
 def service_account(namespace: str, name: str, uid: str, extra: Mapping[str, Sequence[str]]) -> User:

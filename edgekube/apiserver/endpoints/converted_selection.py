@@ -77,7 +77,7 @@ class ConvertedSelection:
         An object that starts to match is sent as ADDED. An object that stops matching is sent as DELETED.
         """
         events = await context.services.list_watch.watch(
-            context.target, _query_without_field_selector(context)
+            context.target, _query_without_field_selector(context), expires=context.request.user.expires
         )
         return Response(events=self._events(events))
 

@@ -4,8 +4,10 @@ See "API Concepts" in the Kubernetes documentation.
 """
 
 import asyncio
+import math
 import random
 import secrets
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -175,15 +177,22 @@ class ListWatch:
         """
         await self._fresh(target.resource, _version(query) or 0)
 
-    async def watch(self, target: RequestTarget, query: Mapping[str, str]) -> Events:
-        """Return the events after the requested resourceVersion, until timeoutSeconds has passed."""
+    async def watch(
+        self, target: RequestTarget, query: Mapping[str, str], *, expires: float = math.inf
+    ) -> Events:
+        """Return the events after the requested resourceVersion, until timeoutSeconds has passed.
+
+        Args:
+            expires: The Unix time at which the client's credential expires. The watch then ends as it does
+                after a timeout, so that the client continues it with a new credential.
+        """
         selection = selection_of(target, query)
         version = _version(query)
         initial = truthy(query.get("sendInitialEvents"))
         _check_initial(query, initial=initial)
         seconds = _number(query, "timeoutSeconds") or random.randint(*DEFAULT_WATCH_SECONDS)  # noqa: S311 - jitter only
         options = WatchOptions(
-            seconds=float(seconds),
+            seconds=min(seconds, expires - time.time()),
             bookmarks=truthy(query.get("allowWatchBookmarks")),
             mark_initial_events_end=initial,
         )

@@ -57,7 +57,9 @@ async def list_(context: RequestContext) -> Response:
 
 async def watch(context: RequestContext) -> Response:
     """Watch the objects of a collection."""
-    events = await context.services.list_watch.watch(context.target, context.query)
+    events = await context.services.list_watch.watch(
+        context.target, context.query, expires=context.request.user.expires
+    )
     return Response(events=events)
 
 

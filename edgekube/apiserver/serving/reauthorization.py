@@ -2,23 +2,33 @@
 
 Kubernetes authorizes a request only once, when it starts. There, a user who keeps a watch open continues to
 receive Secrets after losing the permission.
+
+Here, such a request ends when its credential expires. It is also checked again whenever an object that grants
+access changes, and periodically for all other causes, such as a deleted pod or a corrected clock.
 """
 
 import asyncio
-from collections.abc import Iterator
+import math
+import time
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
 
-from edgekube.api.errors import Forbidden, Quarantined, Unauthorized
-from edgekube.apiserver.authn.authenticator import AuthenticatorChain, Credentials, credentials_of
+from edgekube.api.errors import Forbidden, MethodNotAllowed, Quarantined, Unauthorized
+from edgekube.api.kinds import rbac_v1
+from edgekube.api.kinds.core_v1 import SECRETS, SERVICE_ACCOUNTS
+from edgekube.apiserver.authn.authenticator import AuthenticatorChain, credentials_of
 from edgekube.apiserver.authn.impersonation import impersonated_user
 from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
 from edgekube.apiserver.base.request import Events, Response
 from edgekube.apiserver.base.request_info import parse_path
-from edgekube.apiserver.base.user import ANONYMOUS
+from edgekube.apiserver.base.user import ANONYMOUS, User
+from edgekube.apiserver.cache import WatchCache
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.cache.watch_stream import close
 from edgekube.apiserver.endpoints.handler import access_of
+from edgekube.apiserver.endpoints.request_filters import LONG_RUNNING
 from edgekube.apiserver.serving.parsing import RequestHead
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
@@ -26,11 +36,17 @@ from edgekube.lib.time_budget import TimeBudget
 
 REVIEW_SECONDS = 15.0
 """The interval between checks. A request is first checked after it has been open for a full interval."""
+PAUSE_SECONDS = 1.0
+"""The minimum time between two checks that changed objects cause."""
+EXPIRY_GRACE_SECONDS = 0.5
+"""The time that a watch gets to end normally after its credential has expired."""
+_GRANTING = (SERVICE_ACCOUNTS, SECRETS, *rbac_v1.RESOURCES)
+"""The resources that can revoke a credential or a permission. Pods are omitted because they change often."""
 _SHELLS = frozenset({"exec", "attach", "portforward"})
 
 
 class Reauthorizer:
-    """Periodically repeats authentication and authorization for long-running requests.
+    """Repeats authentication and authorization for long-running requests.
 
     The checks happen only while `run` is running.
     """
@@ -41,18 +57,29 @@ class Reauthorizer:
         self._running: dict[object, tuple[asyncio.Transport, RequestHead]] = {}
 
     @contextmanager
-    def tracking(self, transport: asyncio.Transport | None, head: RequestHead) -> Iterator[None]:
-        """Register a long-running request, so that its authorization is rechecked periodically.
+    def tracking(
+        self, transport: asyncio.Transport | None, head: RequestHead, *, expires: float
+    ) -> Iterator[None]:
+        """Register a long-running request, so that it ends when its user loses access.
 
         This is a context manager. The request stays registered until the `with` block exits.
+
+        Args:
+            expires: The Unix time at which the request's credential expires.
         """
         key = object()
+        timer = None
         if transport is not None:
             self._running[key] = (transport, head)
+            if expires < math.inf:
+                seconds = expires - time.time() + EXPIRY_GRACE_SECONDS
+                timer = asyncio.get_running_loop().call_later(seconds, _expire, transport, head)
         try:
             yield
         finally:
             self._running.pop(key, None)
+            if timer is not None:
+                timer.cancel()
 
     def guard(self, head: RequestHead, response: Response) -> Response:
         """If the response is a watch of Secrets, recheck permissions before each batch of events.
@@ -64,44 +91,79 @@ class Reauthorizer:
             response.events = self._while_allowed(head, response.events)
         return response
 
-    async def run(self) -> None:
+    async def run(self, caches: WatchCaches) -> None:
         """Close each long-running API request whose user has lost access, until canceled."""
-        budget = TimeBudget()
+        changed = asyncio.Event()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._review_periodically())
+            for resource in _GRANTING:
+                group.create_task(_report_changes(caches.of(resource), changed))
+            while True:
+                await changed.wait()
+                changed.clear()
+                # A short request must finish, even if it is the one that removes its user's permission.
+                await self._review(
+                    [key for key, (_, head) in self._running.items() if _is_long_running(head)]
+                )
+                await asyncio.sleep(PAUSE_SECONDS)
+
+    async def user_of(self, head: RequestHead) -> User | None:
+        """Authenticate an earlier request again. Return None if its credential is no longer valid."""
+        try:
+            user = await self._authentication.user_of(credentials_of(head.headers, head.certificate))
+            return impersonated_user(user, head.headers, self._authorization, action=action_of(head))
+        except (Unauthorized, Forbidden, Quarantined):
+            return None
+
+    async def _review_periodically(self) -> None:
         while True:
             keys = tuple(self._running)
             await asyncio.sleep(REVIEW_SECONDS)
-            for key in keys:
+            await self._review(keys)
+
+    async def _review(self, keys: Iterable[object]) -> None:
+        budget = TimeBudget()
+        for key in keys:
+            if key in self._running:
+                transport, head = self._running[key]
                 # A store outage must not revoke a user's access.
                 with suppress(EdgekubeError):
-                    await self._review(key)
-                await budget.checkpoint()
-
-    async def _review(self, key: object) -> None:
-        if key not in self._running:
-            return
-        transport, head = self._running[key]
-        credentials = replace(credentials_of(head.headers, head.certificate), may_have_expired=True)
-        if not await self._is_allowed(head, credentials) and key in self._running:
-            abort(transport)
+                    if not await self._is_allowed(head) and key in self._running:
+                        abort(transport)
+            await budget.checkpoint()
 
     async def _while_allowed(self, head: RequestHead, events: Events) -> Events:
-        credentials = credentials_of(head.headers, head.certificate)
         try:
             async for batch in events:
-                if not await self._is_allowed(head, credentials):
+                if not await self._is_allowed(head):
                     return
                 yield batch
         finally:
             await close(events)
 
-    async def _is_allowed(self, head: RequestHead, credentials: Credentials) -> bool:
+    async def _is_allowed(self, head: RequestHead) -> bool:
+        user = await self.user_of(head)
+        return user is not None and self._authorization.allows(user, action_of(head))
+
+
+async def _report_changes(cache: WatchCache, changed: asyncio.Event) -> None:
+    while True:
+        await cache.wait_for(cache.revision + 1)
+        changed.set()
+
+
+def _expire(transport: asyncio.Transport, head: RequestHead) -> None:
+    if _is_long_running(head):
+        abort(transport)
+
+
+def _is_long_running(head: RequestHead) -> bool:
+    try:
         action = action_of(head)
-        try:
-            user = await self._authentication.user_of(credentials)
-            user = impersonated_user(user, head.headers, self._authorization, action=action)
-        except (Unauthorized, Forbidden, Quarantined):
-            return False
-        return self._authorization.allows(user, action)
+    except MethodNotAllowed:
+        return False
+    is_upgrade = "upgrade" in head.headers and bool(action.plural)
+    return is_upgrade or action.verb == "watch" or action.subresource in LONG_RUNNING
 
 
 def action_of(head: RequestHead) -> AccessRequest:

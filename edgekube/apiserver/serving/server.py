@@ -125,7 +125,7 @@ class HttpServer:
             request = head.to_request(user, await self._bodies.read(raw, user))
             if self._handler.routes.find(head.method, head.path) is not None:
                 return await _send_body(raw, await self._handler.answer(request), user=user)
-            with self.reauthorizer.tracking(raw.transport, head):
+            with self.reauthorizer.tracking(raw.transport, head, expires=user.expires):
                 return await self._serve_api(raw, head, request=request)
         except StatusError as error:
             return await _send_body(raw, failure(error), user=user)

@@ -28,6 +28,8 @@ from aiohttp import web
 from edgekube.api.errors import Forbidden, NotFound, StatusError, TooManyRequests, Unauthorized
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.api.resource import Key
+from edgekube.apiserver.authn.authenticator import Credentials
+from edgekube.apiserver.authn.certificates import certified_user
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.kubelet import metrics
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
@@ -140,16 +142,10 @@ class KubeletApi:
 
     async def _user(self, request: web.BaseRequest) -> dict[str, Any]:
         """Authenticate the client, and return its identity as SubjectAccessReview fields."""
-        subject = [
-            pair for part in (request.get_extra_info("peercert") or {}).get("subject", ()) for pair in part
-        ]
-        name = dict(subject).get("commonName", "")
+        user = certified_user(Credentials(certificate=request.get_extra_info("peercert") or {}))
         # Do not accept node certificates, because only the API server knows whether one is revoked.
-        if name and not name.startswith("system:node:"):
-            return {
-                "user": name,
-                "groups": [*(v for k, v in subject if k == "organizationName"), "system:authenticated"],
-            }
+        if user is not None and not user.name.startswith("system:node:"):
+            return {"user": user.name, "groups": user.groups}
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() == "bearer" and token and token.isascii():
             status = await self._review(

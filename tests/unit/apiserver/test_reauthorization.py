@@ -93,24 +93,46 @@ async def test_watch_is_closed_when_its_token_or_role_binding_is_revoked(api, se
         assert (await upgraded.receive(20)).type is aiohttp.WSMsgType.CLOSED
 
 
-async def test_watch_stays_open_when_its_token_expires(api, session, as_pod, monkeypatch):
-    async with (
-        session.get(f"{CORE}/limitranges?watch=1", headers=as_pod) as open_watch,
-        session.get(f"{CORE}/podtemplates?watch=1", headers=as_pod) as revoked_watch,
-    ):
+@pytest.mark.parametrize("review_seconds", [3600])
+@pytest.mark.parametrize(
+    "deleted", [f"{CORE}/serviceaccounts/default", f"{RBAC}/rolebindings/r", f"{RBAC}/roles/r"]
+)
+async def test_deleted_object_ends_access_at_once_even_if_a_finalizer_keeps_it(api, session, as_pod, deleted):
+    path = f"{CORE}/limitranges?watch=1"
+    await api.patch(deleted, {"metadata": {"finalizers": ["example.com/stay"]}})
+    async with session.get(path, headers=as_pod) as watch:
+        assert watch.status == 200
+        await api.delete(deleted)
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await watch.read()
+    async with session.get(path, headers=as_pod) as refused:
+        assert refused.status == (401 if "serviceaccounts" in deleted else 403)
+
+
+async def test_open_watch_is_closed_when_the_clock_has_passed_the_expiry_of_its_token(
+    api, session, as_pod, monkeypatch
+):
+    async with session.get(f"{CORE}/limitranges?watch=1", headers=as_pod) as watch:
+        assert watch.status == 200
         tomorrow = RecordedTimes(lambda: time.time() + 86400, time.monotonic)
         monkeypatch.setattr(api.server.services.tokens, "_times", tomorrow)
-        assert (await session.get("/api", headers=as_pod)).status == 401
-        await api.patch(
-            f"{RBAC}/roles/r",
-            {"rules": [{"apiGroups": [""], "resources": ["limitranges"], "verbs": ["watch"]}]},
-        )
         with pytest.raises(aiohttp.ClientPayloadError):
-            await revoked_watch.read()
-        await api.post(
-            f"{CORE}/limitranges", {"metadata": {"name": "l"}, "spec": {"limits": [{"type": "Pod"}]}}
-        )
-        assert b"ADDED" in await open_watch.content.readline()
+            await watch.read()
+    assert (await session.get("/api", headers=as_pod)).status == 401
+
+
+@pytest.mark.parametrize("review_seconds", [3600])
+async def test_watch_ends_normally_when_its_token_expires(api, session, as_pod, monkeypatch):
+    monkeypatch.setattr("edgekube.apiserver.serving.reauthorization.EXPIRY_GRACE_SECONDS", 3600)
+    account = (await api.get(f"{CORE}/serviceaccounts/default"))["metadata"]
+    tokens = api.server.services.tokens
+    # The authenticator's clock stands still, so the token is accepted however slow the machine is.
+    issued = time.time()
+    monkeypatch.setattr(tokens, "_times", RecordedTimes(lambda: issued, lambda: 0.0))
+    token = tokens.issue("default", {"name": "default", "uid": account["uid"]}, seconds=1)
+    async with session.get(f"{CORE}/services?watch=1", headers={"Authorization": f"Bearer {token}"}) as watch:
+        assert watch.status == 200
+        await watch.read()
 
 
 async def test_constrained_impersonation_checks_the_effective_verb_and_resource(api, session):

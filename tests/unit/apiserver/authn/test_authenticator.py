@@ -50,6 +50,8 @@ async def test_reloading_the_static_token_file_keeps_the_last_valid_content_on_e
     assert (await tokens.authenticate(two)).name == "bob"
     path.unlink()
     now[0] += CHECK_SECONDS
+    assert await tokens.authenticate(two) is None, "deleting the file revokes its tokens"
+    write("two,bob,2\n")
     assert (await tokens.authenticate(two)).name == "bob"
 
 

@@ -41,7 +41,10 @@ def test_only_bearer_tokens_are_read_from_the_authorization_header():
 
 async def test_client_certificate_subject_provides_user_and_groups():
     subject = ((("commonName", "ann"),), (("organizationName", "a"),), (("organizationName", "b"),))
-    user = await CertificateAuthenticator().authenticate(Credentials(certificate={"subject": subject}))
+    validity = {"notBefore": "Jan  1 00:00:00 2020 GMT", "notAfter": "Jan  1 00:00:00 2100 GMT"}
+    credentials = Credentials(certificate={"subject": subject, **validity})
+    user = await CertificateAuthenticator().authenticate(credentials)
+    assert user.expires == 4102444800
     assert (user.name, user.groups) == ("ann", ("a", "b", "system:authenticated"))
     assert await CertificateAuthenticator().authenticate(Credentials()) is None
 

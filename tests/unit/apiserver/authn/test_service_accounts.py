@@ -106,14 +106,27 @@ async def test_pod_bound_token_includes_credential_id_and_node_identity(api, acc
     assert (extra["node-name"], extra["node-uid"]) == ("pi", node["metadata"]["uid"])
 
 
-async def test_bound_token_is_invalid_once_its_object_is_terminating_even_with_a_finalizer(api, account):
-    path, _ = BOUND["Secret"]
+@pytest.mark.attack("user", "keeps a deleted credential alive with a finalizer")
+@pytest.mark.parametrize("kind", BOUND)
+async def test_bound_token_is_invalid_once_its_object_is_terminating_even_with_a_finalizer(
+    api, account, kind
+):
+    path, _ = BOUND[kind]
     await api.post(path, {"metadata": {"name": "thing", "finalizers": ["example.com/stay"]}})
-    token = await request(api, boundObjectRef={"apiVersion": "v1", "kind": "Secret", "name": "thing"})
+    token = await request(api, boundObjectRef={"apiVersion": "v1", "kind": kind, "name": "thing"})
+    assert (await review(api, token))["authenticated"]
+    await api.delete(f"{path}/thing")
+    assert (await review(api, token))["error"] == "the token is not valid"
+
+
+async def test_terminating_pod_keeps_its_token_until_its_grace_period_is_over(api, account, pod):
+    await api.post("/api/v1/namespaces/default/pods", pod("p", nodeName="pi"))
+    token = await request(api, boundObjectRef={"kind": "Pod", "name": "p"})
     services = api.server.services
     later = ServiceAccountTokens(
         services.tokens.config, services.registry.storage, lambda: datetime.now(UTC) + timedelta(minutes=2)
     )
     assert await later.authenticate(Credentials(token=token))
-    await api.delete(f"{path}/thing")
+    await api.delete("/api/v1/namespaces/default/pods/p")
+    assert (await review(api, token))["authenticated"]
     assert not await later.authenticate(Credentials(token=token))
