@@ -90,6 +90,11 @@ class ServerPaths:
         return self.root / "member.json"
 
     @property
+    def join_attempt(self) -> Path:
+        """The secret with which a server repeats its request to join. It is erased after joining."""
+        return self.root / "join-attempt"
+
+    @property
     def snapshots(self) -> Path:
         """The directory for scheduled snapshots of the cluster's data."""
         return self.root / "snapshots"

@@ -6,6 +6,8 @@ certificate.
 
 import asyncio
 import logging
+import secrets
+from contextlib import suppress
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -22,6 +24,7 @@ from edgekube.ha.state import (
     settings_of,
 )
 from edgekube.joining.node.client import JoinRefused, ServerUnavailable, fetch_authority, post
+from edgekube.lib.filesystem.files import erase, write_atomic
 from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.lib.net.tls import ignore_dates
 from edgekube.security.join_tokens import JoinToken
@@ -60,10 +63,12 @@ class ServerJoinRequest(msgspec.Struct, frozen=True, kw_only=True, rename="camel
     """
 
     name: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9][a-z0-9.-]{0,52}\Z")]
-    address: str
+    address: Annotated[str, msgspec.Meta(pattern=r"\A[!-~]{0,253}\Z")]
     settings: dict[str, Any]
     is_external: bool
     token: str = ""
+    attempt: str = ""
+    """The joining server's random secret, with which it can repeat a request that used up its token."""
 
 
 class ServerJoinAnswer(msgspec.Struct, frozen=True):
@@ -118,7 +123,10 @@ async def join(options: ServerOptions, previous: MemberState | None) -> MemberSt
         else:
             remove_mirrored(paths.root / name)
     log.info("joined the cluster as %s", answer.state.name)
-    return save_state(paths, answer.state)
+    state = save_state(paths, answer.state)
+    with suppress(FileNotFoundError):
+        erase(paths.join_attempt)
+    return state
 
 
 async def call_server(
@@ -205,7 +213,8 @@ def _join_with_token(options: ServerOptions, request: ServerJoinRequest) -> Serv
             "--server requires --token-file, with a token from `edgekube token create --role server`"
         )
     token = JoinToken.read(options.token_file)
-    body = msgspec.json.encode(msgspec.structs.replace(request, token=str(token)))
+    attempt = _attempt(ServerPaths(options.data_dir))
+    body = msgspec.json.encode(msgspec.structs.replace(request, token=str(token), attempt=attempt))
     try:
         authority = fetch_authority(options.server, token.authority)
         answer = post(
@@ -214,3 +223,12 @@ def _join_with_token(options: ServerOptions, request: ServerJoinRequest) -> Serv
     except JoinRefused as error:
         raise MembershipError(f"{options.server}: {error}") from error
     return msgspec.json.decode(answer, type=ServerJoinAnswer)
+
+
+def _attempt(paths: ServerPaths) -> str:
+    """Return this server's retry secret, which is saved first so that a power cut cannot waste the token."""
+    with suppress(FileNotFoundError):
+        if saved := paths.join_attempt.read_bytes():
+            return saved.hex()
+    write_atomic(paths.join_attempt, attempt := secrets.token_bytes(16))
+    return attempt.hex()

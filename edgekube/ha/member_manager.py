@@ -45,6 +45,19 @@ class Roster:
         self._generation = generation
         self._changing = asyncio.Lock()
 
+    def check(self, request: ServerJoinRequest) -> Sequence[ServerIdentity]:
+        """Validate a request to join, and return the offline servers that the new server would replace."""
+        _check_request(request, self._options)
+        replaced = [
+            old for old in self._election.known if old.name == request.name or old.address == request.address
+        ]
+        for old in replaced:
+            if old in self._election.alive:
+                raise ServiceUnavailable(
+                    f"the server {old.name} at {old.address} is running. Stop it, or use another --node-name"
+                )
+        return replaced
+
     async def admit(self, request: ServerJoinRequest) -> ServerJoinAnswer:
         """Add a joining server to the control plane.
 
@@ -52,18 +65,9 @@ class Roster:
         """
         options = self._options
         new = ServerIdentity(request.name, request.address)
-        _check_request(request, options)
         async with self._changing:
             await self._store.revision()
-            replaced = [
-                old for old in self._election.known if old.name == new.name or old.address == new.address
-            ]
-            for old in replaced:
-                if old in self._election.alive:
-                    raise ServiceUnavailable(
-                        f"the server {old.name} at {old.address} is running. Stop it, or use "
-                        "another --node-name"
-                    )
+            replaced = self.check(request)
             initial_cluster = "" if options.store else await self._add_member(new, replaced)
             for old in replaced:
                 await self._election.forget(old.name)

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from edgekube.api.edge.join_tokens import SECRET_PREFIX
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import TOKEN_ID_ANNOTATION, Audience, Route, json_body, json_response
 from edgekube.config.paths import SERVERS_PATH
@@ -36,8 +37,14 @@ def server_routes(
     async def join(request: Request) -> Response:
         joining = json_body(request, ServerJoinRequest)
         request.audit_annotations[SERVER_ANNOTATION] = joining.name
-        request.audit_annotations[TOKEN_ID_ANNOTATION] = await tokens.check(joining.token)
-        return json_response(await roster.admit(joining))
+        secret = await tokens.check(joining, request.peer)
+        request.audit_annotations[TOKEN_ID_ANNOTATION] = secret.metadata.name.removeprefix(SECRET_PREFIX)
+        # A mistake in the new server's flags must not use up its token.
+        roster.check(joining)
+        await tokens.redeem(joining, request.peer)
+        answer = await roster.admit(joining)
+        tokens.record_use(secret, joining, source=request.peer)
+        return json_response(answer)
 
     async def leave(request: Request) -> Response:
         name = json_body(request, str)

@@ -6,9 +6,12 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from edgekube.client import kubeconfig
+from edgekube.client.errors import KubeconfigError
 from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.options import family_flags
 from edgekube.config.paths import SERVERS_PATH, ServerPaths
@@ -21,7 +24,7 @@ from edgekube.lab.topology import NODE_INTERFACE, LabError, LabOptions, Role, vi
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.net.hosts import url_host
 from edgekube.machine import host_network, sandbox
-from edgekube.machine.up import Api, listen, wait_for
+from edgekube.machine.up import Api, UpError, listen, wait_for
 
 PROGRAM = (sys.executable, "-m", "edgekube.cli.main")
 FIRST_SERVER_NAME = "server1"
@@ -148,12 +151,12 @@ class Lab:
         self.check_port(self.options.directory, self.options.port)
         self._machines.create_state()
         self.mount_disks((*self.servers, *self.names))
-        joining = [name for name in self.servers[1:] if not self.paths_of(name).member.exists()]
+        joining = [name for name in self.servers if self._must_join(name)]
         self.start([name for name in self.topology if name not in (SWITCH, *self.names, *joining)])
         # Start the nodes later, because their attempts to join would take CPU time from the starting server.
-        wait_for(self.server_paths.kubeconfig.exists, "the server writes its kubeconfig")
         if joining:
             self._join_servers(joining)
+        wait_for(self.server_paths.kubeconfig.exists, "the server writes its kubeconfig")
         for node in self.names:
             self._copy_images(self._machines.folder(node) / "agent" / "images")
             self.disk(node).sync()
@@ -164,6 +167,7 @@ class Lab:
         """Start the simulated switch and then the named machines, skipping any that already run."""
         self._machines.create_state()
         self._start(SWITCH)
+        self._create_server_tokens(machines)
         with ThreadPoolExecutor(MAX_PARALLEL) as pool:
             list(pool.map(self._start, machines))
 
@@ -275,6 +279,7 @@ class Lab:
         if state == "off":
             self.cut_power(machine)
         else:
+            self._create_server_tokens((machine,))
             self._start(machine)
 
     def link(self, machine: str, state: str) -> None:
@@ -373,18 +378,42 @@ class Lab:
         if self.options.servers == 1:
             return ()
         address = virtual_ip(self.options)
-        token = self._machines.folder(FIRST_SERVER_NAME) / SERVER_TOKEN
+        token = self._machines.folder(name) / SERVER_TOKEN
         if name == FIRST_SERVER_NAME and (self.server_paths.member.exists() or not token.exists()):
             return "--cluster-init", "--virtual-ip", address, *(("--cells",) if self.options.cells else ())
         return "--server", f"https://{url_host(address)}:6443", "--token-file", str(token)
 
-    def _join_servers(self, servers: Sequence[str]) -> None:
-        api = self.api()
-        wait_for(api.ready, "the first server is ready")
-        token = api.json(
-            "POST", f"{SERVERS_PATH}/tokens", {"seconds": 0, "description": "created by the lab"}
+    def _must_join(self, server: str) -> bool:
+        """Return whether a server has no membership yet, and is not the one that creates the cluster."""
+        self._machines.mount_disk(server)
+        if self.paths_of(server).member.exists():
+            return False
+        return server != FIRST_SERVER_NAME or any(
+            self.paths_of(each).member.exists() for each in self.servers
         )
-        write_atomic(self._machines.folder(FIRST_SERVER_NAME) / SERVER_TOKEN, f"{token}\n".encode())
+
+    def _create_server_tokens(self, machines: Sequence[str]) -> None:
+        """Give a single-use join token to each of these machines that is about to join as a server.
+
+        Call this before starting any of them. All servers share one port on the host, and a server does not
+        accept its share of the connections until it has joined.
+        """
+        for name in machines:
+            if name in self.servers and not self.running(name) and self._must_join(name):
+                wait_for(
+                    partial(self._try_to_create_token, name), f"a server creates a join token for {name}"
+                )
+
+    def _try_to_create_token(self, name: str) -> bool:
+        for source in filter(self.running, self.servers):
+            with suppress(UpError, KubeconfigError):
+                api = Api(kubeconfig.load((self.paths_of(source).kubeconfig,)))
+                token = api.json("POST", f"{SERVERS_PATH}/tokens", {"description": f"for {name} of the lab"})
+                write_atomic(self._machines.folder(name) / SERVER_TOKEN, f"{token}\n".encode())
+                return True
+        return False
+
+    def _join_servers(self, servers: Sequence[str]) -> None:
         self.start(servers)
         for name in servers:
             wait_for(

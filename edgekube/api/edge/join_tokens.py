@@ -21,6 +21,8 @@ A board that joins too late can then get an error message with the expiration ti
 """
 RETENTION_SECONDS = 90 * 86400.0
 """The retention time for the Secret of an expired token, in seconds."""
+SERVER_TOKEN_SECONDS = 900.0
+"""The default lifetime of a token with which a server joins."""
 USES = "uses"
 """The Secret key with the maximum number of boards that may join with the token."""
 USED_BY = "used-by"

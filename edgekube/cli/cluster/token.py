@@ -6,7 +6,7 @@ import json
 import ssl
 from datetime import timedelta
 
-from edgekube.api.edge.join_tokens import NODE_NAMES, SERIALS, USED_BY, USES, TokenTerms
+from edgekube.api.edge.join_tokens import NODE_NAMES, SERIALS, SERVER_TOKEN_SECONDS, USED_BY, USES, TokenTerms
 from edgekube.cli.cluster import etcd
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, duration
@@ -14,6 +14,7 @@ from edgekube.cli.session import Session, open_server_session
 from edgekube.lib.clock import format_time, utcnow
 
 SECRETS = "/api/v1/namespaces/kube-system/secrets"
+AGENT_TOKEN_SECONDS = 86400.0
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -32,9 +33,11 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--ttl",
         type=duration,
-        default="24h",
         metavar="DURATION",
-        help="how long the join token is valid, or 0 for no expiration (default: 24h)",
+        help=(
+            "how long the join token is valid (default: 24h, or 15m with --role server). With 0, an agent "
+            "token never expires"
+        ),
     )
     parser.add_argument(
         "--uses",
@@ -42,7 +45,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help=(
             "how many boards may join with the token (default: the number of boards given with "
-            "--node-name or --serial, otherwise unlimited)"
+            "--node-name or --serial, 1 with --role server, otherwise unlimited)"
         ),
     )
     parser.add_argument(
@@ -80,12 +83,7 @@ def run(options: argparse.Namespace) -> int:
     """Create, list or delete join tokens."""
     with open_server_session(options) as session:
         if options.action == "create" and options.role == "server":
-            if options.uses is not None or options.node_name or options.serial:
-                raise UsageError(
-                    "--uses, --node-name and --serial apply only to agent tokens. Limit a server "
-                    "token with --ttl"
-                )
-            print(etcd.call(session, "tokens", {"seconds": options.ttl, "description": options.description}))
+            print(_create_for_server(session, options))
         elif options.action == "create":
             print(_create(session, options))
         elif options.action == "ca-hash":
@@ -97,9 +95,28 @@ def run(options: argparse.Namespace) -> int:
             print(f'token "{options.id}" deleted')
         else:
             items = session.get(SECRETS, fieldSelector="type=bootstrap.kubernetes.io/token")["items"]
-            rows = [_row(TokenTerms.parse(item.get("data") or {})) for item in items]
+            rows = [
+                _row(
+                    TokenTerms.parse(item.get("data") or {}),
+                    is_deleted="deletionTimestamp" in item["metadata"],
+                )
+                for item in items
+            ]
             print_table(["ID", "STATUS", "EXPIRES", "USES", "BOARDS", "DESCRIPTION"], rows)
     return 0
+
+
+def _create_for_server(session: Session, options: argparse.Namespace) -> object:
+    if options.node_name or options.serial:
+        raise UsageError("--node-name and --serial apply only to agent tokens. Omit them with --role server")
+    if options.ttl == 0:
+        raise UsageError("--ttl 0: a server token must expire. Pass a duration, such as --ttl 1h")
+    terms = {
+        "seconds": options.ttl or SERVER_TOKEN_SECONDS,
+        "uses": 1 if options.uses is None else options.uses,
+        "description": options.description,
+    }
+    return etcd.call(session, "tokens", terms)
 
 
 def _create(session: Session, options: argparse.Namespace) -> object:
@@ -108,7 +125,8 @@ def _create(session: Session, options: argparse.Namespace) -> object:
     from edgekube.security.join_tokens import JoinToken, build_token_secret  # noqa: PLC0415 - only needed here
 
     token = JoinToken.new(authority_hash(session))
-    expires = format_time(utcnow() + timedelta(seconds=options.ttl)) if options.ttl else ""
+    seconds = AGENT_TOKEN_SECONDS if options.ttl is None else options.ttl
+    expires = format_time(utcnow() + timedelta(seconds=seconds)) if seconds else ""
     secret = build_token_secret(
         token, description=options.description, expiration=expires, terms=_terms(options)
     )
@@ -143,11 +161,11 @@ def _terms(options: argparse.Namespace) -> dict[str, str]:
     return {USES: str(uses or ""), NODE_NAMES: ",".join(names), SERIALS: ",".join(serials)}
 
 
-def _row(terms: TokenTerms) -> list[str]:
+def _row(terms: TokenTerms, *, is_deleted: bool) -> list[str]:
     reason, _ = terms.unusable_reason(utcnow().timestamp()) or ("Active", "")
     return [
         terms.id,
-        reason.removeprefix("Token"),
+        "Deleted" if is_deleted else reason.removeprefix("Token"),
         terms.fields.get("expiration") or "never",
         "unlimited" if terms.uses is None else f"{len(terms.listed(USED_BY))}/{terms.uses}",
         ",".join((*terms.listed(NODE_NAMES), *terms.listed(SERIALS))) or "any",

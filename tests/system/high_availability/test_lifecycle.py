@@ -168,12 +168,22 @@ def test_joining_server_is_refused_for_wrong_token_role_or_duplicate_name_or_dif
             control_plane.call("server1", f"{SERVERS_PATH}/join", "POST", request | change)
     # A server that joins but never starts does not count toward the quorum.
     control_plane.call("server1", f"{SERVERS_PATH}/join", "POST", request)
+    for server in ("server1", "server2", "server3"):
+        with pytest.raises(Refused, match="was already used"):
+            control_plane.call(server, f"{SERVERS_PATH}/join", "POST", request)
+    eventually(
+        lambda: (
+            "new (10.50.0.77)"
+            in str(control_plane.attempt("server3", "/api/v1/events?fieldSelector=reason=ServerTokenUsed"))
+        ),
+        "the use of the token is recorded as an event",
+    )
     create(control_plane, "server2", "beside-a-learner")
     checked_stdout(control_plane.edgekube("server1", "etcd", "leave", "new"))
     control_plane.wait_healthy()
 
 
-def test_server_whose_data_was_deleted_rejoins_the_cluster_with_unchanged_flags(control_plane):
+def test_server_whose_data_was_deleted_rejoins_the_cluster_with_a_new_token(control_plane):
     def endpoints():
         found = control_plane.attempt("server3", f"{CORE}/endpoints/kubernetes")
         return found and [each["ip"] for each in found["subsets"][0]["addresses"]]

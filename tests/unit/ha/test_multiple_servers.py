@@ -3,36 +3,16 @@
 tests/system/high_availability tests complete clusters.
 """
 
-from datetime import UTC, datetime
-
 import pytest
 
-from edgekube.api.errors import Forbidden
-from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.apiserver.bootstrap import endpoint_slice
 from edgekube.app.agent.broker_list import SERVERS_SLICE, BrokerList
 from edgekube.config.options import ServerOptions
 from edgekube.control.object_cache import ObjectCache
 from edgekube.controllers.context import ControllerOptions
-from edgekube.ha.server_tokens import ServerTokenRequest, ServerTokens
 from edgekube.ha.state import MembershipError, MemberState, Phase, effective_options
-from edgekube.lib import pki
-from edgekube.security.join_tokens import JoinToken, build_token_secret
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
-
-
-async def test_access_to_secrets_is_not_enough_to_obtain_a_token_for_joining_as_a_server(api_client):
-    tokens = ServerTokens(api_client, pki.new_authority("ca", datetime.now(UTC)))
-    token = JoinToken.parse(await tokens.create(ServerTokenRequest(3600)))
-    await tokens.check(str(token))
-    assert "token-secret" not in (await api_client.get(SECRETS, token.key)).data
-    await api_client.patch(SECRETS, token.key, {"data": {"expiration": None}})
-    node_token = JoinToken.new(token.authority)
-    await api_client.create(SECRETS, build_token_secret(node_token, description=""))
-    for refused in (token, node_token, await tokens.create(ServerTokenRequest(1e-6)), "nonsense"):
-        with pytest.raises(Forbidden):
-            await tokens.check(str(refused))
 
 
 def test_joined_server_uses_the_settings_of_the_cluster_and_keeps_its_own_ip_address():

@@ -5,7 +5,7 @@
     tasks_from: install
   vars:
     edgekube_role_settings: "{{ server_settings | combine(server_optional_settings | dict2items | selectattr('value') | items2dict) }}"
-    edgekube_token_flags: "{{ ['--role=server'] if server_is_joining else [] }}"
+    edgekube_token_flags: "{{ ['--role=server', '--uses=1'] if server_is_joining else [] }}"
 
 - name: Create the manifests directory
   edgekube.fleet.file:

@@ -110,7 +110,7 @@ class Replica:
         roster = Roster(options, durable, election=election, generation=state.generation)
         self._leadership = Leadership(plane, store, election=election, brokers=self._brokers, roster=roster)
         self._cell = Cell(plane, state.name)
-        tokens = ServerTokens(plane.manager, secret.authorities.server)
+        self._tokens = tokens = ServerTokens(plane.manager, secret.authorities.server)
         plane.api.routes.add(*server_routes(roster, tokens, election=election, peers=peers))
         self._peer_methods: PeerMethods = {
             **store.methods,
@@ -151,6 +151,7 @@ class Replica:
             await self._start_plane(group)
             group.create_task(keep_running(self._follow_servers, "servers"), name="server-list")
             group.create_task(self._encryption.run(), name="secrets-encryption")
+            group.create_task(self._tokens.run(), name="server-tokens")
             group.create_task(plane.informers.run(), name="informers")
             group.create_task(self._brokers.run_gateway(), name="streams")
             group.create_task(self._end_stale_watches(), name="stale-watches")
