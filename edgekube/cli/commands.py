@@ -164,6 +164,9 @@ COMMANDS = (
     ),
     Command(FLEET, "board", "list, approve, remove, prepare and check boards", "board", needs=NOTHING),
     Command(FLEET, "token", "create, list and delete join tokens for nodes", "cluster.token"),
+    Command(
+        FLEET, "user", "give a colleague access with a kubeconfig, list users and remove them", "cluster.user"
+    ),
     Command(FLEET, "snapshot", "save the cluster's state to a file, or restore it", "machine.snapshot"),
     Command(
         FLEET, "etcd", "list or remove the etcd members of a cluster with several servers", "cluster.etcd"

@@ -239,8 +239,13 @@ def _read_credential(entry: Mapping[str, Any], name: str, *, suffix: str = "") -
     return b""
 
 
-def render(config: ClientConfig, *, name: str) -> str:
-    """Return a kubeconfig as YAML, with the certificates and the key embedded."""
+def render(config: ClientConfig, *, name: str, user: str = "") -> str:
+    """Return a kubeconfig as YAML, with the certificates and the key embedded.
+
+    Args:
+        name: The name of the cluster and of the context.
+        user: The name of the entry with the credentials. The default is `<name>-admin`.
+    """
 
     def encoded(**values: bytes) -> dict[str, str]:
         return {
@@ -249,17 +254,20 @@ def render(config: ClientConfig, *, name: str) -> str:
             if value
         }
 
-    user = encoded(client_certificate=config.certificate, client_key=config.key)
+    credentials = encoded(client_certificate=config.certificate, client_key=config.key)
     if config.token:
-        user["token"] = config.token
+        credentials["token"] = config.token
+    context = {"cluster": name, "user": user or f"{name}-admin"}
+    if config.namespace != "default":
+        context["namespace"] = config.namespace
     cluster = {"server": config.server, **encoded(certificate_authority=config.authority)}
     tree = {
         "apiVersion": "v1",
         "kind": "Config",
         "current-context": name,
         "clusters": [{"name": name, "cluster": cluster}],
-        "users": [{"name": f"{name}-admin", "user": user}],
-        "contexts": [{"name": name, "context": {"cluster": name, "user": f"{name}-admin"}}],
+        "users": [{"name": context["user"], "user": credentials}],
+        "contexts": [{"name": name, "context": context}],
     }
     return yaml.dump(tree)
 

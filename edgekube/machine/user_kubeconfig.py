@@ -112,6 +112,12 @@ def merge(
     )
 
 
+def write(path: Path, text: str) -> None:
+    """Write a kubeconfig that only the calling user can read. Under sudo, that user owns the file."""
+    with _as_user(_sudo_uid()):
+        write_atomic(path, text.encode(), mode=0o600)
+
+
 def use_cluster(server: ServerPaths) -> MergedContext:
     """Add the cluster on this machine to the user's kubeconfig as the current context.
 
