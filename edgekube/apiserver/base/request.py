@@ -1,7 +1,7 @@
 """Defines API requests and responses independently of the HTTP server."""
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 
@@ -59,6 +59,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """The authenticated user if the request impersonates another user, and None otherwise."""
     peer: str = ""
     """The IP address at the other end of the connection, or "" for a request from this process."""
+    certificate: Mapping[str, Any] | None = None
+    """The client certificate in the format of `ssl.SSLSocket.getpeercert`, if there is one."""
     query: Mapping[str, str] = msgspec.field(default_factory=dict)
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     body: bytes = b""

@@ -35,6 +35,7 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
             headers=self.headers,
             body=body,
             peer=self.peer,
+            certificate=self.certificate,
         )
 
 

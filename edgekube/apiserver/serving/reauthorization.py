@@ -12,16 +12,19 @@ import math
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from typing import TypedDict
 
+import msgspec
 from msgspec.structs import replace
 
-from edgekube.api.errors import Forbidden, MethodNotAllowed, Quarantined, Unauthorized
+from edgekube.api.errors import Forbidden, MethodNotAllowed, Quarantined, RequestEntityTooLarge, Unauthorized
 from edgekube.api.kinds import rbac_v1
 from edgekube.api.kinds.core_v1 import SECRETS, SERVICE_ACCOUNTS
-from edgekube.apiserver.authn.authenticator import AuthenticatorChain, credentials_of
+from edgekube.apiserver.authn.authenticator import PROTOCOLS_HEADER, AuthenticatorChain, credentials_of
+from edgekube.apiserver.authn.certificates import CertificateSubject
 from edgekube.apiserver.authn.impersonation import impersonated_user
 from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
-from edgekube.apiserver.base.request import Events, Response
+from edgekube.apiserver.base.request import Events, Request, Response
 from edgekube.apiserver.base.request_info import parse_path
 from edgekube.apiserver.base.user import ANONYMOUS, User
 from edgekube.apiserver.cache import WatchCache
@@ -43,6 +46,48 @@ EXPIRY_GRACE_SECONDS = 0.5
 _GRANTING = (SERVICE_ACCOUNTS, SECRETS, *rbac_v1.RESOURCES)
 """The resources that can revoke a credential or a permission. Pods are omitted because they change often."""
 _SHELLS = frozenset({"exec", "attach", "portforward"})
+_IDENTITY_HEADERS = ("authorization", PROTOCOLS_HEADER, "impersonate-")
+MAX_ORIGIN_BYTES = 16 << 10
+
+
+class _Certificate(TypedDict, total=False):
+    """The fields of a client certificate that authentication needs."""
+
+    subject: CertificateSubject
+    notBefore: str
+    notAfter: str
+
+
+class _Origin(msgspec.Struct, frozen=True, kw_only=True):
+    method: str
+    path: str
+    headers: dict[str, str]
+    certificate: _Certificate
+    user: str
+    groups: tuple[str, ...]
+
+
+def origin_of(request: Request) -> bytes:
+    """Encode the credentials of a request, so that a session that it creates can end together with them.
+
+    Pass the result to `Reauthorizer.is_valid` later. It may contain a bearer token, so keep it secret.
+
+    Raises:
+        RequestEntityTooLarge: The credentials are too large to store.
+    """
+    origin = _Origin(
+        method=request.method,
+        path=request.path,
+        headers={
+            name: value for name, value in request.headers.items() if name.startswith(_IDENTITY_HEADERS)
+        },
+        certificate=msgspec.convert(request.certificate or {}, _Certificate),
+        user=request.user.name,
+        groups=request.user.groups,
+    )
+    if len(encoded := msgspec.json.encode(origin)) > MAX_ORIGIN_BYTES:
+        raise RequestEntityTooLarge(f"the credentials of a session are limited to {MAX_ORIGIN_BYTES} bytes")
+    return encoded
 
 
 class Reauthorizer:
@@ -107,7 +152,15 @@ class Reauthorizer:
                 )
                 await asyncio.sleep(PAUSE_SECONDS)
 
-    async def user_of(self, head: RequestHead) -> User | None:
+    async def is_valid(self, origin: bytes) -> bool:
+        """Return whether the credentials from `origin_of` still authenticate the same user and groups."""
+        saved = msgspec.json.decode(origin, type=_Origin)
+        user = await self._user_of(
+            RequestHead(saved.method, saved.path, {}, saved.headers, saved.certificate)
+        )
+        return user is not None and (user.name, user.groups) == (saved.user, saved.groups)
+
+    async def _user_of(self, head: RequestHead) -> User | None:
         """Authenticate an earlier request again. Return None if its credential is no longer valid."""
         try:
             user = await self._authentication.user_of(credentials_of(head.headers, head.certificate))
@@ -142,7 +195,7 @@ class Reauthorizer:
             await close(events)
 
     async def _is_allowed(self, head: RequestHead) -> bool:
-        user = await self.user_of(head)
+        user = await self._user_of(head)
         return user is not None and self._authorization.allows(user, action_of(head))
 
 

@@ -43,7 +43,7 @@ class Sessions(Protocol):
         """
         ...
 
-    def user_of(self, secret: str) -> ClientConfig | None:
+    async def user_of(self, secret: str) -> ClientConfig | None:
         """Return the API credentials of a session, or None if the session is not valid."""
         ...
 
@@ -94,7 +94,7 @@ class PageGateway:
         if (request.method, request.path) == ("POST", "/session"):
             return await self._sign_in(request)
         secret = f"{request.cookies.get(self._cookie)}.{request.headers.get(KEY_HEADER)}"
-        user = self._sessions.user_of(secret) if secret.isascii() else None
+        user = await self._sessions.user_of(secret) if secret.isascii() else None
         if user is None:
             return _error_response(401, "not signed in: run edgekube dashboard to get a sign-in link")
         self._authenticated(request, user)
@@ -107,7 +107,7 @@ class PageGateway:
         task = asyncio.create_task(self._call(request, user))
         try:
             # Stop watches and log streams when their session expires.
-            while not task.done() and self._sessions.user_of(secret):
+            while not task.done() and await self._sessions.user_of(secret):
                 await asyncio.wait((task,), timeout=HEARTBEAT_SECONDS)
             return task.result() if task.done() else _bad_gateway(request)
         finally:

@@ -41,7 +41,7 @@ class LaptopSessions:
         self._rotate_code()
         return True
 
-    def user_of(self, secret: str) -> ClientConfig | None:
+    async def user_of(self, secret: str) -> ClientConfig | None:
         """Return the kubeconfig's credentials if `secret` identifies a valid web session.
 
         Return None otherwise.

@@ -20,6 +20,7 @@ from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.server import ApiServer
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 from edgekube.apiserver.serving.listener import Listener
+from edgekube.apiserver.serving.reauthorization import origin_of
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
 from edgekube.config.options import ServerOptions
@@ -63,7 +64,9 @@ class DashboardPage:
             token=secret.admin_token,
         )
         client = Client(api.local(User("system:edgekube-dashboard", (MASTERS,))))
-        self._sessions = StoredSessions(client, self._access, key=secret.service_account_key)
+        self._sessions = StoredSessions(
+            client, self._access, key=secret.service_account_key, is_valid=api.http.reauthorizer.is_valid
+        )
         self._changed = asyncio.Event()
         self._open = asyncio.Event()
         self._failure = "the dashboard is still starting"
@@ -71,9 +74,10 @@ class DashboardPage:
 
     async def handle_link_request(self, request: Request) -> Response:
         """Create a sign-in URL for the web dashboard, for the user who sent the HTTP request."""
-        return json_response(await self._link(request.user))
+        return json_response(await self._link(request))
 
-    async def _link(self, user: User) -> Mapping[str, object]:
+    async def _link(self, request: Request) -> Mapping[str, object]:
+        user = request.user
         # HTTP strips whitespace around header values, so " admin" would be impersonated as "admin".
         if any(text != text.strip() or not text.isprintable() for text in (user.name, *user.groups)):
             raise forbidden_error(user, LIST_BOARDS)
@@ -83,7 +87,7 @@ class DashboardPage:
             raise ServiceUnavailable(
                 "the dashboard is disabled because the server runs with --dashboard-port 0"
             )
-        code = await self._sessions.create_link(user.name, user.groups)
+        code = await self._sessions.create_link(user.name, user.groups, origin=origin_of(request))
         if not await _is_set_within(self._open, OPEN_TIMEOUT_SECONDS):
             raise ServiceUnavailable(
                 "cannot create a dashboard login URL because the server does not listen on "

@@ -3,20 +3,21 @@
 test_local_page.py and test_server_page.py test the page itself.
 """
 
-import base64
+import asyncio
 import json
 import socket
 import time
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.api.kinds.edgekube_v1 import BOARDS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS
 from edgekube.api.resource import Key, key_of
-from edgekube.apiserver.base.user import ANONYMOUS, MASTERS, User
+from edgekube.apiserver.base.user import ANONYMOUS, AUTHENTICATED, MASTERS, User
 from edgekube.app.server.dashboards.page import DashboardPage
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.dashboards.web.files import load_files
@@ -41,7 +42,8 @@ async def test_dashboard_sign_in_link_works_once_and_access_ends_when_session_is
     await fleet.client.list(CLUSTER_ROLE_BINDINGS)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", options.dashboard_port))
-    link = await page.handle_link_request(route_request(user=User("joe")))
+    joe = route_request(user=User("joe", (AUTHENTICATED,)))
+    link = await page.handle_link_request(replace(joe, headers={"authorization": "Bearer joe-token"}))
     code = {"X-Edgekube-Code": json.loads(link.body)["code"]}
 
     async with aiohttp.ClientSession(
@@ -86,8 +88,14 @@ async def test_dashboard_sign_in_link_works_once_and_access_ends_when_session_is
 
 async def test_dashboard_sessions_expire_are_limited_in_number_and_cannot_be_forged(api_client):
     now = time.time()
-    sessions = StoredSessions(api_client, ClientConfig(""), key=b"key", clock=lambda: now)
-    codes = [await sessions.create_link("joe", ()) for _ in range(11)]
+    sessions = StoredSessions(
+        api_client,
+        ClientConfig(""),
+        key=b"key",
+        is_valid=lambda _origin: asyncio.sleep(0, True),
+        clock=lambda: now,
+    )
+    codes = [await sessions.create_link("joe", (), origin=b"") for _ in range(11)]
     assert [await sessions.sign_in(code, "secret") for code in codes[:2]] == [False, True]
     now += 601
     assert not await sessions.sign_in(codes[2], "late")
@@ -95,12 +103,12 @@ async def test_dashboard_sessions_expire_are_limited_in_number_and_cannot_be_for
     (stored,) = sessions.informer
     for hours, is_good in ((12, False), (-13, False), (1, True)):
         now += hours * 3600
-        assert bool(sessions.user_of("secret")) == is_good
-    forged = base64.b64decode(stored.data["grant"]).decode().replace("joe", "admin")
+        assert bool(await sessions.user_of("secret")) == is_good
+    forged = json.dumps({"user": "admin", "groups": [], "begin": now, "seconds": 60, "origin": ""})
     sessions.informer.observe_write(
         await api_client.patch(SECRETS, key_of(stored), {"stringData": {"grant": forged}})
     )
-    assert sessions.user_of("secret") is None
+    assert await sessions.user_of("secret") is None
 
 
 def test_dashboard_gateway_rejects_api_paths_that_the_web_page_does_not_need():
