@@ -29,6 +29,10 @@ REBOOT_ANNOTATION = "edgekube.io/reboot"
 
 The board reboots if the value equals its current boot ID (`status.nodeInfo.bootID`).
 """
+MQTT_COMMAND_ANNOTATIONS: Mapping[str, str] = {
+    command: f"edgekube.io/mqtt-{command}-time" for command in ("cordon", "reboot", "restart")
+}
+"""The annotation of a Node or workload that has the Unix time of its last MQTT command, by command."""
 PROBE_KEY_ANNOTATION = "edgekube.io/neighbour-key"
 """The Node annotation with the key for the probes that nodes send to their neighbors."""
 PROBES_LABEL = "edgekube.io/neighbour-probes"

@@ -66,6 +66,8 @@ WORKLOAD_STATES = {
     "problem": _flag("Problem", "problem"),
     "ready": _measurement("Pods ready", icon="mdi:cube-outline"),
 }
+COMMAND_TEMPLATE = "{{ value }} {{ now().timestamp() }}"
+"""Appends the time to each command. The server requires it, so that no command runs twice."""
 COMMANDS: Mapping[str, JsonObject] = {
     "cordon": {
         "platform": "switch",
@@ -152,7 +154,8 @@ def _device(
         for field, config in entities.items()
     }
     for name in commands:
-        offered = component(name, {**COMMANDS[name], "command_topic": topics.of(subject, name)})
+        publishing = {"command_topic": topics.of(subject, name), "command_template": COMMAND_TEMPLATE}
+        offered = component(name, COMMANDS[name] | publishing)
         # A component with only a platform removes the entity, in case the command was allowed earlier.
         components[name] = offered if topics.allows(subject, name) else {"platform": offered["platform"]}
     return {

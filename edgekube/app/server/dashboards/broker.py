@@ -21,6 +21,7 @@ from edgekube.dashboards.mqtt.settings import (
     BrokerUser,
     hash_password,
 )
+from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.process.helper_users import DASHBOARD_BROKER_USER
 from edgekube.security.certificate_renewal import CHECK_INTERVAL_SECONDS
 
@@ -36,7 +37,7 @@ It cannot clash with a dashboard user, because it is not a valid Secret name.
 def dashboard_broker_options(options: ServerOptions) -> BrokerOptions:
     """Return the settings of the dashboard broker.
 
-    The broker listens on all addresses, unless the API server listens only on 127.0.0.1.
+    The broker listens on all addresses, unless the API server listens only on loopback addresses.
     """
     paths = ServerPaths(options.data_dir)
     return BrokerOptions(
@@ -47,7 +48,7 @@ def dashboard_broker_options(options: ServerOptions) -> BrokerOptions:
         certificate=paths.tls / "dashboard-broker.crt",
         key=paths.tls / "dashboard-broker.key",
         user=DASHBOARD_BROKER_USER,
-        bind="127.0.0.1" if options.bind == ("127.0.0.1",) else "",
+        bind="127.0.0.1" if all(map(is_loopback, options.bind)) else "",
         silence_seconds=60,
     )
 

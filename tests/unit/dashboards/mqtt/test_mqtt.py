@@ -5,12 +5,15 @@ The tests use an external broker without persistence, and the server's own broke
 
 import json
 import subprocess
+import time
+from dataclasses import replace
 
 import pytest
 
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.resource import Key
+from edgekube.app.server.dashboards.broker import dashboard_broker_options
 from edgekube.dashboards.mqtt.settings import USER_PREFIX, InvalidSettings, parse_broker, parse_user
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.transport.base import Message
@@ -25,15 +28,25 @@ CONFIG = "homeassistant/device/edgekube_farm_node_pi_barn/config"
 NODE = Key("", "pi.barn")
 
 
+def stamped(value="PRESS", *, age=0):
+    """Return the payload of a command that was sent `age` seconds ago."""
+    return f"{value} {time.time() - age}".encode()
+
+
 class Mosquitto:
-    def __init__(self):
+    def __init__(self, config_file=None, *, config=""):
         self.port = free_port()
         self.url = f"mqtt://127.0.0.1:{self.port}"
+        self.arguments = ("-c", config_file) if config_file else ("-p", str(self.port))
+        if config_file:
+            config_file.write_text(
+                f"user root\nlistener {self.port} 127.0.0.1\nallow_anonymous true\n{config}"
+            )
         self.start()
 
     def start(self):
         # Without a configuration file, Mosquitto listens only on the loopback interface.
-        self.process = subprocess.Popen(["mosquitto", "-p", str(self.port)], stderr=subprocess.DEVNULL)
+        self.process = subprocess.Popen(["mosquitto", *self.arguments], stderr=subprocess.DEVNULL)
 
     def kill(self):
         self.process.kill()
@@ -68,9 +81,9 @@ class Subscriber(dict):
         online = self.get(f"{PI}/availability") == self.get(f"{FLEET}/availability") == b"online"
         return online and CONFIG in self and f"{PI}/state" in self
 
-    async def send(self, topic, payload=b"PRESS", *, retain=False):
+    async def send(self, topic, payload=b"", *, retain=False):
         await until(lambda: len(self.states) % 2)
-        await self.transport.publish(Message(topic, payload, retain))
+        await self.transport.publish(Message(topic, payload or stamped(), retain))
 
 
 @pytest.fixture
@@ -140,7 +153,7 @@ async def test_mqtt_dashboard_command_runs_only_if_it_is_allowed_and_its_message
 ):
     for name in ("web", "db"):
         await fleet.deploy(name)
-    await subscriber.send(f"{PI}/cordon", b"true", retain=True)
+    await subscriber.send(f"{PI}/cordon", stamped("true"), retain=True)
     allowed = "--allow=cordon,reboot,deployment/default.web/restart"
     await served.edgekube("mqtt", "connect", external_broker.url, allowed, "--wait=60s")
     for topic in (
@@ -161,6 +174,77 @@ async def test_mqtt_dashboard_command_runs_only_if_it_is_allowed_and_its_message
     assert [each.metadata.name for each in deployments.items if each.spec.template.metadata.annotations] == [
         "web"
     ]
+
+
+@pytest.mark.attack("LAN host", "repeats an MQTT command")
+@pytest.mark.parametrize("broker", ["built-in", "external"])
+async def test_retained_command_runs_once_although_a_bridge_sends_it_again(
+    broker, subscriber, external_broker, fleet, served, options, background, capsys, tmp_path
+):
+    bridge = "connection home\nbridge_protocol_version mqttv50\ntopic edgekube/+/node/+/reboot out 1\n"
+    if broker == "external":
+        await served.edgekube("mqtt", "connect", external_broker.url, "--allow=reboot", "--wait=60s")
+        # Without the retain flag, the server cannot distinguish the repetition from a new message.
+        bridge += f"address 127.0.0.1:{external_broker.port}\nbridge_outgoing_retain false\n"
+        observer = subscriber
+    else:
+        await served.edgekube("mqtt", "add-user", "home", "--allow=reboot", "--wait=60s")
+        password = capsys.readouterr().out.strip()
+        authority = dashboard_broker_options(options).authority
+        address = f"127.0.0.1:{options.dashboard_broker_port}"
+        bridge += f"address {address}\nremote_username home\nremote_password {password}\n"
+        bridge += f"bridge_cafile {authority}\n"
+        observer = Subscriber(
+            f"mqtts://{address}", username="home", password=password, ca_certificate=authority
+        )
+        background(observer.transport.run())
+    await until(observer.is_complete)
+    persistence = f"persistence true\npersistence_location {tmp_path}/\n"
+    home = Mosquitto(tmp_path / "home.conf", config=persistence + bridge)
+    try:
+        sender = Subscriber(home.url)
+        background(sender.transport.run())
+        await sender.send(f"{PI}/reboot", retain=True)
+        await until(lambda: observer.results)
+        await fleet.report(NODE.name, boot="second")
+        await until(lambda: fleet.boards.get(NODE).boot_id == "second")
+        home.process.terminate()
+        home.process.wait()
+        home.start()
+        await until(lambda: len(observer.results) > 1)
+    finally:
+        home.kill()
+    assert [each["accepted"] for each in observer.results[:2]] == [True, False]
+    assert "already" in observer.results[1]["message"]
+    assert (await fleet.client.get(NODES, NODE)).metadata.annotations["edgekube.io/reboot"] == "first"
+    await observer.send(f"{PI}/reboot")
+    await until(lambda: observer.results[-1]["accepted"])
+    assert (await fleet.client.get(NODES, NODE)).metadata.annotations["edgekube.io/reboot"] == "second"
+
+
+@pytest.mark.attack("LAN host", "repeats an MQTT command")
+async def test_redelivered_or_delayed_command_is_refused_even_after_the_server_reconnects(
+    subscriber, external_broker, fleet, served
+):
+    async def refusal(payload):
+        subscriber.results.clear()
+        await subscriber.send(f"{PI}/cordon", payload)
+        await until(lambda: subscriber.results)
+        return subscriber.results[0]["message"]
+
+    await served.edgekube("mqtt", "connect", external_broker.url, "--allow=cordon", "--wait=60s")
+    assert "clock" in await refusal(stamped("true", age=3600))
+    assert "Unix time" in await refusal(b"true")
+    assert await refusal(cordon := stamped("true")) == ""
+    await fleet.client.patch(NODES, NODE, {"spec": {"unschedulable": False}})
+    await served.edgekube("mqtt", "connect", external_broker.url, "--allow=cordon,reboot", "--wait=60s")
+    await until(lambda: "command_topic" in subscriber.json(CONFIG)["components"]["reboot"])
+    assert "already" in await refusal(cordon)
+    assert not (await fleet.client.get(NODES, NODE)).spec.unschedulable
+    components = subscriber.json(CONFIG)["components"]
+    assert {components[name]["command_template"] for name in ("cordon", "reboot")} == {
+        "{{ value }} {{ now().timestamp() }}"
+    }
 
 
 async def test_mqtt_restart_command_is_rejected_for_a_paused_deployment(
@@ -197,7 +281,7 @@ async def test_mqtt_broker_for_dashboards_enforces_the_permissions_of_each_user(
     await until(reader.is_complete)
     await reader.send(f"{PI}/reboot")
     await operator.send("edgekube/farm/node/forged/state")
-    await operator.send(f"{PI}/cordon", b"true")
+    await operator.send(f"{PI}/cordon", stamped("true"))
     await until(lambda: reader.results and reader.json(f"{PI}/state")["unschedulable"])
     assert [each["command"] for each in reader.results] == ["cordon"] and not any(
         "forged" in topic for topic in reader
@@ -229,3 +313,16 @@ def test_invalid_mqtt_broker_setting_is_rejected_with_its_name(values):
 def test_mqtt_user_secret_cannot_inject_lines_into_the_password_file():
     with pytest.raises(InvalidSettings):
         parse_user("a", {"password-hash": f"$7$101${'a' * 16}${'a' * 86}==\n_server:x"})
+
+
+@pytest.mark.parametrize(
+    ("bind", "expected"),
+    [
+        (("127.0.0.1",), "127.0.0.1"),
+        (("::1",), "127.0.0.1"),
+        (("127.0.0.1", "::1"), "127.0.0.1"),
+        (("::",), ""),
+    ],
+)
+def test_dashboard_broker_stays_off_the_lan_if_the_server_listens_only_on_loopback(options, bind, expected):
+    assert dashboard_broker_options(replace(options, bind=bind)).bind == expected
