@@ -9,6 +9,7 @@ from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.address_announcer import ServiceAddressAnnouncer
 from edgekube.apiserver.admission.certificates import CertificateRequests, SignerAuthorization
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
+from edgekube.apiserver.admission.ingress_hosts import IngressHostRanks
 from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, ProtectedNames
 from edgekube.apiserver.admission.limit_ranger import LimitRanger
 from edgekube.apiserver.admission.node_taints import TaintNodesByCondition
@@ -89,6 +90,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             StorageProtection(),
             DefaultStorageClass(storage),
             DefaultIngressClass(storage),
+            IngressHostRanks(storage),
             ClaimResize(storage),
             ResourceClaimAccess(storage, authorization),
             LimitRanger(storage),

@@ -8,8 +8,9 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from edgekube.api.edge.ingress_hosts import ANY
 from edgekube.ingress.annotations import BackendSettings
-from edgekube.ingress.plan import ANY, RoutingTable, VirtualHost
+from edgekube.ingress.plan import RoutingTable, VirtualHost
 from edgekube.ingress.protection_rules import path_condition, share_rules, share_tables, spelling_rules
 
 CLIENT_ADDRESS_HEADERS = (
@@ -38,6 +39,8 @@ header.
 """
 _HOST = r"^([A-Za-z0-9._-]*|\[[A-Za-z0-9:.%]+\])(:[0-9]*)?$"
 MAX_HOPS = 5
+HOSTS_PER_LINE = 100
+"""The number of hosts in one line of the crt-list, because HAProxy limits the length of a line."""
 
 
 _TLS = " ssl verify none sni var(txn.host)"
@@ -149,7 +152,11 @@ def certificate_list(table: RoutingTable) -> str:
     only as the default, regardless of the names that it contains.
     """
     fallback = [(name, (NO_HOST,)) for name, (_, hosts) in table.certificates.items() if not hosts]
-    named = sorted((name, hosts) for name, (_, hosts) in table.certificates.items() if hosts)
+    named = sorted(
+        (name, hosts[start : start + HOSTS_PER_LINE])
+        for name, (_, hosts) in table.certificates.items()
+        for start in range(0, len(hosts), HOSTS_PER_LINE)
+    )
     entries = (f"{FILES}/certificates/{name}.pem {' '.join(hosts)}" for name, hosts in (*fallback, *named))
     return "\n".join(entries) + "\n"
 
@@ -229,15 +236,12 @@ def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
                 f"  use_backend {route.backend} if {{ var(txn.site) -m int {number} }} "
                 f"{path_condition(route)}"
             )
-    if table.default:
-        yield f"  default_backend {table.default}"
-    else:
-        yield "  default_backend lost"
-        yield from (
-            "",
-            "backend lost",
-            "  http-request return status 404 content-type text/plain string '404 page not found'",
-        )
+    yield from (
+        "  default_backend lost",
+        "",
+        "backend lost",
+        "  http-request return status 404 content-type text/plain string '404 page not found'",
+    )
 
 
 def _bind_address(address: str, options: ProxyOptions) -> str:

@@ -7,26 +7,27 @@ import base64
 import binascii
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 
+from edgekube.api.edge.ingress_hosts import ANY, SHARE_ANNOTATION, HostOwners, claimed_hosts
 from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, networking_v1
 from edgekube.ingress.annotations import BackendSettings, for_port, read_annotations
 from edgekube.ingress.certificates import CertificateProblem
+from edgekube.ingress.host_certificates import CertificateOffer, plan_certificates
 from edgekube.lib.net.hosts import url_host
 
 CONTROLLER = "edgekube.io/ingress"
 DEFAULT_CLASS = "ingressclass.kubernetes.io/is-default-class"
 K3S_CLASS = "traefik"
 """The default class of k3s. Its Ingresses are also served, unless an IngressClass with this name exists."""
-ANY = ""
-"""The host of the rules that apply to all hosts without rules of their own."""
 _PATH = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]{0,1023}")
 _EXACT = 0
 _PREFIX = 1
 MAX_NAME_LENGTH = 200
+MAX_HOSTS_IN_EVENT = 3
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -75,8 +76,6 @@ class RoutingTable:
     """The virtual hosts, backends and certificates that the proxy is configured with."""
 
     virtual_hosts: tuple[VirtualHost, ...] = ()
-    default: str = ""
-    """The backend for requests that match no route. If it is empty, the proxy returns 404."""
     backends: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """The `address:port` of each backend's servers, by backend name."""
     certificates: Mapping[str, tuple[bytes, tuple[str, ...]]] = field(default_factory=dict)
@@ -105,7 +104,7 @@ class IngressInputs:
     external_names: Mapping[str, str] = field(default_factory=dict)
     """The IP address of each externalName that resolved to an allowed address."""
     default_certificate: bytes = b""
-    """The PEM certificate and key to use if Ingresses request TLS but none has a certificate."""
+    """The PEM certificate and key for the hosts that have none, if any Ingress requests TLS."""
 
 
 def is_for_this_controller(
@@ -121,13 +120,18 @@ def is_for_this_controller(
     return any(item.metadata.annotations.get(DEFAULT_CLASS) == "true" for item in own_classes)
 
 
-def plan(inputs: IngressInputs) -> RoutingTable:
-    """Build the proxy's routing table from all Ingresses that this ingress controller serves.
+def plan(inputs: IngressInputs, selected: Iterable[networking_v1.Ingress] | None = None) -> RoutingTable:
+    """Build the proxy's routing table from the Ingresses that this ingress controller serves.
 
-    If two Ingresses claim the same path, the older Ingress wins, as Kubernetes recommends.
+    Each host belongs to one namespace (see `api.edge.ingress_hosts`). If two Ingresses that may use a host
+    claim the same path, the older Ingress wins, as Kubernetes recommends.
+
+    Args:
+        inputs: The API objects.
+        selected: The Ingresses to include, or None for all. The others still own their hosts.
     """
     builder = _TableBuilder(inputs)
-    for ingress in ingresses_to_serve(inputs):
+    for ingress in ingresses_to_serve(inputs if selected is None else replace(inputs, ingresses=selected)):
         builder.add_ingress(ingress)
     return builder.table()
 
@@ -143,13 +147,17 @@ class _TableBuilder:
         self._inputs = inputs
         self._routes: dict[str, dict[tuple[int, str], Route]] = {}
         self._redirects: set[str] = set()
-        self._default = ""
+        self._owners = HostOwners(inputs.ingresses)
+        self._defaults: dict[str, str] = {}
+        """The default backend of each host whose rule is in an Ingress with a default backend."""
+        self._namespace_defaults: dict[str, str] = {}
+        """The default backend of each namespace, for its other hosts."""
         self._settings: dict[str, BackendSettings] = {}
         self._annotations = read_annotations({})
         """The annotations of the Ingress that is currently being added."""
         self._needs_tls = False
         self._backends: dict[str, tuple[str, ...]] = {}
-        self._certificates: dict[str, tuple[bytes, tuple[str, ...]]] = {}
+        self._offers: list[CertificateOffer] = []
         self._secret_by_host: dict[str, Key] = {}
         """The Secret that provides the certificate of each host."""
         self._problems: list[IngressProblem] = []
@@ -160,30 +168,72 @@ class _TableBuilder:
         self._needs_tls |= annotations.tls or bool(ingress.spec.tls)
         for problem in annotations.problems:
             self._add_problem(ingress, "BadAnnotation", problem)
+        hosts = self._allowed_hosts(ingress)
+        rules = [rule for rule in ingress.spec.rules if rule.host in hosts]
         if annotations.redirect and annotations.tls:
-            self._redirects |= {rule.host for rule in ingress.spec.rules if rule.host not in self._routes}
-        if ingress.spec.default_backend is not None and not self._default:
-            self._default = self._backend(ingress, ingress.spec.default_backend)
-        for rule in ingress.spec.rules:
+            self._redirects |= {rule.host for rule in rules if rule.host not in self._routes}
+        if ingress.spec.default_backend is not None:
+            backend = self._backend(ingress, ingress.spec.default_backend)
+            self._namespace_defaults.setdefault(ingress.metadata.namespace, backend)
+            self._defaults = dict.fromkeys(hosts, backend) | self._defaults
+            if ANY in hosts:
+                self._routes.setdefault(ANY, {})
+        for rule in rules:
             routes = self._routes.setdefault(rule.host, {})
             for item in rule.http.paths if rule.http is not None else ():
                 self._route(ingress, routes, item)
         for entry in ingress.spec.tls:
             self._certificate(ingress, entry)
             if annotations.redirect:
-                self._redirects |= set(entry.hosts)
+                namespace = ingress.metadata.namespace
+                self._redirects |= {host for host in entry.hosts if self._owners.allows(namespace, host)}
 
     def table(self) -> RoutingTable:
         """Return the routing table for all Ingresses that were added."""
-        sites = tuple(
-            VirtualHost(host, tuple(sorted(routes.values())), host in self._redirects)
-            for host, routes in sorted(self._routes.items(), key=lambda pair: _rank(pair[0]))
-        )
-        if self._needs_tls and not self._certificates and self._inputs.default_certificate:
-            self._certificates["default"] = (self._inputs.default_certificate, ())
+        hosts = sorted(self._routes, key=_rank)
+        built_in = self._inputs.default_certificate if self._needs_tls else b""
         return RoutingTable(
-            sites, self._default, self._backends, self._certificates, tuple(self._problems), self._settings
+            tuple(VirtualHost(host, self._routes_of(host), host in self._redirects) for host in hosts),
+            self._backends,
+            plan_certificates(self._offers, hosts, owners=self._owners, built_in=built_in),
+            tuple(self._problems),
+            self._settings,
         )
+
+    def _allowed_hosts(self, ingress: networking_v1.Ingress) -> set[str]:
+        """Return the hosts that an Ingress may use, and report its conflicts with other namespaces.
+
+        The messages do not name the other namespace, because the reader may not be allowed to know it.
+        """
+        namespace = ingress.metadata.namespace
+        hosts = claimed_hosts(ingress)
+        allowed = {host for host in hosts if self._owners.allows(namespace, host)}
+        if taken := hosts - allowed:
+            self._add_problem(
+                ingress,
+                "HostTaken",
+                f"this Ingress is ignored for {_describe(taken)}, because another namespace claimed the same "
+                f"or an overlapping host first. Use another host, or ask its owner to add {namespace} to the "
+                f"annotation {SHARE_ANNOTATION}",
+            )
+        if contested := {host for host in allowed if (namespace, host) in self._owners.contested}:
+            self._add_problem(
+                ingress,
+                "HostContested",
+                f"an Ingress in another namespace tries to use {_describe(contested)} and is ignored. It "
+                "gets the host if this namespace stops using it. An administrator can find it with: kubectl "
+                "get events -A --field-selector reason=HostTaken",
+            )
+        return allowed
+
+    def _routes_of(self, host: str) -> tuple[Route, ...]:
+        """Return the routes of a host in matching order. A default backend becomes the route for "/"."""
+        routes = self._routes[host]
+        defaults = self._namespace_defaults.items()
+        own_defaults = (backend for namespace, backend in defaults if self._owners.allows(namespace, host))
+        if default := self._defaults.get(host) or next(own_defaults, ""):
+            routes = {(_PREFIX, "/"): Route(_PREFIX, -1, "/", default)} | routes
+        return tuple(sorted(routes.values()))
 
     def _route(
         self,
@@ -316,19 +366,23 @@ class _TableBuilder:
         # An entry without hosts applies to the hosts of the rules. If those have none either, it becomes the
         # default.
         requested_hosts = entry.hosts or tuple(rule.host for rule in ingress.spec.rules if rule.host)
-        hosts = [host for host in requested_hosts if self._claims(ingress, host, key)]
-        if requested_hosts and not hosts:
-            return
-        name = certificate_name(key)
-        merged = tuple(dict.fromkeys((*self._certificates.get(name, (b"", ()))[1], *hosts)))
-        self._certificates[name] = (b"\n".join(parts) + b"\n", merged)
+        pem = b"\n".join(parts) + b"\n"
+        self._offers += (
+            CertificateOffer(host=host, namespace=key.namespace, name=certificate_name(key), pem=pem)
+            for host in requested_hosts or (ANY,)
+            if self._claims(ingress, host, key)
+        )
 
     def _claims(self, ingress: networking_v1.Ingress, host: str, secret: Key) -> bool:
         """Assign the TLS certificate in a Secret to a host, and return whether that succeeded.
 
-        If several Ingresses name the same host, the oldest Ingress wins. Otherwise, any user could replace
-        the certificate of a host.
+        If several Ingresses may use the same host, the oldest Ingress wins. `plan_certificates` decides which
+        hosts get a wildcard or default certificate.
         """
+        if host == ANY or host.startswith("*"):
+            return True
+        if not self._owners.allows(secret.namespace, host):
+            return False
         owner = self._secret_by_host.setdefault(host, secret)
         if owner != secret:
             # Do not name the older Ingress, because it may be in another namespace.
@@ -344,6 +398,11 @@ class _TableBuilder:
 
     def _add_problem(self, ingress: networking_v1.Ingress, reason: str, message: str) -> None:
         self._problems.append(IngressProblem(key_of(ingress), reason, message))
+
+
+def _describe(hosts: set[str]) -> str:
+    names = [host or "requests that match no host" for host in sorted(hosts)[:MAX_HOSTS_IN_EVENT]]
+    return ", ".join(names) + (f" and {len(hosts) - len(names)} more" if len(hosts) > len(names) else "")
 
 
 def certificate_name(secret: Key) -> str:

@@ -47,7 +47,7 @@ class RefusedIngresses:
         )
         for key in before.keys() & items.keys() - self._refused.keys():
             accepted = await self._add_accepted(inputs, accepted, [items[key]])
-        table = plan(replace(inputs, ingresses=accepted))
+        table = plan(inputs, accepted)
         problems = tuple(problem for _, problem in self._refused.values())
         return replace(table, problems=(*table.problems, *problems))
 
@@ -61,7 +61,7 @@ class RefusedIngresses:
 
         `before` holds Ingresses that HAProxy has already accepted.
         """
-        table = plan(replace(inputs, ingresses=[*before, *candidates]))
+        table = plan(inputs, [*before, *candidates])
         error = await self._check(table) if table != self._accepted else ""
         if not error:
             self._accepted = table
@@ -83,4 +83,4 @@ class RefusedIngresses:
 
 
 def _alone(inputs: IngressInputs, ingress: networking_v1.Ingress) -> RoutingTable:
-    return plan(replace(inputs, ingresses=(ingress,)))
+    return plan(inputs, (ingress,))

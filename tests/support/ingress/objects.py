@@ -10,11 +10,18 @@ WEB = Key("default", "web")
 
 
 def ingress(
-    *rules, name="i", created="2030-01-01T00:00:00Z", annotations=None, cls="edgekube", tls=(), default=None
+    *rules,
+    name="i",
+    namespace="default",
+    created="2030-01-01T00:00:00Z",
+    annotations=None,
+    cls="edgekube",
+    tls=(),
+    default=None,
 ):
     return networking_v1.Ingress(
         metadata=meta_v1.ObjectMeta(
-            name=name, namespace="default", creation_timestamp=created, annotations=annotations or {}
+            name=name, namespace=namespace, creation_timestamp=created, annotations=annotations or {}
         ),
         spec=networking_v1.IngressSpec(rules=rules, ingress_class_name=cls, tls=tls, default_backend=default),
     )

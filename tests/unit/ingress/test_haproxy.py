@@ -120,7 +120,7 @@ async def test_haproxy_routes_by_host_and_path_and_returns_404_or_503_otherwise(
             site("a.example.com", (0, "/x", "one"), (1, "/x", "two"), (1, "/", "one")),
             site("*.example.com", (1, "/foo", "two"), (1, "/down", "none")),
         )
-        await proxy.serve(RoutingTable(sites, "", {"one": (one,), "two": (two,), "none": ()}))
+        await proxy.serve(RoutingTable(sites, {"one": (one,), "two": (two,), "none": ()}))
         assert (await wait_until_listening(proxy))[0] == "404"
         for host, path, found in (
             ("a.example.com", "/", "one"),
@@ -162,7 +162,7 @@ async def test_ingress_client_cannot_forge_forwarding_headers(proxy):
         "X-Real_IP",
     )
     async with server("one") as one:
-        await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), "", {"one": (one,)}))
+        await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), {"one": (one,)}))
         await wait_until_listening(proxy)
         extra = "".join(f"{name}: 6.6.6.6\r\n" for name in headers)
         _, body = await get(proxy, "a.example.com", extra=extra)
@@ -189,7 +189,7 @@ async def test_haproxy_selects_certificate_by_host_and_redirects_to_https(proxy)
         # A certificate is not used for a.example.com merely because it contains that name.
         impostor, _ = certificate("a.example.com")
         certificates = {"a": (pem_a, ("a.example.com",)), "b": (pem_b, ()), "0": (impostor, ())}
-        await proxy.serve(RoutingTable(sites, "", {"one": (one,)}, certificates))
+        await proxy.serve(RoutingTable(sites, {"one": (one,)}, certificates))
         await wait_until_listening(proxy)
         for host, trust in (("a.example.com", trust_a), ("b.example.com", trust_b)):
             status, body = await get(proxy, host, tls=trust)
@@ -201,7 +201,7 @@ async def test_haproxy_selects_certificate_by_host_and_redirects_to_https(proxy)
 
 async def test_haproxy_reload_keeps_websockets_open_and_loses_no_requests(proxy):
     async with server("one") as one, server("two") as two:
-        await proxy.serve(RoutingTable((site("", (1, "/", "one")),), "", {"one": (one,)}))
+        await proxy.serve(RoutingTable((site("", (1, "/", "one")),), {"one": (one,)}))
         await wait_until_listening(proxy)
         reader, writer = await asyncio.open_connection("127.0.0.1", proxy.ports[0])
         writer.write(
@@ -219,7 +219,7 @@ async def test_haproxy_reload_keeps_websockets_open_and_loses_no_requests(proxy)
         request_task = asyncio.create_task(send_requests())
         for name, address, started in (("two", two, 1), ("one", one, 1), ("two", two, 1), ("one", one, 5)):
             more = {"new": ()} if started > 1 else {}
-            await proxy.serve(RoutingTable((site("", (1, "/", "one")),), "", {"one": (address,), **more}))
+            await proxy.serve(RoutingTable((site("", (1, "/", "one")),), {"one": (address,), **more}))
             assert f"description: {started}\n" in await proxy._admin_command("show info"), (
                 "changing only the servers must not cause a reload"
             )
@@ -236,9 +236,9 @@ async def test_haproxy_reload_keeps_websockets_open_and_loses_no_requests(proxy)
 
 async def test_haproxy_keeps_serving_the_previous_ingress_routes_when_new_routes_are_invalid(proxy):
     async with server("one") as one:
-        await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), "", {"one": (one,)}))
+        await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), {"one": (one,)}))
         await wait_until_listening(proxy)
-        wrong = RoutingTable((site("a.example.com", (1, "/a'b c", "one")),), "", {"one": (one,)})
+        wrong = RoutingTable((site("a.example.com", (1, "/a'b c", "one")),), {"one": (one,)})
         assert "parsing" in await proxy.check(wrong)
         with pytest.raises(IngressFailed, match="parsing"):
             await proxy.serve(wrong)
@@ -295,7 +295,7 @@ async def test_haproxy_rejects_proxy_loops_and_obfuscated_urls_for_an_ip_restric
         )
         backends = {"all": (one,), "few": (one,), "loop": (f"127.0.0.1:{proxy.ports[0]}",)}
         settings = {"few": BackendSettings(allowed=("192.0.2.0/24",))}
-        await proxy.serve(RoutingTable(sites, "", backends, settings=settings))
+        await proxy.serve(RoutingTable(sites, backends, settings=settings))
         for status, paths in {
             "403": ("/admin", "/admin//x", "/A%20b"),
             "400": (
@@ -342,7 +342,9 @@ async def test_crafted_headers_cannot_bypass_ingress_source_restrictions(proxy):
         settings = {"few": BackendSettings(allowed=("192.0.2.0/24",))}
         await proxy.serve(
             RoutingTable(
-                (site("a", (1, "/", "few")),), "all", {"all": (one,), "few": (one,)}, settings=settings
+                (site("a", (1, "/", "few")), site("", (1, "/", "all"))),
+                {"all": (one,), "few": (one,)},
+                settings=settings,
             )
         )
         hosts = {"a.": "403", "a.:80": "403", "a,b": "400", "b:@a": "400", "[::1]:80": "200", "b_c": "200"}
@@ -354,7 +356,7 @@ async def test_crafted_headers_cannot_bypass_ingress_source_restrictions(proxy):
 @pytest.mark.attack("LAN host", "exhausts connections with idle clients and slow uploads")
 async def test_one_client_cannot_use_all_haproxy_connections(proxy):
     async with server("one") as one:
-        await proxy.serve(RoutingTable((), "one", {"one": (one,)}))
+        await proxy.serve(RoutingTable((site("", (1, "/", "one")),), {"one": (one,)}))
         held = []
         with ExitStack() as stack:
             for source in ["127.0.1.1"] * 100 + ["127.0.1.2", "127.0.1.3"] * 20:
@@ -377,7 +379,9 @@ async def test_http2_clients_cannot_exhaust_haproxy_backend_sockets(proxy):
         with ExitStack() as stack:
             silent = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=512))
             backends = {"one": (one,), "slow": (f"127.0.0.1:{silent.getsockname()[1]}",)}
-            await proxy.serve(RoutingTable((site("slow", (1, "/", "slow")),), "one", backends))
+            await proxy.serve(
+                RoutingTable((site("slow", (1, "/", "slow")), site("", (1, "/", "one"))), backends)
+            )
             head = {":method": "GET", ":path": "/", ":scheme": "http", ":authority": "slow"}
             for number in range(1, 5):
                 reader, writer = await asyncio.open_connection(

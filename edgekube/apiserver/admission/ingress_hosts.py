@@ -1,0 +1,39 @@
+"""Records the order in which namespaces claim the hosts of Ingresses.
+
+The module `api.edge.ingress_hosts` explains how this order decides who owns a host.
+"""
+
+import msgspec
+
+from edgekube.api.edge.ingress_hosts import RANKS_ANNOTATION, HostOwners, claimed_hosts, ranks_of
+from edgekube.api.kinds.networking_v1 import INGRESSES
+from edgekube.api.types.networking_v1 import Ingress
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
+
+
+class IngressHostRanks:
+    """Sets the annotation `edgekube.io/host-ranks` of Ingresses, and ignores the value that a client sent."""
+
+    verbs = frozenset({"create", "update"})
+    resources = frozenset({INGRESSES.group_resource})
+
+    def __init__(self, objects: ObjectReader) -> None:
+        self._objects = objects
+
+    async def admit(self, attributes: Attributes) -> None:
+        """Keep the ranks of the hosts that the Ingress already had, and give each new host a rank."""
+        hosts = claimed_hosts(msgspec.convert(attributes.obj, Ingress))
+        ranks = dict(ranks_of(msgspec.convert(attributes.old, Ingress))) if attributes.old else {}
+        if new_hosts := hosts - ranks.keys():
+            stored = [msgspec.convert(each, Ingress) async for each in self._objects.iterate(INGRESSES, "")]
+            owners = await attributes.offload.run(HostOwners, stored)
+            ranks |= {host: owners.rank_for(attributes.target.namespace, host) for host in new_hosts}
+        metadata = attributes.obj["metadata"]
+        annotations = dict(metadata.pop("annotations", None) or {})
+        annotations.pop(RANKS_ANNOTATION, None)
+        if waiting := {host: ranks[host] for host in sorted(hosts) if ranks[host]}:
+            annotations[RANKS_ANNOTATION] = msgspec.json.encode(waiting).decode()
+        if annotations:
+            metadata["annotations"] = annotations
+
+    readmit = admit
