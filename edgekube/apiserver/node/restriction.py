@@ -11,7 +11,7 @@ import msgspec
 
 from edgekube.api import names
 from edgekube.api.edge import budgets
-from edgekube.api.edge.board_annotations import ANNOTATIONS, LINK_ANNOTATION, SIGNER
+from edgekube.api.edge.board_annotations import ANNOTATIONS, LINK_ANNOTATION, MQTT_COMMAND_ANNOTATIONS, SIGNER
 from edgekube.api.edge.offline_policy import CUT_OFF
 from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
 from edgekube.api.helpers.node_labels import HOSTNAME, forbidden_labels
@@ -118,6 +118,11 @@ class NodeRestriction:
         self._broadcasts.spend(attributes, node)
 
     async def _check_pod(self, attributes: Attributes, node: str) -> None:
+        if attributes.verb == "create" and attributes.subresource == "eviction":
+            # The object is an Eviction, which does not show where the pod runs.
+            if (await self._spec_of(PODS, attributes.target.key)).node_name != node:
+                raise attributes.forbid(f'node "{node}" can only evict pods with spec.nodeName set to itself')
+            return
         if attributes.verb == "create":
             _check_mirror_pod(attributes, node)
             await self._check_owner(attributes, node)
@@ -125,7 +130,7 @@ class NodeRestriction:
         pod = attributes.old or attributes.obj
         if (pod.get("spec") or {}).get("nodeName") != node:
             raise attributes.forbid(f'node "{node}" can only change pods with spec.nodeName set to itself')
-        if attributes.verb == "update" and not _is_deletion_step(attributes):
+        if attributes.verb == "update":
             _check_pod_status(attributes, node)
             await self._check_pod_addresses(attributes, node)
 
@@ -228,21 +233,12 @@ def _check_mirror_pod(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(f'node "{node}" can not create pods with an affinity')
 
 
-def _is_deletion_step(attributes: Attributes) -> bool:
-    """Return whether a write is to the main resource of an object that has a deletionTimestamp.
-
-    The server makes such updates while it deletes or evicts the object.
-    """
-    return bool(attributes.obj["metadata"].get("deletionTimestamp")) and not attributes.subresource
-
-
 def _check_finalizers(attributes: Attributes, node: str) -> None:
     """Reject a node's changes to the finalizers of an object.
 
-    With a finalizer, a node could block the deletion of its Node, or of a mirror pod and its namespace.
+    With a finalizer, a node could block the deletion of its Node, or of a mirror pod and its namespace. By
+    removing one, it could skip the cleanup that a controller performs before its Node is deleted.
     """
-    if attributes.old is not None and _is_deletion_step(attributes):
-        return
     if _part(attributes.obj, "metadata", "finalizers") != _part(
         attributes.old or {}, "metadata", "finalizers"
     ):
@@ -291,8 +287,9 @@ def _node(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(
             f'node "{node}" is not allowed to modify the annotations that identify its board'
         )
-    # By changing `LINK_ANNOTATION`, a node could hide that it is being physically moved.
-    for key in (LINK_ANNOTATION, *budgets.PARSERS):
+    # By changing `LINK_ANNOTATION`, a node could hide that it is being physically moved. With the time of
+    # an MQTT command, it could make the server refuse to cordon it.
+    for key in (LINK_ANNOTATION, *budgets.PARSERS, *MQTT_COMMAND_ANNOTATIONS.values()):
         if annotations.get(key) != old_annotations.get(key):
             raise attributes.forbid(f'node "{node}" is not allowed to modify the annotation {key}')
     if old is not None:

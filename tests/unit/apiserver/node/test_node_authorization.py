@@ -577,3 +577,30 @@ async def test_node_reads_only_its_own_volume_attachments(api, web_pod):
     await api.get(f"{attachments}/a", user=NODE_ONE)
     refusal = await api.get(f"{attachments}/a", code=403, user=NODE_TWO)
     assert 'cannot get resource "volumeattachments"' in refusal["message"]
+
+
+@pytest.mark.attack("stolen board", "misleads controllers and monitoring with false data")
+async def test_node_cannot_remove_the_finalizers_of_its_terminating_node(api, web_pod):
+    own = "/api/v1/nodes/one"
+    await api.patch(own, {"metadata": {"finalizers": ["example.com/clean-up"]}})
+    await api.delete(own)
+    await api.patch(own, {"metadata": {"labels": {"color": "red"}}}, user=NODE_ONE)
+    refusal = await api.patch(own, {"metadata": {"finalizers": None}}, code=403, user=NODE_ONE)
+    assert "not allowed to modify finalizers" in refusal["message"]
+
+
+@pytest.mark.attack("stolen board", "misleads controllers and monitoring with false data")
+@pytest.mark.parametrize("command", ["cordon", "reboot"])
+async def test_node_cannot_change_the_time_of_the_last_mqtt_command(api, web_pod, command):
+    patch = {"metadata": {"annotations": {f"edgekube.io/mqtt-{command}-time": "1"}}}
+    refusal = await api.patch("/api/v1/nodes/one", patch, code=403, user=NODE_ONE)
+    assert "not allowed to modify the annotation" in refusal["message"]
+    await api.patch("/api/v1/nodes/one", patch)
+
+
+async def test_node_can_evict_its_own_pod(api, web_pod):
+    await api.patch(f"{CORE}/pods/web/status", {"status": {"phase": "Running"}})
+    eviction = {"metadata": {"name": "web"}}
+    await api.post(f"{CORE}/pods/web/eviction", eviction, code=403, user=NODE_TWO)
+    await api.post(f"{CORE}/pods/web/eviction", eviction, user=NODE_ONE)
+    assert "deletionTimestamp" in (await api.get(f"{CORE}/pods/web"))["metadata"]
