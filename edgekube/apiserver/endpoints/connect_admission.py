@@ -4,8 +4,7 @@ The object under review holds the options of the stream, such as core/v1 PodExec
 query string.
 """
 
-from collections.abc import Mapping, Sequence
-from urllib.parse import parse_qsl
+from collections.abc import Iterable, Mapping
 
 from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.base.request import truthy
@@ -24,22 +23,21 @@ BOOLEAN_OPTIONS = ("stdin", "stdout", "stderr", "tty")
 TEXT_OPTIONS = ("container", "path")
 
 
-async def connect(context: RequestContext, raw_query: str, *, path: str = "") -> None:
+async def connect(context: RequestContext, query: Iterable[tuple[str, str]], *, path: str = "") -> None:
     """Run admission for a streaming request, and raise the error if it is rejected.
 
     Args:
-        raw_query: The unparsed query string, in which parameters may repeat.
+        query: The query parameters, which may repeat. They must be the ones that the stream itself uses.
         path: The target path of a proxy request.
     """
     target = context.target
     kind = OPTION_KINDS.get((target.resource.plural, target.subresource))
     if kind is None or target.resource.group:
         return
-    pairs = parse_qsl(raw_query, keep_blank_values=True)
     attributes = Attributes(
         verb="connect",
         target=target,
-        obj=options_of(kind, [*pairs, ("path", path)]),
+        obj=options_of(kind, [("path", path), *query]),
         user=context.request.user,
         kind=("v1", kind),
         warnings=context.warnings,
@@ -48,16 +46,22 @@ async def connect(context: RequestContext, raw_query: str, *, path: str = "") ->
     await context.services.registry.admission.review(attributes)
 
 
-def options_of(kind: str, pairs: Sequence[tuple[str, str]]) -> JsonObject:
-    """Build an options object, such as PodExecOptions, from the query of a CONNECT request."""
+def options_of(kind: str, pairs: Iterable[tuple[str, str]]) -> JsonObject:
+    """Build an options object, such as PodExecOptions, from the query of a CONNECT request.
+
+    If an option with a single value is repeated, the first value counts, as it does for the stream.
+    """
     tree: JsonObject = {"kind": kind, "apiVersion": "v1"}
+    seen = set()
     for name, value in pairs:
-        if name in BOOLEAN_OPTIONS and truthy(value):
+        is_first = name not in seen
+        seen.add(name)
+        if name in BOOLEAN_OPTIONS and is_first and truthy(value):
             tree[name] = True
-        elif name in TEXT_OPTIONS and value:
+        elif name in TEXT_OPTIONS and is_first and value:
             tree[name] = value
         elif name == "command":
             tree.setdefault("command", []).append(value)
         elif name == "ports":
-            tree.setdefault("ports", []).extend(int(port) for port in value.split(",") if port.isdigit())
+            tree.setdefault("ports", []).extend(int(port) for port in value.split(",") if port.isdecimal())
     return tree

@@ -62,7 +62,7 @@ class PodStreamHandler:
             access = msgspec.structs.replace(access_of(request, request_info), verb="create")
             self._handler.services.authorization.authorize(request, access)
         pod = await self._pod(context, request_info)
-        await connect(context, raw.query_string)
+        await connect(context, raw.query.items())
         if not pod.spec.node_name:
             return web.Response(status=204)
         if self._gateway is None:

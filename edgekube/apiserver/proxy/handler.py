@@ -125,7 +125,7 @@ class ProxyHandler:
         if not context.target.name or (context.target.resource.namespaced and not request_info.namespace):
             raise not_served()
         target = parse_proxy_target(request_info.name)
-        await connect(context, "", path=f"/{request_info.rest}" if request_info.rest else "")
+        await connect(context, (), path=f"/{request_info.rest}" if request_info.rest else "")
         is_page = request.method in {"GET", "HEAD"} and not requested_protocol(raw)
         if is_page and not request_info.rest and not request.path.endswith("/"):
             return await _redirect_to_root(raw, in_flight)

@@ -9,6 +9,7 @@ from types import MappingProxyType
 import aiohttp
 import msgspec
 import pytest
+from yarl import URL
 
 from edgekube.api.errors import NotFound
 from edgekube.apiserver.audit.auditor import Auditor
@@ -202,7 +203,9 @@ class Stream:
     """A fake connection with only the attributes that are read before a stream starts."""
 
     headers = MappingProxyType({})
-    query_string = "container=c&command=sh&command=-c&stdin=true&tty=0"
+
+    def __init__(self, query="container=c&command=sh&command=-c&stdin=true&tty=0"):
+        self.query = URL(f"/?{query}", encoded=True).query
 
 
 @pytest.mark.parametrize("subresource", ["exec", "attach", "portforward"])
@@ -242,6 +245,18 @@ async def test_validating_admission_policy_can_deny_pod_exec(api, account, pod):
     await api.post(PODS, pod("a", nodeName="n1"))
     with pytest.raises(Exception, match="not into c"):
         await PodStreamHandler(api.server.handler, None).serve(Stream(), _request(api, f"{PODS}/a/exec"))
+
+
+@pytest.mark.attack("user", "bypasses an admission check through a second path")
+async def test_admission_reviews_the_same_exec_options_that_the_node_receives(api, webhooks, account, pod):
+    hook = webhooks.hook("/check", deny("no way in"), rules=rules("", "pods/exec", operations=["CONNECT"]))
+    await api.post(PODS, pod("a", nodeName="n1"))
+    await register(api, "Validating", "v", hook)
+    stream = Stream("container=c&container=harmless&command=%256cs&stdout=1&tty=0&tty=1")
+    with pytest.raises(Exception, match="no way in"):
+        await PodStreamHandler(api.server.handler, None).serve(stream, _request(api, f"{PODS}/a/exec"))
+    ((_, review),) = webhooks.requests
+    assert [review["object"].get(name) for name in ("container", "command", "tty")] == ["c", ["%6cs"], None]
 
 
 async def test_validating_admission_policy_can_deny_service_proxy(api):
