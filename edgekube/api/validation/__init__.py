@@ -29,7 +29,7 @@ from edgekube.api.validation.cluster import (
     rbac,
     runtime_class,
 )
-from edgekube.api.validation.common import conditions, metadata, size_limits
+from edgekube.api.validation.common import conditions, edge_annotations, metadata, size_limits
 from edgekube.api.validation.devices import claims as devices
 from edgekube.api.validation.devices import resource_slice
 from edgekube.api.validation.extensions import admission_policy, api_service, custom_definition, webhooks
@@ -283,6 +283,7 @@ def update(resource: AnyResource, tree: JsonObject, old: JsonObject, *, subresou
         return [*errors.causes, *resource.custom.check(tree, old, subresource=subresource)]
     if resource.kind == "Pod":
         pod.mirror_unchanged(tree, old, errors)
+        edge_annotations.offline_policy_update(tree, old, errors)
     if subresource:
         return errors.causes + _new_subresource_errors(resource, tree, old, subresource)
     key = (resource.group, resource.kind)

@@ -68,6 +68,8 @@ class CertificateRequests:
         ):
             raise attributes.forbid(f'user not permitted to sign requests with signerName "{signer}"')
 
+    readmit = admit
+
 
 class SignerAuthorization:
     """Checks that a user may act for the `signerName` of a ClusterTrustBundle or PodCertificateRequest."""

@@ -24,6 +24,13 @@ ACCOUNT_ATTEMPTS = 50
 """The number of times to look up the default service account of a new namespace."""
 ACCOUNT_RETRY_SECONDS = 0.1
 """The delay between two lookups of the default service account."""
+TRUE_VALUES = frozenset({"1", "t", "T", "true", "True", "TRUE"})
+"""The annotation values that Kubernetes reads as true (strconv.ParseBool in Go)."""
+CONTAINER_TYPES = {
+    "initContainers": "init container",
+    "containers": "container",
+    "ephemeralContainers": "ephemeral container",
+}
 TOLERATION_SECONDS = 300
 TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 
@@ -31,7 +38,7 @@ TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 class ServiceAccount:
     """Sets the ServiceAccount of a Pod, and mounts its token unless automounting is off."""
 
-    verbs = CREATE
+    verbs = CREATE | {"update"}
     resources = PODS
 
     def __init__(self, objects: ObjectReader) -> None:
@@ -43,6 +50,9 @@ class ServiceAccount:
         Raises:
             Forbidden: The service account does not exist, or it does not allow a Secret that the pod uses.
         """
+        # Only an ephemeral container can add a Secret to an existing pod.
+        if attributes.verb == "update" and attributes.subresource != "ephemeralcontainers":
+            return
         spec = attributes.obj["spec"]
         if MIRROR_ANNOTATION in (attributes.obj["metadata"].get("annotations") or {}):
             _check_mirror(attributes)
@@ -55,11 +65,9 @@ class ServiceAccount:
                 f"error looking up service account {attributes.target.namespace}/{name}: "
                 f'serviceaccount "{name}" not found'
             )
-        if spec.get("automountServiceAccountToken", account.get("automountServiceAccountToken", True)):
-            mount_token(spec, account["metadata"]["uid"])
-        if not spec.get("imagePullSecrets") and account.get("imagePullSecrets"):
-            spec["imagePullSecrets"] = [dict(reference) for reference in account["imagePullSecrets"]]
-        if ((account["metadata"].get("annotations") or {}).get(MOUNTABLE_SECRETS_ANNOTATION)) == "true":
+        if attributes.verb == "create":
+            _inherit(spec, account)
+        if (account["metadata"].get("annotations") or {}).get(MOUNTABLE_SECRETS_ANNOTATION) in TRUE_VALUES:
             _check_secrets(attributes, account)
 
     readmit = admit
@@ -78,24 +86,24 @@ class ServiceAccount:
         return None
 
 
+def _inherit(spec: JsonObject, account: Mapping[str, Any]) -> None:
+    """Give a new pod the token and the image pull Secrets of its service account."""
+    if spec.get("automountServiceAccountToken", account.get("automountServiceAccountToken", True)):
+        mount_token(spec, account["metadata"]["uid"])
+    if not spec.get("imagePullSecrets") and account.get("imagePullSecrets"):
+        spec["imagePullSecrets"] = [dict(reference) for reference in account["imagePullSecrets"]]
+
+
 def _mountable_secrets(spec: JsonObject) -> Iterator[tuple[str, str]]:
-    """Yield the Secrets that a pod uses in secret volumes, projected volumes and environment variables.
+    """Yield the Secrets that a pod uses in volumes and environment variables.
 
     If the pod's ServiceAccount has the annotation `enforce-mountable-secrets`, it must list these Secrets.
-    Each result is a pair of the reference's location, for error messages, and the Secret's name. To get all
-    Secrets of a pod, use the function `pod_secret_names`.
+    Each result is a pair of the reference's location, for error messages, and the Secret's name.
     """
-    for volume in spec.get("volumes") or ():
-        projected = [
-            source.get("secret") or {} for source in (volume.get("projected") or {}).get("sources") or ()
-        ]
-        for name in (
-            (volume.get("secret") or {}).get("secretName"),
-            *(secret.get("name") for secret in projected),
-        ):
-            if name:
-                yield "volume with secret.secretName", name
-    for field, container_type in (("initContainers", "init container"), ("containers", "container")):
+    with_volumes = msgspec.convert({"spec": {"volumes": spec.get("volumes") or []}}, core_v1.Pod)
+    for name in sorted(pod_secret_names(with_volumes)):
+        yield "volume with secret.secretName", name
+    for field, container_type in CONTAINER_TYPES.items():
         for container in spec.get(field) or ():
             for location, name in _env_secrets(container):
                 yield (

@@ -22,3 +22,5 @@ class SizeLimits:
             )
         ):
             raise errors.invalid(row.kind, row.group, attributes.name, [cause])
+
+    readmit = admit

@@ -106,6 +106,8 @@ class EscalationCheck:
                 f"not currently held:\n{listed}"
             )
 
+    readmit = admit
+
 
 def _rules_of(attributes: Attributes, owned: Sequence[PolicyRule]) -> tuple[PolicyRule, ...]:
     """Return the rules of the role that is being written.

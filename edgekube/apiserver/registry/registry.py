@@ -285,8 +285,12 @@ class Registry:
             normalized = self.codec.normalize(new, resource, "Ignore", [])
         sent = encode(new) if strategy.admitted else None
         attributes = self._attributes("update", request, new, old)
+        # A status update can also change labels and annotations, which admission plugins protect.
+        run_all_plugins = strategy.admitted or any(
+            new["metadata"].get(field) != old["metadata"].get(field) for field in ("labels", "annotations")
+        )
         try:
-            await self.admission.admit(attributes, run_all_plugins=strategy.admitted)
+            await self.admission.admit(attributes, run_all_plugins=run_all_plugins)
             if attributes.missing is not None:
                 # A webhook changed the object. Restore the protected fields and update the generation.
                 strategy.prepare(resource, new, old)
@@ -296,7 +300,7 @@ class Registry:
             self._validate(request, normalized, causes, attributes.missing)
             if request.warns and strategy is WHOLE_OBJECT:
                 request.warnings += warnings.updated(resource, new, old)
-            await self.admission.validate(attributes, run_all_plugins=strategy.admitted)
+            await self.admission.validate(attributes, run_all_plugins=run_all_plugins)
             outcome = await self._save(request, new, old, stored, strategy=strategy, sent=sent)
         except NOTHING_WRITTEN:
             await attributes.run_callbacks(written=False)

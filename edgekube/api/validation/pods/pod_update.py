@@ -1,7 +1,6 @@
 """Checks that updates of Pods change only mutable fields."""
 
 from edgekube.api.field_errors import FieldErrors
-from edgekube.api.validation.common.edge_annotations import offline_policy_update
 from edgekube.api.validation.pods.pod_spec import pod_spec
 from edgekube.lib.json_types import JsonObject
 
@@ -25,7 +24,6 @@ def pod(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     before = old.get("spec", {})
     if not _same_containers(spec, before, errors):
         return
-    offline_policy_update(tree, old, errors)
     _deadline(spec, before, errors)
     _tolerations(spec, before, errors)
     _gates(spec, before, errors)

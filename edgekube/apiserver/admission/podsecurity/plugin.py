@@ -80,10 +80,12 @@ class PodSecurity:
         if policy.idle and ANNOTATION not in annotations:
             return
         if resource == "pods":
+            if attributes.old is not None and _security_unchanged(attributes.obj, attributes.old):
+                return
             self._check_pod(attributes, policy)
             spec = attributes.obj["spec"]
             level = policy.enforce.level
-            if attributes.old is None and (reason := inline_volume_refusal(spec, annotations, level=level)):
+            if reason := inline_volume_refusal(spec, annotations, level=level):
                 raise attributes.forbid(reason)
         else:
             self._check_template(attributes, policy, TEMPLATE_PATHS[resource])
@@ -102,9 +104,6 @@ class PodSecurity:
 
     def _check_pod(self, attributes: Attributes, policy: Policy) -> None:
         obj = attributes.obj
-        old = attributes.old
-        if old is not None and _security_unchanged(obj, old):
-            return
         if obj["spec"].get("runtimeClassName") in self._exempt.runtime_classes:
             return
         if violated := violations(policy.enforce, obj["metadata"], obj["spec"]):
@@ -122,8 +121,6 @@ class PodSecurity:
         _warn(attributes, policy.warn, template.get("metadata") or {}, spec)
 
     async def _check_namespace(self, attributes: Attributes) -> None:
-        if attributes.target.subresource:
-            return
         labels = attributes.obj["metadata"].get("labels") or {}
         name = attributes.obj["metadata"].get("name", "")
         before = None if attributes.old is None else attributes.old["metadata"].get("labels") or {}
@@ -188,13 +185,14 @@ def _security_unchanged(new: JsonObject, old: JsonObject) -> bool:
 
 
 def _security_fields(pod: JsonObject) -> tuple[Any, ...]:
-    """Return the fields of a pod that can affect its compliance with a Pod Security Standard."""
+    """Return the fields of a pod that can affect its compliance with a Pod Security Standard.
+
+    The images count too, as in Kubernetes. Otherwise, a user could run any code in a privileged pod that was
+    created before the standard was enforced.
+    """
     spec = pod["spec"]
     containers = [
-        [
-            {name: value for name, value in c.items() if name not in {"image", "resources"}}
-            for c in spec.get(field) or ()
-        ]
+        [{name: value for name, value in c.items() if name != "resources"} for c in spec.get(field) or ()]
         for field in CONTAINERS
     ]
     annotations = pod["metadata"].get("annotations") or {}

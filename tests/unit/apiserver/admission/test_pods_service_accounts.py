@@ -55,3 +55,33 @@ async def test_pod_without_image_pull_secrets_inherits_them_from_its_service_acc
     assert created["spec"]["imagePullSecrets"] == [{"name": "registry"}]
     own = pod("b", serviceAccountName="puller", imagePullSecrets=[{"name": "own"}])
     assert (await api.post(f"{NS}/pods", own))["spec"]["imagePullSecrets"] == [{"name": "own"}]
+
+
+@pytest.mark.attack("user", "bypasses an admission check through a second path")
+@pytest.mark.parametrize("value", ["true", "True"])
+async def test_mountable_secrets_also_limit_ephemeral_containers_and_volume_credentials(api, pod, value):
+    metadata = {"name": "tight", "annotations": {"kubernetes.io/enforce-mountable-secrets": value}}
+    await api.post(f"{NS}/serviceaccounts", {"metadata": metadata, "secrets": [{"name": "mine"}]})
+    await api.post(f"{NS}/pods", pod("a", serviceAccountName="tight"))
+    for secret, is_allowed in (("other", False), ("mine", True)):
+        debugger = {"name": "debug", "image": "x", "envFrom": [{"secretRef": {"name": secret}}]}
+        patch = {"spec": {"ephemeralContainers": [debugger]}}
+        volume = {"name": "v", "csi": {"driver": "d", "nodePublishSecretRef": {"name": secret}}}
+        manifest = pod("b", serviceAccountName="tight", volumes=[volume])
+        for response in (
+            await api.patch(f"{NS}/pods/a/ephemeralcontainers", patch, code=200 if is_allowed else 403),
+            await api.post(f"{NS}/pods", manifest, code=201 if is_allowed else 403),
+        ):
+            assert is_allowed or "does not reference that secret" in response["message"]
+
+
+@pytest.mark.attack("user", "bypasses an admission check through a second path")
+async def test_mirror_pod_cannot_get_a_secret_through_an_ephemeral_container(api, account, pod):
+    body = pod("p", nodeName="n")
+    body["metadata"]["annotations"] = MIRROR
+    await api.post(f"{NS}/pods", body)
+    debugger = {"name": "debug", "image": "x", "envFrom": [{"secretRef": {"name": "s"}}]}
+    path = f"{NS}/pods/p/ephemeralcontainers"
+    refusal = await api.patch(path, {"spec": {"ephemeralContainers": [debugger]}}, code=403)
+    assert "a mirror pod may not reference secrets" in refusal["message"]
+    await api.patch(path, {"spec": {"ephemeralContainers": [debugger | {"envFrom": []}]}})
