@@ -4,7 +4,7 @@ import ipaddress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER
+from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, ETCD
 from edgekube.config.node_options import NodeOptions
 from edgekube.config.paths import DEFAULT, NODE_RUN, RUN
 from edgekube.lib.net.hosts import url_host
@@ -107,7 +107,7 @@ class ServerOptions:
     broker.
     """
     tls_san: tuple[str, ...] = ()
-    etcd_port: int = 2379
+    etcd_port: int = ETCD
     is_replicated: bool = False
     """Whether other servers can share the store. The server determines this at startup."""
     snapshot_schedule_cron: str = "0 */6 * * *"

@@ -16,3 +16,7 @@ DASHBOARD_BROKER = 6883
 
 Only servers listen on it, and it receives passwords.
 """
+ETCD = 2379
+"""The default client port of etcd. Its members use the next port to communicate with each other."""
+SERVER_PORTS = frozenset({DASHBOARD, DASHBOARD_BROKER, ETCD, ETCD + 1})
+"""The default ports of a server, apart from those that nodes know because they connect to them."""

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, MACHINE_PORTS, SSH
+from edgekube.api.edge.reserved_ports import MACHINE_PORTS, SERVER_PORTS, SSH
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.lib.net.hosts import is_loopback
@@ -60,7 +60,7 @@ def plan_reserved_ports(node: core_v1.Node | None, servers: Collection[ServerPor
     own = node_addresses(node) if node is not None else frozenset()
     # If the node's addresses are not known yet, it could be any of the servers.
     local_server_ports = {port for host, port in servers if not own or host in own or is_loopback(host)}
-    local_server_ports |= {DASHBOARD, DASHBOARD_BROKER} if local_server_ports else set()
+    local_server_ports |= SERVER_PORTS if local_server_ports else set()
     return ReservedPorts(MACHINE_PORTS | local_server_ports, own, frozenset(host for host, _port in servers))
 
 
@@ -70,14 +70,18 @@ def node_addresses(node: core_v1.Node) -> frozenset[str]:
 
 
 def server_ports(slices: Iterable[discovery_v1.EndpointSlice]) -> set[ServerPort]:
-    """Return the API server addresses from the EndpointSlices of the `kubernetes` Service."""
+    """Return the API server addresses from the EndpointSlices of the `kubernetes` Service.
+
+    The result includes the port after each API port, on which servers communicate with each other.
+    """
     return {
-        (address, port.port)
+        (address, number)
         for item in slices
         for endpoint in item.endpoints
         for address in endpoint.addresses
         for port in item.ports
         if port.port
+        for number in (port.port, port.port + 1)
     }
 
 

@@ -103,3 +103,12 @@ def test_service_rule_for_the_ip_of_a_server_or_node_applies_only_on_the_machine
         NODE_ADDRESS: True,
         "203.0.113.9": False,
     }
+
+
+@pytest.mark.attack("user", "blocks a component that all users share")
+@pytest.mark.parametrize("port", [2379, 2380, 6444])
+def test_host_port_cannot_take_the_ports_between_servers(guard, port):
+    frontend = Frontend(ANY_IPV4, TCP, port)
+    assert admitted(guard, frontend)
+    guard.update(node(SERVER_ADDRESS), [api_server()])
+    assert not admitted(guard, frontend)
