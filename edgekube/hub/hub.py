@@ -32,7 +32,7 @@ from edgekube.hub.requests.server_time import TimeHandler
 from edgekube.hub.requests.tokens import TokenHandler
 from edgekube.hub.requests.tunnels import TunnelDirectory, TunnelRelay
 from edgekube.hub.sessions.leases import NodeLeases
-from edgekube.hub.sessions.registry import NodeSessions
+from edgekube.hub.sessions.registry import NodeSessions, ReportId
 from edgekube.hub.uplink.event_reports import EventReportWriter
 from edgekube.hub.uplink.mirror_pods import MirrorPodWriter
 from edgekube.hub.uplink.node_reports import NodeReportWriter
@@ -226,10 +226,12 @@ class Hub:
         register(
             MessageKind.NODE_STATUS,
             NodeStatusReport,
-            lambda node, envelope, report: self._node_reports.enqueue(node, envelope.seq, report.raw),
+            lambda node, envelope, report: self._node_reports.enqueue(
+                node, ReportId(envelope.epoch, envelope.seq), report.raw
+            ),
         )
 
 
-def _report_handler(enqueue: Callable[[str, int, Report], None]) -> MessageHandler:
-    """Return a message handler that calls `enqueue(node, sequence_number, report)`."""
-    return lambda node, envelope, report: enqueue(node, envelope.seq, report)
+def _report_handler(enqueue: Callable[[str, ReportId, Report], None]) -> MessageHandler:
+    """Return a message handler that calls `enqueue(node, report_id, report)`."""
+    return lambda node, envelope, report: enqueue(node, ReportId(envelope.epoch, envelope.seq), report)

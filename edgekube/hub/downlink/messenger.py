@@ -6,7 +6,7 @@ These are notifications, replies to the node's requests, and confirmations of th
 from collections.abc import Iterable
 
 from edgekube.hub.downlink.sender import Downlink
-from edgekube.hub.sessions.registry import NodeSessions
+from edgekube.hub.sessions.registry import NodeSessions, ReportId
 from edgekube.transport.wire import MessageKind, Reply
 
 
@@ -56,13 +56,10 @@ class NodeMessenger:
             session.pending_replies.append((MessageKind.REPLY, reply))
             self._downlink.send_now(node)
 
-    def mark_written(self, node: str, seqs: Iterable[int]) -> None:
-        """Confirm to a node that its reports were processed, so that it stops resending them.
-
-        `seqs` holds the sequence numbers of the node's messages that carried the reports.
-        """
+    def mark_written(self, node: str, report_ids: Iterable[ReportId]) -> None:
+        """Confirm to a node that its reports were processed, so that it stops resending them."""
         session = self._sessions.get(node)
-        written = set(seqs)
+        written = set(report_ids)
         if session is not None and written:
-            session.written_seqs |= written
+            session.written |= written
             self._downlink.send_soon(node)

@@ -236,11 +236,13 @@ class Downlink:
         while replies:
             await self._publish(topic, [session.sender.encode(*replies[0])])
             del replies[0]
-        if session.written_seqs:
-            written = frozenset(session.written_seqs)
-            body = Written(session.receiver.epoch, tuple(sorted(written)))
+        epoch = session.receiver.epoch
+        # The numbers of an earlier agent process would confirm unrelated reports of the current one.
+        session.written = {each for each in session.written if each.epoch == epoch}
+        if written := frozenset(session.written):
+            body = Written(epoch, tuple(sorted(each.seq for each in written)))
             await self._publish(topic, [session.sender.encode(MessageKind.WRITTEN, body)])
-            session.written_seqs -= written
+            session.written -= written
 
     async def _sync_broadcast(self) -> None:
         payloads = self._encode(self._sessions.broadcast_sender, self._shared.take_changes())

@@ -6,7 +6,7 @@ The state machine is defined in `resync_state`.
 from edgekube.api.types import core_v1
 from edgekube.hub.downlink.sender import Downlink
 from edgekube.hub.sessions import resync_state
-from edgekube.hub.sessions.registry import NodeSessions
+from edgekube.hub.sessions.registry import NodeSessions, ReportId
 from edgekube.hub.uplink.confirmation import MarkWritten
 from edgekube.transport.wire import Ack, Envelope, Resync, UsedServices
 
@@ -49,7 +49,7 @@ class ResyncHandler:
             envelope: The message's envelope, which has the sequence number to acknowledge.
         """
         self._downlink.set_used(node, used)
-        self._mark_written(node, (envelope.seq,))
+        self._mark_written(node, (ReportId(envelope.epoch, envelope.seq),))
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
         """End a node's session when its Node object is deleted.

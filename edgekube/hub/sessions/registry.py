@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from typing import NamedTuple
 
 from edgekube.hub.object_refs import ObjectRef
 from edgekube.hub.sessions import resync_state
@@ -13,6 +14,16 @@ from edgekube.hub.sessions.flap_damping import FlapDamper
 from edgekube.hub.sessions.resync_state import NodeSync
 from edgekube.transport.sequence import SequenceReceiver, SequenceSender
 from edgekube.transport.wire import MessageKind
+
+
+class ReportId(NamedTuple):
+    """Identifies the message that carried a report.
+
+    The sequence number alone does not, because a restarted agent starts to count again in a new epoch.
+    """
+
+    epoch: str
+    seq: int
 
 
 class NodeConnectivity(Enum):
@@ -42,8 +53,8 @@ class NodeSession:
     known_versions: Mapping[ObjectRef, str] = field(default_factory=dict)
     """The versions of the objects that were sent on the node's topic. They are valid while it is synced."""
     pending_replies: list[tuple[MessageKind, object]] = field(default_factory=list)
-    written_seqs: set[int] = field(default_factory=set)
-    """The sequence numbers of the node's reports that have been written but not confirmed yet."""
+    written: set[ReportId] = field(default_factory=set)
+    """The node's reports that have been written but not confirmed yet."""
 
     def disconnect(self, connectivity: NodeConnectivity) -> None:
         """Record that the node is no longer connected.

@@ -7,14 +7,16 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Protocol
 
+from edgekube.hub.sessions.registry import ReportId
+
 
 class MarkWritten(Protocol):
     """A callback that confirms to a node that its reports were processed.
 
-    It takes the node name and the sequence numbers of the messages that carried the reports.
+    It takes the node name and the IDs of the reports.
     """
 
-    def __call__(self, node: str, seqs: Iterable[int]) -> None: ...  # noqa: D102 - the class docstring describes the call
+    def __call__(self, node: str, report_ids: Iterable[ReportId]) -> None: ...  # noqa: D102 - the class docstring describes the call
 
 
 class PendingLimit:

@@ -15,6 +15,7 @@ from edgekube.api.scheme import Scheme
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.reconcile import Controller
 from edgekube.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
+from edgekube.hub.sessions.registry import ReportId
 from edgekube.hub.uplink.confirmation import MarkWritten, PendingLimit
 from edgekube.lib.rate_limit import FloodGate, SourceBuckets, SourceRateLimit, TokenBucket
 from edgekube.transport.wire import EventReport
@@ -45,7 +46,7 @@ RETRY_SECONDS = 2.0
 class _PendingReport:
     node: str
     report: EventReport
-    seqs: list[int] = field(default_factory=list)
+    report_ids: list[ReportId] = field(default_factory=list)
     attempts: int = 0
 
 
@@ -90,17 +91,17 @@ class EventReportWriter:
         self._created: OrderedDict[Key, None] = OrderedDict()
         self.controller: Controller[tuple[str, Key]] = Controller("hub-events", self, workers=8)
 
-    def enqueue(self, node: str, seq: int, report: EventReport) -> None:
+    def enqueue(self, node: str, report_id: ReportId, report: EventReport) -> None:
         """Queue a node's event for writing to the API, or drop it if the node sends too many events.
 
         Args:
             node: The name of the node that sent the event.
-            seq: The sequence number of the node's message, which is confirmed to the node after the write.
+            report_id: The ID of the report, which is confirmed to the node after the write.
             report: The event.
         """
         is_routine = report.type == "Normal" and report.reason in ROUTINE_REASONS
         if is_routine and not self._routine.take(node, time.monotonic()):
-            self._mark_written(node, (seq,))
+            self._mark_written(node, (report_id,))
             return
         key = (node, event_key(node, report))
         pending = self._pending.get(key)
@@ -109,7 +110,7 @@ class EventReportWriter:
                 return
             pending = self._pending[key] = _PendingReport(node, report)
         pending.report = report
-        pending.seqs.append(seq)
+        pending.report_ids.append(report_id)
         self.controller.queue.add(key)
 
     async def reconcile(self, key: tuple[str, Key]) -> float | None:
@@ -134,7 +135,7 @@ class EventReportWriter:
             self._requeue(key, pending)
             raise
         self._pending_limit.free(pending.node)
-        self._mark_written(pending.node, pending.seqs)
+        self._mark_written(pending.node, pending.report_ids)
         return None
 
     def _requeue(self, key: tuple[str, Key], pending: _PendingReport) -> None:

@@ -17,6 +17,7 @@ from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
+from edgekube.hub.sessions.registry import ReportId
 from edgekube.hub.uplink.confirmation import MarkWritten, PendingLimit
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.transport.wire import MirrorPod
@@ -34,7 +35,7 @@ NodePodKey = tuple[str, str, str]
 @dataclass(slots=True)
 class _PendingPod:
     pod: core_v1.Pod
-    seqs: list[int] = field(default_factory=list)
+    report_ids: list[ReportId] = field(default_factory=list)
 
 
 class MirrorPodWriter:
@@ -52,25 +53,25 @@ class MirrorPodWriter:
         self.controller.wait_for(self._pods)
         self.controller.wait_for(self._nodes)
 
-    def enqueue(self, node: str, seq: int, body: MirrorPod) -> None:
+    def enqueue(self, node: str, report_id: ReportId, body: MirrorPod) -> None:
         """Queue a mirror pod for creation. A malformed pod is logged and dropped.
 
         Args:
             node: The name of the node that sent the report.
-            seq: The report's sequence number, which is confirmed to the node after the write.
+            report_id: The ID of the report, which is confirmed to the node after the write.
             body: The report, which contains the static pod as JSON.
         """
         try:
             pod = decode_json(body.raw, core_v1.Pod)
         except MalformedData as error:
             self._rejections.add(node, error)
-            self._mark_written(node, (seq,))
+            self._mark_written(node, (report_id,))
             return
         key = (node, pod.metadata.namespace, pod.metadata.name)
         known = self._pending.get(key)
         if known is None and not self._pending_limit.take(node):
             return
-        self._pending[key] = _PendingPod(pod, [*(known.seqs if known else ()), seq])
+        self._pending[key] = _PendingPod(pod, [*(known.report_ids if known else ()), report_id])
         self.controller.queue.add(key)
 
     async def reconcile(self, key: NodePodKey) -> float | None:
@@ -89,7 +90,7 @@ class MirrorPodWriter:
                 await writer.create(mirror_pod(pending.pod, node))
             except (StatusError, *PERMANENT_ERRORS) as error:
                 self._rejections.add(key[0], error)
-        self._mark_written(key[0], pending.seqs)
+        self._mark_written(key[0], pending.report_ids)
         return None
 
 

@@ -26,7 +26,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.hub.downlink.node_view import to_json_tree
 from edgekube.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
 from edgekube.hub.sessions.flap_damping import HOLD_SECONDS
-from edgekube.hub.sessions.registry import NodeConnectivity, NodeSessions
+from edgekube.hub.sessions.registry import NodeConnectivity, NodeSessions, ReportId
 from edgekube.hub.uplink.confirmation import MarkWritten
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.formats.decoding import MalformedData, decode_json
@@ -61,7 +61,7 @@ FLAPPING = (
 @dataclass(slots=True)
 class _PendingReport:
     raw: bytes
-    seqs: list[int] = field(default_factory=list)
+    report_ids: list[ReportId] = field(default_factory=list)
 
     @property
     def node(self) -> core_v1.Node:
@@ -104,22 +104,22 @@ class NodeReportWriter:
             lambda node: [node.metadata.name] if self._needs_report(node) else (),
         )
 
-    def enqueue(self, name: str, seq: int, raw: bytes) -> None:
+    def enqueue(self, name: str, report_id: ReportId, raw: bytes) -> None:
         """Queue a node's status report for writing. A malformed report is logged and dropped.
 
         Args:
             name: The name of the node that sent the report.
-            seq: The report's sequence number, which is confirmed to the node after the write.
+            report_id: The ID of the report, which is confirmed to the node after the write.
             raw: The reported Node object as JSON.
         """
         try:
             decode_json(raw, core_v1.Node)
         except MalformedData as error:
             self._rejections.add(name, error)
-            self._mark_written(name, (seq,))
+            self._mark_written(name, (report_id,))
             return
         known = self._pending.get(name)
-        self._pending[name] = _PendingReport(raw, [*(known.seqs if known else ()), seq])
+        self._pending[name] = _PendingReport(raw, [*(known.report_ids if known else ()), report_id])
         self.controller.queue.add(name)
 
     def trigger(self, name: str, *, after: float = 0.0) -> None:
@@ -160,11 +160,11 @@ class NodeReportWriter:
             return max(hold, 1.0)
         if report is None:
             return None
-        seqs = tuple(report.seqs)
+        report_ids = tuple(report.report_ids)
         if node is not None:
             await self._write(node, report.node)
-        self._mark_written(name, seqs)
-        del report.seqs[: len(seqs)]
+        self._mark_written(name, report_ids)
+        del report.report_ids[: len(report_ids)]
         # The jitter keeps nodes that connected at the same time from being compared at the same time.
         return COMPARE_SECONDS * (1 + hash(name) % 100 / 100)
 

@@ -16,6 +16,7 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.hub.downlink.node_view import KUBELET_CONDITIONS, to_json_tree
 from edgekube.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
+from edgekube.hub.sessions.registry import ReportId
 from edgekube.hub.uplink.confirmation import MarkWritten, PendingLimit
 from edgekube.hub.uplink.volume_mounts import with_volume_mounts
 from edgekube.lib.formats.decoding import decode_json
@@ -50,7 +51,7 @@ class PodKey(NamedTuple):
 class _PendingReport:
     status: PodStatusReport | None = None
     is_terminated: bool = False
-    seqs: list[int] = field(default_factory=list)
+    report_ids: list[ReportId] = field(default_factory=list)
 
 
 class PodReportWriter:
@@ -72,14 +73,14 @@ class PodReportWriter:
         self.controller.wait_for(self._pods)
         self.controller.wait_for(self._nodes)
 
-    def enqueue(self, node: str, seq: int, body: PodStatusReport | PodTerminated) -> None:
+    def enqueue(self, node: str, report_id: ReportId, body: PodStatusReport | PodTerminated) -> None:
         """Queue a node's report about a pod for writing to the API.
 
         The report replaces any status of the same pod that is still queued.
 
         Args:
             node: The name of the node that sent the report.
-            seq: The report's sequence number, which is confirmed to the node after the write.
+            report_id: The ID of the report, which is confirmed to the node after the write.
             body: The pod's status, or the notice that the pod has terminated.
         """
         key = PodKey(node, body.namespace, body.name, body.uid)
@@ -92,7 +93,7 @@ class PodReportWriter:
             pending.is_terminated = True
         else:
             pending.status = body
-        pending.seqs.append(seq)
+        pending.report_ids.append(report_id)
         self.controller.queue.add(key)
 
     async def reconcile(self, key: PodKey) -> float | None:
@@ -100,7 +101,7 @@ class PodReportWriter:
         pending = self._pending.get(key)
         if pending is None:
             return None
-        seqs = tuple(pending.seqs)
+        report_ids = tuple(pending.report_ids)
         pod = self._pods.get(Key(key.namespace, key.name))
         if pod is not None and pod.metadata.uid != key.uid:
             pod = None
@@ -114,9 +115,9 @@ class PodReportWriter:
         # After a restore, a pod that already runs may be waiting for the scheduler again. Without a
         # confirmation, its node repeats the report.
         if pod is None or pod.spec.node_name:
-            self._mark_written(key.node, seqs)
-        del pending.seqs[: len(seqs)]
-        if not pending.seqs:
+            self._mark_written(key.node, report_ids)
+        del pending.report_ids[: len(report_ids)]
+        if not pending.report_ids:
             self._forget(key)
         return None
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from edgekube.hub.node_clients import RejectionLog
-from edgekube.hub.sessions.registry import NodeConnectivity, NodeSessions
+from edgekube.hub.sessions.registry import NodeConnectivity, NodeSessions, ReportId
 from edgekube.lib.rate_limit import TokenBucket
 from edgekube.transport.base import Message
 from edgekube.transport.sequence import MalformedMessage, ReceiveResult, decode, decode_body
@@ -115,7 +115,7 @@ class Uplink:
             self._rejections.add(
                 node, MalformedMessage(f"the node's {MessageKind(envelope.kind).name} message is too large")
             )
-            self.sessions.get_or_create(node).written_seqs.add(envelope.seq)
+            self.sessions.get_or_create(node).written.add(ReportId(envelope.epoch, envelope.seq))
             self.reply_waiting(node)
         else:
             entry[1](node, envelope, body)

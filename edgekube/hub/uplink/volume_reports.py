@@ -10,6 +10,7 @@ from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter, metadata_patch
+from edgekube.hub.sessions.registry import ReportId
 from edgekube.hub.uplink.confirmation import MarkWritten, PendingLimit
 from edgekube.transport.wire import VolumeDeleted
 
@@ -31,25 +32,25 @@ class VolumeReportWriter:
         self._volumes = informers.of(core.PERSISTENT_VOLUMES)
         self._nodes = informers.of(core.NODES)
         self._writer = ObjectWriter(client, self._volumes)
-        self._pending: dict[tuple[str, str, str], list[int]] = {}
-        """The sequence numbers of the unconfirmed reports."""
+        self._pending: dict[tuple[str, str, str], list[ReportId]] = {}
+        """The IDs of the unconfirmed reports."""
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[tuple[str, str, str]] = Controller("hub-volumes", self)
         self.controller.wait_for(self._volumes)
         self.controller.wait_for(self._nodes)
 
-    def enqueue(self, node: str, seq: int, body: VolumeDeleted) -> None:
+    def enqueue(self, node: str, report_id: ReportId, body: VolumeDeleted) -> None:
         """Queue a node's report that it has deleted the data of a PersistentVolume.
 
         Args:
             node: The name of the node that sent the report.
-            seq: The report's sequence number, which is confirmed to the node after the report is processed.
+            report_id: The ID of the report, which is confirmed to the node after the report is processed.
             body: The name and UID of the PersistentVolume.
         """
         key = (node, body.name, body.uid)
         if key not in self._pending and not self._pending_limit.take(node):
             return
-        self._pending.setdefault(key, []).append(seq)
+        self._pending.setdefault(key, []).append(report_id)
         self.controller.queue.add(key)
 
     async def reconcile(self, key: tuple[str, str, str]) -> float | None:

@@ -1,6 +1,7 @@
 """Sends requests from the node to the server, and matches each reply to its request by ID."""
 
 import asyncio
+import os
 from collections.abc import Callable, Collection
 from typing import TypeVar
 
@@ -36,7 +37,9 @@ class Requests:
     def __init__(self, send: Callable[[Request], None]) -> None:
         self._send = send
         self._pending: dict[int, asyncio.Future[Reply]] = {}
-        self._last_id = 0
+        # A reply has no epoch. With IDs that start at 1, a late reply to the previous agent process, such as
+        # the token of another pod, would answer a new request.
+        self._last_id = int.from_bytes(os.urandom(4)) >> 1
 
     async def request(self, subject: str, body: bytes) -> bytes:
         """Send a request to the server, and return the body of the reply.
