@@ -185,6 +185,12 @@ COMMANDS = (
         "show or rotate the key that encrypts Secrets on the server's disk",
         "cluster.secrets_encrypt",
     ),
+    Command(
+        FLEET,
+        "certificate",
+        "check or rotate the certificates and CAs, for example after the theft of a server",
+        "machine.certificate",
+    ),
     Command(OTHER, "completion", "print the completion script for a shell", "completion", needs=NOTHING),
     Command(OTHER, "help", "show help for a command", "", needs=NOTHING),
 )
@@ -194,8 +200,11 @@ BY_NAME = {command.name: command for command in COMMANDS}
 def belongs_to_kubectl(name: str, arguments: Sequence[str]) -> bool:
     """Return True if kubectl provides the command.
 
-    The command `top` belongs to kubectl, except for `top boards`, which only edgekube provides.
+    The command `top` belongs to kubectl, except for `top boards`, which only edgekube provides. Of
+    `certificate`, kubectl provides only `approve` and `deny`.
     """
+    if name == "certificate":
+        return split_command_name(arguments)[0] in {"approve", "deny"}
     if name == "top":
         return split_command_name(arguments)[0] not in {"boards", "board"}
     return name in kubectl.COMMANDS

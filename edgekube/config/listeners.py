@@ -1,5 +1,6 @@
 """Open the TCP sockets on which the API server listens."""
 
+import os
 import socket
 
 from edgekube.config.options import ServerOptions
@@ -22,7 +23,11 @@ def listening_sockets(options: ServerOptions) -> list[socket.socket]:
     Raises:
         OSError: An address cannot be bound. The error names the address and the port.
     """
-    sockets = [socket.socket(fileno=options.listen_fd)] if options.listen_fd >= 0 else []
+    sockets = []
+    if options.listen_fd >= 0:
+        # The original stays open, because the server needs it again when it restarts its components.
+        os.set_inheritable(options.listen_fd, False)  # noqa: FBT003 - The function has no keyword arguments.
+        sockets.append(socket.socket(fileno=os.dup(options.listen_fd)))
     for address in options.bind:
         family = socket_family(address)
         sock = socket.socket(family, socket.SOCK_STREAM)

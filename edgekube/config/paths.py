@@ -27,6 +27,8 @@ SERVERS_PATH = "/edgekube/v1/servers"
 """The API route that lists the servers' etcd members. Its subpaths are `tokens`, `join` and `leave`."""
 DASHBOARD_LINK_PATH = "/edgekube/v1/dashboard-link"
 """The API route that creates (POST) the code for a link to the server's web dashboard."""
+CERTIFICATES_PATH = "/edgekube/v1/certificates"
+"""The API route that lists the servers' certificates. Its subpaths are `rotate`, `rotate-ca` and `finish`."""
 ENCRYPTION_PATH = "/edgekube/v1/secrets-encryption"
 """The API route that reports the status of Secret encryption (GET) and rotates its key (POST)."""
 

@@ -14,7 +14,8 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.ha.state import peer_tls
 from edgekube.lib.net import tcp_keepalive
-from edgekube.store.etcd.election import ServerIdentity
+from edgekube.store.base import StoreUnavailable
+from edgekube.store.etcd.election import Election, ServerIdentity
 from edgekube.store.peers import CONNECT_TIMEOUT_SECONDS, PeerConnection, PeerMethods, call_peer
 
 T = TypeVar("T")
@@ -125,3 +126,22 @@ class PeerService:
             await connection.run(methods)
         finally:
             expiry.cancel()
+
+
+class KnownServers:
+    """Calls the other servers of the control plane by their names."""
+
+    def __init__(self, election: Election, peers: PeerService) -> None:
+        self._election = election
+        self._peers = peers
+
+    def names(self) -> list[str]:
+        """Return the names of all other servers, including those that are offline."""
+        return [each.name for each in self._election.others]
+
+    async def call(self, name: str, method: str, *, argument: object, returns: type[T]) -> T:
+        """Call a method on the named server, as `PeerService.call` does."""
+        for server in self._election.others:
+            if server.name == name:
+                return await self._peers.call(server, method, argument=argument, returns=returns)
+        raise StoreUnavailable(f"server {name} has left the cluster")

@@ -5,12 +5,13 @@ read and written with the user's own permissions. The server's data directory re
 credentials, so that `edgekube uninstall` can remove them from each one.
 """
 
+import base64
 import contextlib
 import os
 import re
 import shutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -144,6 +145,43 @@ def recorded(server: ServerPaths) -> list[MergedContext]:
         return msgspec.json.decode(server.merged_contexts.read_bytes(), type=list[MergedContext])
     except (OSError, msgspec.DecodeError):
         return []
+
+
+def refresh(server: ServerPaths, authorities: Collection[bytes]) -> list[Path]:
+    """Write a server's current credentials into the kubeconfigs that received its earlier ones.
+
+    If a file cannot be changed, this function prints a warning and continues with the other files.
+
+    Args:
+        server: The paths of the server's files.
+        authorities: The current and former PEM certificates of the server CA. A context with another CA
+            belongs to another cluster by now, and is left alone.
+
+    Returns:
+        The files that were updated.
+    """
+    own = kubeconfig.parse(server.kubeconfig.read_text(encoding="utf-8"), server.kubeconfig)
+    known = {base64.b64encode(each).decode() for each in authorities}
+    field = "certificate-authority-data"
+    updated = []
+    for context in recorded(server):
+        path = Path(context.path)
+        try:
+            with _as_user(context.uid):
+                text = path.read_text(encoding="utf-8")
+            tree = kubeconfig.parse(text, path)
+            cluster = {each["name"]: each for each in tree["clusters"]}[context.name]["cluster"]
+            user = {each["name"]: each for each in tree["users"]}[f"{context.name}-admin"]
+            if cluster[field] in known:
+                cluster[field] = own["clusters"][0]["cluster"][field]
+                user["user"] = own["users"][0]["user"]
+                data = yaml.dump(tree).encode()
+                with _as_user(context.uid):
+                    write_atomic(path.resolve(), data, mode=0o600)
+                updated.append(path)
+        except (OSError, LookupError, TypeError, UnicodeError, KubeconfigError) as error:
+            sys.stderr.write(f'warning: cannot update the context "{context.name}" in {path}: {error}\n')
+    return updated
 
 
 def remove(server: ServerPaths, context: MergedContext) -> None:

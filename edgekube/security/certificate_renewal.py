@@ -68,6 +68,15 @@ class CertificateRenewal:
             )
             self._needs_retry = True
             return
+        self._load()
+
+    def reissue(self) -> None:
+        """Replace all of the server's certificates and their keys now. Raise OSError on failure."""
+        self._needs_retry = True
+        credentials.renew(self.options, self._paths, datetime.now(UTC), force=True)
+        self._load()
+
+    def _load(self) -> None:
         self._needs_retry = False
         load_server_certificate(self._context, self._paths)
         tls_context.cache_clear()

@@ -3,8 +3,8 @@
 A snapshot is one encrypted file. It contains the store, the keys that encrypt its Secrets, and the cluster's
 CAs.
 
-The snapshot key is separate from the keys for Secrets. It is never rotated, so old snapshots can always be
-restored. To restore a snapshot on another machine, that machine needs the snapshot key.
+The snapshot key is separate from the keys for Secrets. Only a CA rotation replaces it.
+To restore a snapshot on another machine, that machine needs the snapshot key.
 """
 
 import asyncio
@@ -57,6 +57,11 @@ def read_key(path: Path) -> bytes:
     if len(key) != KEY_BYTES:
         raise StoreError(f"{path}: invalid snapshot key: it must have {2 * KEY_BYTES} hexadecimal digits")
     return key
+
+
+def seal_snapshot(content: SnapshotContent, key: bytes) -> bytes:
+    """Encode and encrypt a snapshot."""
+    return MAGIC + seal_file(key, msgspec.msgpack.encode(content), PURPOSE)
 
 
 def open_snapshot(data: bytes, key: bytes) -> SnapshotContent:
@@ -129,4 +134,4 @@ class Snapshots:
             for record in backup.read_all(path).records
         )
         content = SnapshotContent(keys, path.read_bytes(), files, digest.result())
-        return MAGIC + seal_file(read_key(self._key_file), msgspec.msgpack.encode(content), PURPOSE)
+        return seal_snapshot(content, read_key(self._key_file))

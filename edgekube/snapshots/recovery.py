@@ -4,13 +4,16 @@ import asyncio
 import shlex
 from contextlib import suppress
 
+import msgspec
+
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
 from edgekube.lib.problems import Problem, ProblemError, Problems
-from edgekube.security import server_files
+from edgekube.security import ca_rotation, server_files
 from edgekube.security.secrets_encryption import encode_configuration
-from edgekube.snapshots.archive import SnapshotContent, read_key
+from edgekube.snapshots.archive import SnapshotContent, read_key, seal_snapshot
 from edgekube.snapshots.folder import SavedSnapshot, read_verified, saved_snapshots
 from edgekube.snapshots.restore import complete_restore, has_snapshot_key
 from edgekube.store.base import StoreError
@@ -61,6 +64,29 @@ def recover_files(paths: ServerPaths, problems: Problems) -> None:
         name for name in _required_files(paths) if name in damaged or not (paths.root / name).exists()
     ]:
         _recover_from_snapshot(paths, lost, problems=problems)
+    _move_snapshots_to_new_keys(paths)
+
+
+def _move_snapshots_to_new_keys(paths: ServerPaths) -> None:
+    """During a CA rotation, give the saved snapshots the new CAs and encrypt them with the new key.
+
+    They then stay usable, and restoring one cannot bring back a key that was stolen.
+    """
+    rotation = ca_rotation.load(paths.root)
+    if rotation is None or rotation.signing != rotation.new or server_files.SNAPSHOT_KEY not in rotation.old:
+        return
+    old_key, new_key = (
+        bytes.fromhex(files[server_files.SNAPSHOT_KEY].decode()) for files in (rotation.old, rotation.new)
+    )
+    identity = {name: data for name, data in rotation.new.items() if name in server_files.IDENTITY_FILES}
+    for snapshot in saved_snapshots(paths.snapshots):
+        if (content := read_verified(snapshot.path, old_key)) is None:
+            continue
+        if rotation.belongs_to(content.files.get(ca_rotation.SERVER_CA, b"")):
+            content = msgspec.structs.replace(content, files=content.files | identity)
+        # A full disk must not stop the server. It reports the snapshot as having another key.
+        with suppress(OSError):
+            write_atomic(snapshot.path, seal_snapshot(content, new_key))
 
 
 async def keep_files_repaired(paths: ServerPaths, problems: Problems) -> None:

@@ -31,6 +31,8 @@ from edgekube.lib.filesystem.files import (
 )
 from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.security import server_files
+from edgekube.security.authority_history import authorities
+from edgekube.security.ca_rotation import SERVER_CA
 from edgekube.security.revocations import removed_boards, spent_tokens
 from edgekube.security.secrets_encryption import Keys, encode_configuration, load_keys, new_key
 from edgekube.security.server_files import read_identity_files, write_identity_files
@@ -127,6 +129,11 @@ def is_new_machine(paths: ServerPaths, snapshot: OpenedSnapshot) -> bool:
         paths.broker
     ).has_pending_revocations
     return not (is_same_cluster and has_run)
+
+
+def predates_rotation(paths: ServerPaths, snapshot: OpenedSnapshot) -> bool:
+    """Return True if the snapshot contains CAs that this server has since replaced."""
+    return snapshot.files.get(SERVER_CA) in authorities(paths.api_authority)[1:]
 
 
 def pre_restore_file(paths: ServerPaths) -> Path:
@@ -254,7 +261,7 @@ def restore_snapshot(
     """Replace the server's state with a snapshot, and keep a copy of the previous state.
 
     The keys that encrypt the snapshot's Secrets are added to the server's keys. At its next start, the server
-    re-encrypts all Secrets with its own key.
+    re-encrypts all Secrets with its own key. Keys that a CA rotation has replaced are not restored.
 
     Args:
         paths: The paths of the server's files.
@@ -266,6 +273,8 @@ def restore_snapshot(
         StoreError, OSError: The restore failed. If it had begun, the server completes it at its next start.
     """
     check_unused(paths.store)
+    if predates_rotation(paths, snapshot):
+        snapshot = OpenedSnapshot(snapshot.state, snapshot.keys)
     files = {name: data for name, data in snapshot.files.items() if name in server_files.IDENTITY_FILES}
     known = _encryption_keys(paths)
     if snapshot.keys:

@@ -14,7 +14,7 @@ from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
-from edgekube.ingress.controller import IngressController, IngressFailed
+from edgekube.ingress.controller import IngressController, IngressFailed, Proxy
 from edgekube.ingress.haproxy import ProxyOptions
 from edgekube.ingress.haproxy_process import NOT_INSTALLED, PROGRAM, HaProxy
 from edgekube.lib import pki
@@ -46,33 +46,34 @@ async def serve(options: IngressOptions) -> None:
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    async with HttpsTransport(options.access) as transport:
-        await serve_ingresses(
+    proxy = HaProxy(options.proxy)
+    async with HttpsTransport(options.access) as transport, asyncio.TaskGroup() as group:
+        group.create_task(proxy.run(), name="haproxy")
+        await control_proxy(
             Client(transport),
-            options.proxy,
+            proxy,
             addresses=lambda: options.addresses,
             cluster_cidrs=options.cluster_cidrs,
         )
 
 
-async def serve_ingresses(
+async def control_proxy(
     client: Client,
-    options: ProxyOptions,
+    proxy: Proxy,
     *,
     addresses: Callable[[], Sequence[str]],
     cluster_cidrs: Sequence[str],
 ) -> None:
-    """Run the ingress controller and HAProxy until canceled.
+    """Run the ingress controller until canceled.
 
     Args:
         client: The API client.
-        options: The HAProxy settings.
+        proxy: The proxy to configure.
         addresses: A function that returns the addresses to publish in the status of each Ingress.
         cluster_cidrs: The CIDRs that an ExternalName Service must not resolve to.
     """
     informers = Informers(client)
     now = datetime.now(UTC)
-    proxy = HaProxy(options)
     name = "edgekube default certificate"
     pair = pki.issue(
         pki.new_authority("edgekube ingress", now), pki.Subject(name=name, hosts=("ingress.invalid",)), now
@@ -90,4 +91,3 @@ async def serve_ingresses(
     async with asyncio.TaskGroup() as group:
         group.create_task(informers.run(), name="informers")
         group.create_task(controller.run(), name="controller")
-        group.create_task(proxy.run(), name="haproxy")

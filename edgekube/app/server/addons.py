@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.kinds import networking_v1 as networking
@@ -25,7 +26,7 @@ from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.controllers.manifests import ManifestDeployer
-from edgekube.ingress.controller import ensure_class
+from edgekube.ingress.controller import Proxy, ensure_class
 from edgekube.ingress.haproxy import ProxyOptions
 from edgekube.ingress.plan import is_for_this_controller
 from edgekube.lib import pki
@@ -34,6 +35,9 @@ from edgekube.lib.problems import Problems
 from edgekube.network.pods.interfaces import GATEWAY_INTERFACE
 from edgekube.network.sysctl import has_ipv6
 
+if TYPE_CHECKING:
+    from edgekube.ingress.haproxy_process import HaProxy
+
 ROLE_LABELS = {"node-role.kubernetes.io/control-plane": "true", "node-role.kubernetes.io/master": "true"}
 INGRESS_RUN = Path("/run/edgekube-ingress")
 NOT_A_NODE_MESSAGE = (
@@ -41,6 +45,29 @@ NOT_A_NODE_MESSAGE = (
     "pods. Run an agent on that machine, or run `edgekube ingress` on a node"
 )
 POLL_SECONDS = 5.0
+
+
+class IngressProxy:
+    """The server's HAProxy, which keeps serving requests while the other components restart."""
+
+    def __init__(self) -> None:
+        self._proxy: HaProxy | None = None
+        self._is_needed = asyncio.Event()
+
+    def require(self) -> Proxy:
+        """Return the proxy, and create it at the first call."""
+        if self._proxy is None:
+            from edgekube.ingress.haproxy_process import HaProxy  # noqa: PLC0415 - needed only for Ingresses
+
+            self._proxy = HaProxy(ProxyOptions(directory=INGRESS_RUN / "server", ipv6=has_ipv6()))
+            self._is_needed.set()
+        return self._proxy
+
+    async def run(self) -> None:
+        """Run HAProxy from the first call of `require` until canceled."""
+        await self._is_needed.wait()
+        assert self._proxy is not None
+        await keep_running(self._proxy.run, "haproxy")
 
 
 class Addons:
@@ -57,7 +84,9 @@ class Addons:
         informers: Informers,
         scheme: Scheme,
         problems: Problems,
+        proxy: IngressProxy,
     ) -> None:
+        self._proxy = proxy
         self._options = options
         self._client = client
         self._events = EventBroadcaster(client, time.time)
@@ -129,8 +158,8 @@ class Addons:
                     self._events.recorder("edgekube-ingress").warning(each, "NotServed", NOT_A_NODE_MESSAGE)
             warned_uids = {each.metadata.uid for each in ingresses}
             await asyncio.sleep(POLL_SECONDS)
-        from edgekube.app.agent.ingress import serve_ingresses  # noqa: PLC0415 - many clusters have no Ingress
+        from edgekube.app.agent.ingress import control_proxy  # noqa: PLC0415 - many clusters have no Ingress
 
-        proxy = ProxyOptions(directory=INGRESS_RUN / "server", ipv6=has_ipv6())
+        proxy = self._proxy.require()
         cidrs = f"{self._options.cluster_cidr},{self._options.service_cidr}".split(",")
-        await serve_ingresses(self._client, proxy, addresses=lambda: (address(),), cluster_cidrs=cidrs)
+        await control_proxy(self._client, proxy, addresses=lambda: (address(),), cluster_cidrs=cidrs)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from edgekube.api.edge.board_annotations import JOIN_USER
+from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, JOIN_USER
 from edgekube.api.errors import NotFound, Quarantined
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, NAMESPACES, NODES, SECRETS
 from edgekube.api.schema import Schemas
@@ -22,7 +22,7 @@ from edgekube.apiserver.bootstrap import advertise, bootstrap, create_or_replace
 from edgekube.apiserver.server import ApiServer, MiddlewareFactory, Monitoring
 from edgekube.apiserver.upstreams import SummarySource
 from edgekube.app.server import dns_service
-from edgekube.app.server.addons import Addons
+from edgekube.app.server.addons import Addons, IngressProxy
 from edgekube.app.server.address import ServerAddressFollower
 from edgekube.app.server.broker_access import BoardAccess
 from edgekube.app.server.config import (
@@ -55,6 +55,7 @@ from edgekube.config.paths import (
 )
 from edgekube.control.informer import Informers
 from edgekube.controllers.certificates.signers import JOIN_TOKEN
+from edgekube.controllers.nodes.health import is_node_ready
 from edgekube.joining.server.discovery import serve_discovery
 from edgekube.joining.server.handler import JoinHandler
 from edgekube.lib.aio import keep_running
@@ -62,13 +63,15 @@ from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
 from edgekube.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.security import authority_history, credentials
-from edgekube.security.certificate_renewal import CertificateRenewal
+from edgekube.security.certificate_renewal import CertificateRenewal, load_server_certificate
 from edgekube.security.credentials import Credentials
 from edgekube.security.join_tokens import JoinToken, build_token_secret
+from edgekube.security.rotation_service import OtherServers, RotationService, revoke_stored_credentials
 from edgekube.security.secrets_encryption import SecretsEncryption
 from edgekube.snapshots.archive import Snapshots
 from edgekube.snapshots.recovery import keep_files_repaired
 from edgekube.snapshots.scheduled import ScheduledSnapshots
+from edgekube.store.base import StoreError
 from edgekube.transport.base import StreamGateway, Transport
 from edgekube.transport.echo import BrokerEcho
 
@@ -87,6 +90,7 @@ class ReplicaHooks:
     """Returns a node's metrics summary from the leader's hub."""
     name: str
     """The name of this server."""
+    others: OtherServers
     peer_problems: PeerProblems
 
 
@@ -104,11 +108,15 @@ class ControlPlane:
         encryption: SecretsEncryption,
         gateway: StreamGateway,
         problems: Problems,
+        ingress: IngressProxy,
         replica: ReplicaHooks | None = None,
     ) -> None:
         self.options = options
         self.secret = secret
         self.problems = problems
+        self._encryption = encryption
+        self._replica = replica
+        name = replica.name if replica else socket.gethostname().lower()
         self.paths = paths = ServerPaths(options.data_dir)
         self.leader: Leader | None = None
         """The leader-only components, or None while another server is the leader."""
@@ -129,7 +137,7 @@ class ControlPlane:
         self.health = health = ServerHealthMonitor(
             encryption.store,
             problems,
-            name=replica.name if replica else socket.gethostname().lower(),
+            name=name,
             data_dir=paths.root,
             peers=replica.peer_problems if replica else None,
         )
@@ -158,13 +166,25 @@ class ControlPlane:
         self.manager = component_client(self.api, "system:kube-controller-manager")
         self.informers = Informers(self.manager)
         self._addons = Addons(
-            options, self.manager, informers=self.informers, scheme=self.api.scheme, problems=problems
+            options,
+            self.manager,
+            informers=self.informers,
+            scheme=self.api.scheme,
+            problems=problems,
+            proxy=ingress,
         )
         self._quarantine = QuarantineReporter(self.api.caches, paths, problems=problems)
         self.broker = Broker(broker_options(options, paths))
         self.access: BoardAccess = BoardAccess(
             self.broker, self.informers, secret.accepted("broker"), self.api.end_connections
         )
+        self._nodes = self.informers.of(NODES)
+        self._context = tls_context(paths)
+        self._renewal = CertificateRenewal(options, paths, self._context, self.broker.reload)
+        self.rotation = RotationService(
+            name, paths, server=self, others=replica.others if replica else None, problems=problems
+        )
+        self.api.routes.add(*self.rotation.routes)
 
     def _routes(self, encryption: SecretsEncryption) -> Sequence[Route]:
         """Return the routes that every server has. `start` adds those whose handlers it creates."""
@@ -218,6 +238,39 @@ class ControlPlane:
         """
         return self.leader.hub.summaries.current(node) if self.leader else None
 
+    def is_ready(self) -> bool:
+        """Return whether this server can reach its store and accepts the connections of nodes."""
+        has_store = self._replica is None or self._replica.is_etcd_ready()
+        has_broker = bool(self.options.broker) or self.broker.up.is_set()
+        return has_store and has_broker and self._nodes.synced.is_set()
+
+    def has_unswitched_nodes(self) -> bool:
+        """Return whether a Ready node has not reported that it uses this server's CA."""
+        authority = self.secret.node_token.authority
+        return any(
+            is_node_ready(node) and node.metadata.annotations.get(AUTHORITY_ANNOTATION) != authority
+            for node in self._nodes
+        )
+
+    def reissue_certificates(self) -> None:
+        """Replace this server's leaf certificates and their keys. Raise OSError on failure."""
+        self._renewal.reissue()
+
+    async def complete_rotation(self, *, is_first: bool) -> None:
+        """Finish a CA rotation, after all servers have stopped accepting the old keys.
+
+        The first server replaces the secrets that all servers share through the store. Each server then
+        creates a new join token and a snapshot for itself.
+        """
+        if is_first:
+            await revoke_stored_credentials(self.manager)
+            await self._encryption.rotate()
+        await self.create_default_objects()
+        if self.options.snapshot_schedule:
+            # The scheduled snapshots report a failure, and try again later.
+            with suppress(StoreError, OSError):
+                await self._scheduled.save_if_changed()
+
     async def _controllers_health(self) -> str:
         return await self.leader.controllers_health() if self.leader else ""
 
@@ -235,15 +288,17 @@ class ControlPlane:
             echo: The test of this server's MQTT broker.
         """
         options = self.options
-        context = tls_context(self.paths)
+        # The certificate may have been renewed while the server waited for etcd.
+        load_server_certificate(self._context, self.paths)
         await self.access.load(self.manager)
         await self._quarantine.update()
         group.create_task(self._quarantine.run(), name="quarantine")
-        group.create_task(self.api.serve(listening_sockets(options), context), name="http")
+        group.create_task(self.api.serve(listening_sockets(options), self._context), name="http")
         group.create_task(self.access.controller.run(), name="board-access")
         group.create_task(single_heap.keep_trimmed(), name="heap")
-        renewal = CertificateRenewal(options, self.paths, context, self.broker.reload)
+        renewal = self._renewal
         group.create_task(renewal.run(), name="renewal")
+        group.create_task(self.rotation.run(), name="ca-rotation")
         group.create_task(serve_discovery(self.joining, lambda: renewal.options), name="discovery")
 
         def address_for_users() -> str:
@@ -260,9 +315,8 @@ class ControlPlane:
         repair = partial(keep_files_repaired, self.paths, self.problems)
         group.create_task(keep_running(repair, "file-repair"), name="file-repair")
         if options.snapshot_schedule:
-            nodes = self.informers.of(NODES)
             scheduled = partial(
-                self._scheduled.run, options.snapshot_schedule, has_node=lambda: len(nodes) > 0
+                self._scheduled.run, options.snapshot_schedule, has_node=lambda: len(self._nodes) > 0
             )
             group.create_task(keep_running(scheduled, "snapshots"), name="snapshots")
         group.create_task(self.health.run(self.manager), name="health")

@@ -7,18 +7,22 @@ import signal
 
 import uvloop
 
+from edgekube.apiserver.aggregation.extension_server import tls_context
+from edgekube.app.server.addons import IngressProxy
 from edgekube.app.server.config import downward_transport, hub_transport
 from edgekube.app.server.control_plane import ControlPlane
 from edgekube.app.server.store_damage import refusing_damaged_store
 from edgekube.cloud.open import open_cloud
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths, create_private_directories
+from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import garbage_collection, open_files, single_heap
 from edgekube.provision.health_socket import HealthFiles, HealthPublisher
 from edgekube.provision.service_notify import ServiceNotifier, is_listening
 from edgekube.security import credentials
 from edgekube.security.credentials import Credentials
+from edgekube.security.rotation_service import RestartRequested
 from edgekube.security.secrets_encryption import SecretsEncryption
 from edgekube.snapshots.recovery import recover_files
 from edgekube.snapshots.restore import pre_restore_file
@@ -61,20 +65,37 @@ async def _run_until_signal(
 
 
 async def serve(options: ServerOptions, problems: Problems) -> None:
-    """Repair the server's files, open the store, and run all server components until canceled."""
+    """Repair the server's files, open the store, and run all server components until canceled.
+
+    The components restart whenever a CA rotation changes the keys.
+    """
     paths = ServerPaths(options.data_dir)
+    ingress = IngressProxy()
+
+    async def run_components() -> None:
+        while True:
+            recover_files(paths, problems)
+            try:
+                await _serve(options, paths, problems=problems, ingress=ingress)
+            except* RestartRequested:
+                # This cache holds the certificate with which the server calls extension API servers.
+                tls_context.cache_clear()
+            else:
+                return
+
     with exclusive_use(paths), refusing_damaged_store(paths):
-        recover_files(paths, problems)
-        await _serve(options, paths, problems=problems)
+        await race(run_components(), ingress.run())
 
 
-async def _serve(options: ServerOptions, paths: ServerPaths, *, problems: Problems) -> None:
+async def _serve(
+    options: ServerOptions, paths: ServerPaths, *, problems: Problems, ingress: IngressProxy
+) -> None:
     if options.cloud:
         open_cloud(options.cloud)  # Reject an invalid URL now, not only when this server becomes the leader.
     if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):
         from edgekube.app.server.ha import startup  # noqa: PLC0415 - only for several servers
 
-        await startup.serve(options, problems)
+        await startup.serve(options, problems, ingress=ingress)
         return
     if options.virtual_ip:
         raise StoreError("--virtual-ip requires a control plane with several servers. Add --cluster-init")
@@ -90,18 +111,20 @@ async def _serve(options: ServerOptions, paths: ServerPaths, *, problems: Proble
             store, paths.encryption_config, pre_restore_state=pre_restore_file(paths)
         )
         await encryption.check()
-        await _run_standalone(options, paths, secret, encryption, problems)
+        await _run_standalone(options, secret, encryption=encryption, problems=problems, ingress=ingress)
     finally:
         await store.close()
 
 
 async def _run_standalone(
     options: ServerOptions,
-    paths: ServerPaths,
     secret: Credentials,
+    *,
     encryption: SecretsEncryption,
     problems: Problems,
+    ingress: IngressProxy,
 ) -> None:
+    paths = ServerPaths(options.data_dir)
     transport = open_transport(hub_transport(options, paths))
     downward = open_transport(downward_transport(options, paths))
     echo = BrokerEcho(Topics(options.cluster))
@@ -113,7 +136,7 @@ async def _run_standalone(
 
     gateway = NodeStreamGateway(transport, Topics(options.cluster), is_connected=is_connected)
     plane: ControlPlane = ControlPlane(
-        options, secret, encryption=encryption, gateway=gateway, problems=problems
+        options, secret, encryption=encryption, gateway=gateway, problems=problems, ingress=ingress
     )
     leader = plane.build_leader(plane.informers, transport=transport, downward=downward)
     async with asyncio.TaskGroup() as group:

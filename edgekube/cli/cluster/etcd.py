@@ -51,6 +51,7 @@ def run(options: argparse.Namespace) -> int:
         with open_server_session(options) as session:
             call(session, "leave", options.name)
         print(f'server "{options.name}" removed. Erase its disk, which still holds the keys of the cluster')
+        print("If the disk is lost or stolen, run: sudo edgekube certificate rotate-ca --overlap 0")
         return 0
     members = _wait(options) if options.wait else _members(options)
     if options.output:

@@ -209,6 +209,8 @@ def _restore(options: argparse.Namespace) -> int:
             print(
                 f"replacing the state of the cluster in {paths.root} ({replaced}) with {source}", flush=True
             )
+        if restore.predates_rotation(paths, snapshot):
+            print("The snapshot is from before a CA rotation, so the server keeps its current CAs and keys.")
         tokens = admitted.tokens if is_new and not options.keep_tokens else ()
         revoked = restore.Admitted(options.remove_board, tokens)
         if options.empty:

@@ -63,7 +63,8 @@ def test_every_kubectl_command_is_delegated_to_kubectl(installed):
     commands = set(re.findall(r"^  ([a-z][a-z-]+) +[A-Z]", text, re.MULTILINE)) - {"completion"}
     assert {"get", "apply", "port-forward"} <= commands
     for command in commands:
-        assert installed(f"-n home {command} x")[0] == f"-n home {command} x"
+        line = f"-n home {command} {'approve' if command == 'certificate' else 'x'}"
+        assert installed(line)[0] == line
 
 
 def test_every_global_flag_of_the_real_kubectl_may_precede_the_command():

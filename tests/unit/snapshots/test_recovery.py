@@ -5,6 +5,8 @@ import shlex
 import shutil
 import ssl
 import subprocess
+from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 from cryptography import x509
@@ -17,8 +19,9 @@ from edgekube.config.options import ServerOptions, UpOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.lib.problems import ProblemError, Problems
-from edgekube.security import credentials, server_files
-from edgekube.snapshots.archive import Snapshots
+from edgekube.security import ca_rotation, credentials, server_files
+from edgekube.snapshots.archive import Snapshots, read_key
+from edgekube.snapshots.folder import read_verified
 from edgekube.snapshots.recovery import keep_files_repaired, recover_files, restore_problem
 from tests.support.file_damage import DAMAGES, delete, empty, flip_bit
 from tests.support.snapshots import SECRET, put, started_server
@@ -209,3 +212,29 @@ def test_only_an_empty_restore_replaces_the_node_token_that_may_have_been_revoke
     assert run(["snapshot", "restore", source, "--data-dir", str(paths.root)]) == 0
     recover_files(paths, Problems())
     assert (credentials.prepare(ServerOptions(), paths).node_token != before) is is_empty
+
+
+async def rotate_authorities(paths):
+    rotation = ca_rotation.new_rotation(paths.root, overlap_seconds=0, now=datetime.now(UTC))
+    ca_rotation.save(paths.root, replace(rotation, phase=ca_rotation.Phase.RETIRED))
+    assert await secret_after_start(paths) == b"current"
+    ca_rotation.save(paths.root, ca_rotation.Rotation(id=rotation.id, phase=ca_rotation.Phase.COMPLETE))
+    return rotation
+
+
+async def test_ca_rotation_moves_the_saved_snapshots_to_the_new_keys(paths):
+    old_key = read_key(paths.snapshot_key)
+    await rotate_authorities(paths)
+    assert read_verified(paths.snapshots / OLDER, old_key) is None
+    content = read_verified(paths.snapshots / OLDER, read_key(paths.snapshot_key))
+    assert content.files == server_files.read_identity_files(paths.root)
+
+
+@pytest.mark.attack("stolen server", "waits for the restore of a snapshot from before a CA rotation")
+async def test_restoring_a_snapshot_from_before_a_ca_rotation_keeps_the_new_keys(paths, tmp_path):
+    snapshot = shutil.copy(paths.snapshots / OLDER, tmp_path)
+    key = shutil.copy(paths.snapshot_key, tmp_path)
+    rotation = await rotate_authorities(paths)
+    assert run(["snapshot", "restore", snapshot, f"--key-file={key}", f"--data-dir={paths.root}"]) == 0
+    assert await secret_after_start(paths) == OLDER.encode()
+    assert server_files.read_files(paths.root, rotation.new) == rotation.new

@@ -17,6 +17,7 @@ import msgspec
 from edgekube.api.errors import ServiceUnavailable, StatusError
 from edgekube.apiserver.registry.volatile_keys import volatile_keys
 from edgekube.apiserver.replication import ReplicationMiddleware, forwarding_methods
+from edgekube.app.server.addons import IngressProxy
 from edgekube.app.server.control_plane import ControlPlane, ReplicaHooks
 from edgekube.app.server.ha.brokers import BrokerLinks
 from edgekube.app.server.ha.cell import Cell
@@ -27,7 +28,7 @@ from edgekube.config.paths import ServerPaths
 from edgekube.ha import joining
 from edgekube.ha.health import ServerHealth, problems_of
 from edgekube.ha.member_manager import Roster
-from edgekube.ha.peer_service import PeerService
+from edgekube.ha.peer_service import KnownServers, PeerService
 from edgekube.ha.routes import server_routes
 from edgekube.ha.server_tokens import ServerTokens
 from edgekube.ha.shared_keys import SharedSecretsEncryption
@@ -81,6 +82,7 @@ class Replica:
         state: MemberState,
         durable: EtcdStore,
         problems: Problems,
+        ingress: IngressProxy,
     ) -> None:
         self.state = state
         self._options = options
@@ -97,6 +99,7 @@ class Replica:
             is_etcd_ready=self._is_etcd_ready,
             summaries=self._summary_of,
             name=state.name,
+            others=KnownServers(election, peers),
             peer_problems=lambda: problems_of(options, election.others),
         )
         self._plane = plane = ControlPlane(
@@ -105,6 +108,7 @@ class Replica:
             encryption=self._encryption,
             gateway=self._brokers.gateway,
             problems=problems,
+            ingress=ingress,
             replica=hooks,
         )
         roster = Roster(options, durable, election=election, generation=state.generation)
@@ -117,6 +121,7 @@ class Replica:
             **self._encryption.methods,
             **forwarding_methods(plane.api.handler),
             **self._cell.methods,
+            **plane.rotation.methods,
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
             "health": (None, lambda _peer, _nothing: self._health()),
             "probe-store": (None, lambda _peer, _nothing: plane.health.store.probe()),

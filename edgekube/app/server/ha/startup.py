@@ -9,6 +9,7 @@ from functools import partial
 
 import msgspec
 
+from edgekube.app.server.addons import IngressProxy
 from edgekube.app.server.ha.replica import Replica
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
@@ -48,7 +49,7 @@ REMOVAL_GRACE_SECONDS = 3.0
 """The time for which a removed server keeps running, so that it can respond to the removal request."""
 
 
-async def serve(options: ServerOptions, problems: Problems) -> None:
+async def serve(options: ServerOptions, problems: Problems, *, ingress: IngressProxy) -> None:
     """Create, join or rejoin the cluster, and run the server until canceled.
 
     Raises:
@@ -62,9 +63,9 @@ async def serve(options: ServerOptions, problems: Problems) -> None:
         state = await _initial_state(options, paths)
         options = effective_options(options, state)
         if options.store:
-            await _serve_external(options, state, problems=problems)
+            await _serve_external(options, state, problems=problems, ingress=ingress)
         else:
-            await _serve_member(options, state, problems=problems)
+            await _serve_member(options, state, problems=problems, ingress=ingress)
 
 
 async def _initial_state(options: ServerOptions, paths: ServerPaths) -> MemberState:
@@ -111,7 +112,9 @@ async def _initial_state(options: ServerOptions, paths: ServerPaths) -> MemberSt
     return state
 
 
-async def _serve_external(options: ServerOptions, state: MemberState, *, problems: Problems) -> None:
+async def _serve_external(
+    options: ServerOptions, state: MemberState, *, problems: Problems, ingress: IngressProxy
+) -> None:
     paths = ServerPaths(options.data_dir)
     store = open_store(options.store)
     try:
@@ -120,7 +123,12 @@ async def _serve_external(options: ServerOptions, state: MemberState, *, problem
         elif state.phase is Phase.JOINING or any(file.exists() for file in paths.traces_of_use):
             await _check_external_data(store, paths)
         await Replica(
-            options, credentials.prepare(options, paths), state=state, durable=store, problems=problems
+            options,
+            credentials.prepare(options, paths),
+            state=state,
+            durable=store,
+            problems=problems,
+            ingress=ingress,
         ).run()
     finally:
         await store.close()
@@ -146,7 +154,9 @@ async def _check_external_data(store: EtcdStore, paths: ServerPaths) -> None:
     raise ProblemError(restore_problem(paths, message, force=True))
 
 
-async def _serve_member(options: ServerOptions, state: MemberState, *, problems: Problems) -> None:
+async def _serve_member(
+    options: ServerOptions, state: MemberState, *, problems: Problems, ingress: IngressProxy
+) -> None:
     paths = ServerPaths(options.data_dir)
     is_new = not (paths.tls / "peer.crt").exists()
     secret = credentials.prepare(options, paths)
@@ -159,7 +169,7 @@ async def _serve_member(options: ServerOptions, state: MemberState, *, problems:
         secret = credentials.prepare(options, paths)
     migration.set_store_aside(paths)
     store = EtcdStore(etcd_options(options, state).client())
-    replica = Replica(options, secret, state=state, durable=store, problems=problems)
+    replica = Replica(options, secret, state=state, durable=store, problems=problems, ingress=ingress)
     supervisor = EtcdSupervisor(
         etcd_options(options, state),
         problems,

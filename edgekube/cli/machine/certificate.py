@@ -1,0 +1,199 @@
+"""Implement `edgekube certificate`, which lists and rotates the certificates and CAs of a cluster."""
+
+import argparse
+import json
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, KEY_ANNOTATION
+from edgekube.cli.hints import repeat_with_sudo
+from edgekube.cli.machine.snapshot import server_directory
+from edgekube.cli.output import print_table
+from edgekube.cli.parsing import UsageError, duration, timeout
+from edgekube.cli.session import open_server_session
+from edgekube.config.paths import CERTIFICATES_PATH, ServerPaths
+from edgekube.lib.clock import parse_datetime, utcnow
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.duration import format_age, format_duration
+
+POLL_SECONDS = 1.0
+EXPIRY_WARNING = timedelta(days=120)
+"""A certificate with less time left is marked, as in k3s. Servers renew their certificates much earlier."""
+Server = Mapping[str, Any]
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Add the command's arguments to `parser`."""
+    parser.add_argument(
+        "action",
+        choices=("check", "rotate", "rotate-ca"),
+        help=(
+            "'check' lists the certificates of the servers and the state of a CA rotation. 'rotate' reissues "
+            "those certificates, but does not revoke the old ones. 'rotate-ca' replaces all CAs, keys and "
+            "tokens of the cluster, and must run on a server"
+        ),
+    )
+    parser.add_argument(
+        "-o", "--output", choices=("json",), help="with check: the output format (default: a table)"
+    )
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument(
+        "--overlap",
+        type=duration,
+        default="24h",
+        metavar="DURATION",
+        help="with rotate-ca: how long the old credentials stay valid. Use 0 after a theft (default: 24h)",
+    )
+    group.add_argument(
+        "--finish", action="store_true", help="with rotate-ca: end the overlap of the current rotation now"
+    )
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default="10m",
+        metavar="DURATION",
+        help="with rotate-ca: the maximum time to wait. The servers continue in any case (default: 10m)",
+    )
+    parser.add_argument(
+        "--data-dir", type=Path, metavar="DIR", help="with rotate-ca: the data directory of this server"
+    )
+    parser.epilog = (
+        "After a theft, first remove the stolen machine with `edgekube etcd leave NAME` and "
+        "`edgekube board remove NAME`. A node that stays in the cluster receives new certificates. "
+        "The actions 'approve' and 'deny' are those of kubectl, and require it."
+    )
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the selected action of `edgekube certificate`."""
+    if options.action == "check":
+        return _check(options)
+    if options.action == "rotate-ca":
+        return _rotate_authorities(options)
+    with open_server_session(options) as session:
+        names = session.client.send("POST", f"{CERTIFICATES_PATH}/rotate", {})["servers"]
+    print(f"reissued the certificates of {', '.join(names)}")
+    print("The old certificates stay valid until they expire. To revoke them, use rotate-ca.")
+    return 0
+
+
+def waiting_nodes(servers: Sequence[Server], nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the names of the nodes that have not switched to the CA of the latest rotation."""
+    in_progress = [each for each in servers if each["phase"] != "complete"]
+    target = next((each["rotation"] for each in (*in_progress, *servers) if each["rotation"]), "")
+    annotations = {node["metadata"]["name"]: node["metadata"].get("annotations", {}) for node in nodes}
+    return [
+        name
+        for name, each in annotations.items()
+        if target and KEY_ANNOTATION in each and each.get(AUTHORITY_ANNOTATION) != target
+    ]
+
+
+def _status(options: argparse.Namespace) -> dict[str, Any]:
+    # Each call reads the kubeconfig again, because the server replaces it during a rotation.
+    with open_server_session(options) as session:
+        servers = session.get(CERTIFICATES_PATH)["servers"]
+        nodes = session.get("/api/v1/nodes")["items"]
+    return {"servers": servers, "waitingNodes": waiting_nodes(servers, nodes)}
+
+
+def _check(options: argparse.Namespace) -> int:
+    status = _status(options)
+    if options.output:
+        print(json.dumps(status, indent=4))
+        return 0
+    servers = status["servers"]
+    print_table(
+        ["SERVER", "CERTIFICATE", "SUBJECT", "EXPIRES", "RESIDUAL-TIME", "STATUS"],
+        [[server["name"], *_row(each)] for server in servers for each in server["certificates"]],
+    )
+    if any(each["rotation"] or not each["authority"] for each in servers):
+        print(f"\nCA rotation: {_phases(servers)}")
+        _print_waiting(status["waitingNodes"])
+    return 0
+
+
+def _row(certificate: Mapping[str, str]) -> list[str]:
+    remaining = parse_datetime(certificate["expires"]) - utcnow()
+    state = "Expired" if remaining <= timedelta() else "ExpiresSoon" if remaining < EXPIRY_WARNING else "OK"
+    age = format_age(max(0, remaining.total_seconds()))
+    return [certificate["name"], certificate["subject"], certificate["expires"], age, state]
+
+
+def _phases(servers: Sequence[Server]) -> str:
+    return ", ".join(
+        f"{each['name']} {each['phase'] if each['isReady'] else 'not ready'}" for each in servers
+    )
+
+
+def _print_waiting(nodes: Sequence[str]) -> None:
+    if nodes:
+        print(f"These nodes have not switched to the new CAs yet: {', '.join(nodes)}")
+        print("Each switches when it reaches a server. Remove a stolen one: edgekube board remove NAME")
+    else:
+        print("No node is waiting to switch to the new CAs.")
+
+
+def _rotate_authorities(options: argparse.Namespace) -> int:
+    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - needed only on a server
+    from edgekube.security.authority_history import authorities  # noqa: PLC0415
+
+    paths = _local_server(options)
+    options = argparse.Namespace(**vars(options) | {"kubeconfig": str(paths.kubeconfig)})
+    with open_server_session(options) as session:
+        path = f"{CERTIFICATES_PATH}/{'finish' if options.finish else 'rotate-ca'}"
+        rotation = session.client.send("POST", path, {"overlapSeconds": options.overlap})["rotation"]
+    print("The servers now restart one at a time. They continue if you interrupt this command.", flush=True)
+    has_overlap = options.overlap and not options.finish
+    status = _wait(options, rotation, phases=("overlap", "complete") if has_overlap else ("complete",))
+    for file in user_kubeconfig.refresh(paths, authorities(paths.api_authority)):
+        print(f"updated the credentials in {file}")
+    if has_overlap:
+        overlap = format_duration(options.overlap)
+        print(f"The servers use the new CAs, and accept the old credentials for {overlap}.")
+        print("To end that period earlier, run: sudo edgekube certificate rotate-ca --finish")
+    else:
+        print("The rotation is complete. The old certificates and tokens are refused.")
+    _print_waiting(status["waitingNodes"])
+    print("Replace each copy of the kubeconfig with the output of: sudo edgekube kubeconfig")
+    print("Store the new snapshot key in a separate place: sudo edgekube snapshot key")
+    return 0
+
+
+def _local_server(options: argparse.Namespace) -> ServerPaths:
+    """Return the paths of the server on this machine, whose kubeconfig stays valid during a rotation."""
+    advice = "rotate-ca must run on a server, because it invalidates every copy of the kubeconfig"
+    try:
+        paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
+        paths.kubeconfig.read_bytes()
+    except PermissionError as error:
+        raise UsageError(f"only root can read the server's kubeconfig. Run: {repeat_with_sudo()}") from error
+    except (UsageError, OSError) as error:
+        raise UsageError(f"{advice}: {error}") from error
+    return paths
+
+
+def _wait(options: argparse.Namespace, rotation: str, *, phases: Sequence[str]) -> dict[str, Any]:
+    """Print the servers' progress until all are in one of `phases`, and return the last status."""
+    deadline = time.monotonic() + options.timeout
+    shown = ""
+    while time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+        with suppress(EdgekubeError):  # The server may be restarting.
+            status = _status(options)
+            servers = status["servers"]
+            if shown != (shown := _phases(servers)):
+                print(shown, flush=True)
+            if all(
+                each["isReady"] and each["rotation"] == rotation and each["phase"] in phases
+                for each in servers
+            ):
+                return status
+    raise UsageError(
+        "timed out waiting for the servers. The rotation continues when all of them are running. Follow it "
+        "with `sudo edgekube certificate check`, and then run `sudo edgekube kubeconfig --merge`"
+    )
