@@ -6,5 +6,8 @@ defines the token that a new node presents. `secrets_encryption` manages the key
 rest. `server_files` and `revocations` support snapshots: the first lists the files to include, and the
 second keeps revoked credentials revoked after a restore.
 
+`ca_rotation` and `rotation_service` replace all CAs and keys of a running cluster, and `authority_history`
+remembers the former CAs.
+
 Read `credentials` first. The certificate primitives are in `edgekube.lib.pki`.
 """
