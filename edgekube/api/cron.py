@@ -128,11 +128,11 @@ def parse(text: str, zone: str = "", *, local: tzinfo = UTC) -> Schedule:
     """
     if len(text) > MAX_LENGTH:
         raise CronError(f"must have at most {MAX_LENGTH} characters")
-    time_zone = _zone(zone) if zone else local
+    time_zone = named_time_zone(zone) if zone else local
     text = text.strip()
     if text.startswith(("TZ=", "CRON_TZ=")):
         zone_prefix, _, text = text.partition(" ")
-        time_zone = _zone(zone_prefix.partition("=")[2])
+        time_zone = named_time_zone(zone_prefix.partition("=")[2])
         text = text.strip()
     if text.startswith("@every "):
         return Schedule(None, time_zone, _duration(text.removeprefix("@every ").strip()))
@@ -148,7 +148,8 @@ def parse(text: str, zone: str = "", *, local: tzinfo = UTC) -> Schedule:
     return Schedule(Fields(minutes, hours, days, months, weekdays, *starred), time_zone)
 
 
-def _zone(name: str) -> tzinfo:
+def named_time_zone(name: str) -> tzinfo:
+    """Return the time zone with this IANA name, or UTC for "". Raise CronError if it is unknown."""
     if not name:
         return UTC
     if _ZONE.fullmatch(name) is None:

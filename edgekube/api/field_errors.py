@@ -17,6 +17,9 @@ MAX_QUOTED_CHARACTERS = 512 * 1024
 
 Without a limit, a long list could be quoted once for each of its invalid items.
 """
+MAX_REPORTED_CHARACTERS = 1024 * 1024
+"""The total size of the errors at which the validation of a custom resource stops."""
+CAUSE_CHARACTERS = 100
 
 
 class FieldErrors:
@@ -31,6 +34,12 @@ class FieldErrors:
         self.ratcheted: FieldErrors | None = None
         """Collects the errors of unchanged values, which are only warnings. None skips those checks."""
         self._characters_left = MAX_QUOTED_CHARACTERS
+        self._size = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether validation should stop, because each further error could repeat a long part of a schema."""
+        return self._size > MAX_REPORTED_CHARACTERS
 
     def required(self, field: str, detail: str = "") -> None:
         """Record that a required field is missing."""
@@ -149,6 +158,7 @@ class FieldErrors:
         return text
 
     def _add(self, reason: str, message: str, field: str, detail: str = "") -> None:
+        self._size += CAUSE_CHARACTERS + len(field) + len(detail)
         self.causes.append(Cause(reason, f"{message}: {detail}" if detail else message, field))
 
 

@@ -6,7 +6,10 @@ Each value is represented by its canonical string.
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Any
-from urllib.parse import parse_qs, quote, urlsplit
+from urllib.parse import SplitResult, parse_qs, quote, urlsplit
+
+MAX_URL_LENGTH = 16 * 1024
+"""Python keeps recently parsed URLs in memory, so their length is limited."""
 
 
 def parse_ip(text: str) -> IPv4Address | IPv6Address:
@@ -39,7 +42,7 @@ def parse_url(text: str) -> str:
     Raises:
         ValueError: The text is neither.
     """
-    parts = urlsplit(text)
+    parts = _split_url(text)
     _, colon, port = _host(text).rpartition("]")[2].rpartition(":")
     if (
         not (parts.scheme or text.startswith("/"))
@@ -50,8 +53,14 @@ def parse_url(text: str) -> str:
     return text
 
 
+def _split_url(text: str) -> SplitResult:
+    if len(text) > MAX_URL_LENGTH:
+        raise ValueError(f"a URL may have at most {MAX_URL_LENGTH} characters")
+    return urlsplit(text)
+
+
 def _host(url: str) -> str:
-    return urlsplit(url).netloc.rpartition("@")[2]
+    return _split_url(url).netloc.rpartition("@")[2]
 
 
 def _network(text: str) -> IPv4Network | IPv6Network:
@@ -80,14 +89,14 @@ def _is_link_local_multicast(text: str) -> bool:
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "url": parse_url,
-    "getScheme": lambda text: urlsplit(text).scheme,
-    "getHostname": lambda text: urlsplit(text).hostname or "",
+    "getScheme": lambda text: _split_url(text).scheme,
+    "getHostname": lambda text: _split_url(text).hostname or "",
     "getHost": _host,
-    "getPort": lambda text: str(urlsplit(text).port or ""),
-    "getEscapedPath": lambda text: quote(urlsplit(text).path, safe="%/:@!$&'()*+,;=[]"),
-    "getQuery": lambda text: parse_qs(urlsplit(text).query, keep_blank_values=True),
+    "getPort": lambda text: str(_split_url(text).port or ""),
+    "getEscapedPath": lambda text: quote(_split_url(text).path, safe="%/:@!$&'()*+,;=[]"),
+    "getQuery": lambda text: parse_qs(_split_url(text).query, keep_blank_values=True),
     "ip": lambda text: str(parse_ip(text.partition("/")[0])),
-    "ip_isCanonical": lambda text: str(parse_ip(text)) == text,
+    "ip.isCanonical": lambda text: str(parse_ip(text)) == text,
     "family": lambda text: ip_address(text).version,
     "isLoopback": lambda text: ip_address(text).is_loopback,
     "isUnspecified": lambda text: ip_address(text).is_unspecified,

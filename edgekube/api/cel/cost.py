@@ -3,7 +3,7 @@
 The estimate is checked when the CustomResourceDefinition is written (KEP-2876, "Resource constraints"). It
 uses cel-go's cost units, but counts only loop iterations and string scans. The estimate is therefore lower
 than that of Kubernetes, so edgekube accepts every rule that Kubernetes accepts. While a rule runs,
-`program.Budget` limits its actual cost.
+its `WorkBudget` limits its actual cost.
 """
 
 from collections.abc import Iterator, Mapping

@@ -7,19 +7,12 @@ represented as a map that holds its amount in billionths.
 import re
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from itertools import islice, pairwise
+from itertools import pairwise
 from typing import Any
 
 from edgekube.api import quantity
-from edgekube.api.cel import (
-    addresses,
-    comprehensions,
-    lists,
-    namespaced_functions,
-    optionals,
-    regex_find,
-    standard,
-)
+from edgekube.api.cel import addresses, lists, namespaced_functions, standard
+from edgekube.api.cel.metering import REGEX_FUNCTIONS
 
 NANO = 10**9
 MAX_PRECISION_LENGTH = 4
@@ -106,14 +99,6 @@ def _format_value(value: Any) -> str:
     return "null" if value is None else str(value)
 
 
-def _find(text: str, pattern: str) -> str:
-    return next(regex_find.find_matches(text, pattern), "")
-
-
-def _find_all(text: str, pattern: str, limit: int = -1) -> list[str]:
-    return list(islice(regex_find.find_matches(text, pattern), None if limit < 0 else limit))
-
-
 def _sum(values: list[Any]) -> Any:
     if values and isinstance(values[0], timedelta):
         return sum(values, timedelta())
@@ -134,7 +119,10 @@ def _is_sorted(values: list[Any]) -> bool:
 
 def _quantity(text: str) -> dict[str, str]:
     # The amount in billionths is stored as a string, because 10Gi would overflow a CEL integer.
-    return {"quantity": str(int(quantity.parse(text) * NANO))}
+    try:
+        return {"quantity": str(int(quantity.parse(text) * NANO))}
+    except quantity.InvalidQuantity as error:
+        raise ValueError(str(error)) from error
 
 
 def _validity_check(parse: Callable[[str], Any]) -> Callable[[str], bool]:
@@ -152,7 +140,7 @@ def _validity_check(parse: Callable[[str], Any]) -> Callable[[str], bool]:
 
 def _amount(value: Any) -> Any:
     """Convert a CEL quantity or semantic version to a value that Python can compare."""
-    if not isinstance(value, dict):
+    if isinstance(value, int):
         return value * NANO
     return int(value["quantity"]) if "quantity" in value else next(iter(value.values()))
 
@@ -172,14 +160,13 @@ def _compare(left: Any, right: Any) -> int:
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     **namespaced_functions.FUNCTIONS,
-    **optionals.FUNCTIONS,
-    **comprehensions.FUNCTIONS,
+    **REGEX_FUNCTIONS,
     **addresses.FUNCTIONS,
     **lists.FUNCTIONS,
     **standard.FUNCTIONS,
     "lowerAscii": lambda text: text.encode().lower().decode(),
     "upperAscii": lambda text: text.encode().upper().decode(),
-    "strings_quote": lambda text: f'"{text.translate(_ESCAPES)}"',
+    "strings.quote": lambda text: f'"{text.translate(_ESCAPES)}"',
     "trim": lambda text: text.strip(),
     "split": _split,
     "join": lambda parts, separator="": separator.join(parts),
@@ -190,8 +177,6 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "lastIndexOf": _last_index_of,
     "reverse": lambda value: value[::-1],
     "format": _format,
-    "find": _find,
-    "findAll": _find_all,
     "sum": _sum,
     "min": _min,
     "max": _max,

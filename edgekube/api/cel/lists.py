@@ -1,27 +1,19 @@
 """CEL functions for lists and sets (cel-go ext).
 
-None of these functions takes quadratic time, because a running call cannot be interrupted.
+None of these functions takes quadratic time, because `metering` charges only linear time.
 """
 
 from collections.abc import Callable, Hashable, Mapping
-from operator import itemgetter
 from typing import Any
 
-from edgekube.api.cel.optionals import optional
+from edgekube.api.cel.values import OptionalValue
+from edgekube.api.patch.tree import json_key
 
 MAX_RANGE = 100_000
-SORT_PAIRS = "__sort_pairs__"
-
-
-def _key(value: Any) -> Hashable:
-    """Convert a CEL value to a hashable form, so that it can be put in a set."""
-    if isinstance(value, dict):
-        return frozenset((name, _key(item)) for name, item in value.items())
-    return tuple(map(_key, value)) if isinstance(value, list) else value
 
 
 def _set(values: list[Any]) -> set[Hashable]:
-    return set(map(_key, values))
+    return set(map(json_key, values))
 
 
 def _range(count: int) -> list[int]:
@@ -39,26 +31,32 @@ def _slice(values: list[Any], start: int, end: int) -> list[Any]:
 def _flatten(values: list[Any], depth: int = 1) -> list[Any]:
     if depth < 0:
         raise ValueError("level must be non-negative")
-    parts = (_flatten(value, depth - 1) if depth and isinstance(value, list) else [value] for value in values)
-    return [item for part in parts for item in part]
+    result = []
+    pending = [(value, depth) for value in reversed(values)]
+    while pending:
+        value, levels = pending.pop()
+        if levels and isinstance(value, list):
+            pending += [(item, levels - 1) for item in reversed(value)]
+        else:
+            result.append(value)
+    return result
 
 
 def _unwrap(values: list[Any]) -> list[Any]:
-    return [value.value() for value in values if value.has_value()]
+    return [item for value in values for item in value.values]
 
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
-    "sets_contains": lambda one, other: _set(one) >= _set(other),
-    "sets_equivalent": lambda one, other: _set(one) == _set(other),
-    "sets_intersects": lambda one, other: bool(_set(one) & _set(other)),
-    "distinct": lambda values: list({_key(one): one for one in values}.values()),
-    "first": lambda values: optional(values[0] if values else None),
-    "last": lambda values: optional(values[-1] if values else None),
-    SORT_PAIRS: lambda pairs: [item for _, item in sorted(pairs, key=itemgetter(0))],
+    "sets.contains": lambda one, other: _set(one) >= _set(other),
+    "sets.equivalent": lambda one, other: _set(one) == _set(other),
+    "sets.intersects": lambda one, other: bool(_set(one) & _set(other)),
+    "distinct": lambda values: list({json_key(one): one for one in values}.values()),
+    "first": lambda values: OptionalValue(tuple(values[:1])),
+    "last": lambda values: OptionalValue(tuple(values[-1:])),
     "sort": sorted,
     "slice": _slice,
     "flatten": _flatten,
-    "lists_range": _range,
+    "lists.range": _range,
     "unwrapOpt": _unwrap,
-    "optional_unwrap": _unwrap,
+    "optional.unwrap": _unwrap,
 }

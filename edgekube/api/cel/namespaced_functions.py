@@ -8,13 +8,13 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any
 
-from edgekube.api.cel.optionals import optional
+from edgekube.api.cel.values import optional
 
 NAMESPACES: Mapping[str, frozenset[str]] = {
     "sets": frozenset({"contains", "equivalent", "intersects"}),
     "jsonpatch": frozenset({"escapeKey"}),
     "lists": frozenset({"range"}),
-    "optional": frozenset({"unwrap"}),
+    "optional": frozenset({"unwrap", "of", "ofNonZeroValue", "none"}),
     "strings": frozenset({"quote"}),
     "ip": frozenset({"isCanonical"}),
     "format": frozenset(
@@ -37,14 +37,6 @@ NAMESPACES: Mapping[str, frozenset[str]] = {
     ),
 }
 """The function names in each namespace."""
-
-
-def qualified_name(namespace: str, name: str) -> str:
-    """Return a namespaced CEL function's flat name, such as `sets_contains` for `sets.contains`.
-
-    The third-party CEL library knows the function only by this name.
-    """
-    return f"{namespace}_{name}"
 
 
 @cache
@@ -123,9 +115,9 @@ def _is_semver(text: str, normalize: Any = None) -> bool:
 
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
-    qualified_name("jsonpatch", "escapeKey"): lambda text: text.replace("~", "~0").replace("/", "~1"),
-    qualified_name("format", "named"): _named,
-    **{qualified_name("format", name): _format(name) for name in NAMESPACES["format"] - {"named"}},
+    "jsonpatch.escapeKey": lambda text: text.replace("~", "~0").replace("/", "~1"),
+    "format.named": _named,
+    **{f"format.{name}": _format(name) for name in NAMESPACES["format"] - {"named"}},
     "validate": _validate,
     "semver": _semver,
     "isSemver": _is_semver,

@@ -7,17 +7,14 @@ namespaced functions, so that all users of the tree agree on what is called and 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Literal
+from typing import Any, Literal
 
 from edgekube.api.cel.cel_types import ESCAPED, RESERVED_WORDS
-from edgekube.api.cel.lexer import LITERAL_KINDS, Token, tokenize
+from edgekube.api.cel.lexer import LITERAL_KINDS, Token, literal_value, tokenize
 from edgekube.api.cel.namespaced_functions import NAMESPACES
 
 MAX_LENGTH = 16 * 1024
-"""The maximum number of characters in an expression.
-
-Evaluation cannot be interrupted, so its input must be bounded.
-"""
+"""The maximum number of characters in an expression."""
 MAX_NESTING = 100
 """The maximum nesting depth of brackets and conditionals."""
 MAX_HEIGHT = 200
@@ -71,7 +68,7 @@ class Node:
 
     Attributes:
         at: The offset in the expression at which cel-go reports errors about this node.
-        literal: The source text of a constant.
+        value: The value of a constant.
         variables: The variables that a macro binds. They are visible in all parts except the first.
         optional: Whether a field selection or index is marked with `?`, or follows one that is.
         height: The number of nodes on the longest path from this node to a leaf.
@@ -81,7 +78,7 @@ class Node:
     at: int
     name: str = ""
     parts: "tuple[Node, ...]" = ()
-    literal: str = field(default="", kw_only=True)
+    value: Any = field(default=None, kw_only=True)
     variables: tuple[str, ...] = field(default=(), kw_only=True)
     optional: bool = field(default=False, kw_only=True)
     height: int = field(init=False)
@@ -103,7 +100,7 @@ class CelSyntaxError(Exception):
     """A CEL expression is malformed, too long or too deeply nested."""
 
 
-@lru_cache(maxsize=16)
+@lru_cache(maxsize=4)
 def parse(text: str) -> Node:
     """Return the syntax tree of a CEL expression.
 
@@ -252,7 +249,11 @@ class _Parser:
     def _primary(self) -> Node:
         token = self._peek()
         if token.kind in LITERAL_KINDS:
-            return Node("constant", token.at, token.kind, literal=self._advance().text)
+            try:
+                value = literal_value(token, is_negated=self._peek(-1).text == "-")
+            except ValueError as error:
+                raise self._error(token.at, f"invalid {token.kind} literal: {error}") from error
+            return Node("constant", self._advance().at, token.kind, value=value)
         if token.kind == "name":
             return self._message() or self._identifier()
         if self._accept("("):
@@ -344,4 +345,4 @@ def _field_name(token: Token) -> Node:
         name = name.replace(escaped, plain)
     if name.startswith("__"):
         name = name.removeprefix("__").removesuffix("__")
-    return Node("constant", token.at, "string", literal=f'"{name}"')
+    return Node("constant", token.at, "string", value=name)

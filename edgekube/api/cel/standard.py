@@ -1,18 +1,16 @@
-"""Standard CEL functions that the third-party CEL library lacks or implements differently.
-
-The behavior follows the CEL language definition. If a function here has the name of a built-in function, the
-library calls it only when no built-in overload matches the arguments.
-"""
+"""The standard functions of CEL (CEL language definition, "Standard Definitions") and of its optionals."""
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
-from zoneinfo import ZoneInfo
 
-SIZE = "__size__"
-PRINTABLE = "__printable__"
-IN_UTC = "__utc__"
+from edgekube.api.cel.values import TYPE_NAMES, CelError, OptionalValue, TypeValue, UInt, integer
+from edgekube.api.cron import named_time_zone
+from edgekube.lib.clock import parse_datetime
+from edgekube.lib.formats.duration import parse_duration
+
+_DURATION_PARTS = {"getHours": 3600, "getMinutes": 60, "getSeconds": 1, "getMilliseconds": 0.001}
 _BOOLS = {
     **dict.fromkeys((True, "1", "t", "T", "true", "True", "TRUE"), True),
     **dict.fromkeys((False, "0", "f", "F", "false", "False", "FALSE"), False),
@@ -31,36 +29,64 @@ TIME_PARTS: Mapping[str, Callable[[datetime], int]] = {
 }
 
 
-def _in_zone(part: Callable[[datetime], int], time: datetime, zone: str) -> int:
+def _time_part(name: str, time: datetime | timedelta, zone: str = "") -> int:
+    if isinstance(time, timedelta):
+        return int(time / timedelta(seconds=_DURATION_PARTS[name]))
     if ":" not in zone:
-        return part(time.astimezone(ZoneInfo(zone)))
+        return TIME_PARTS[name](time.astimezone(named_time_zone(zone)))
     offset = zone if zone[0] in "+-" else f"+{zone}"
-    return part(time.astimezone(datetime.strptime(offset, "%z").tzinfo))
+    return TIME_PARTS[name](time.astimezone(datetime.strptime(offset, "%z").tzinfo))
 
 
-def _printable(value: Any) -> Any:
-    """Prepare a value for CEL's `string()` function.
-
-    Booleans, durations and timestamps are formatted here, because the CEL library rejects them or formats
-    them differently from Kubernetes. Other values are returned unchanged.
-    """
-    if isinstance(value, bool):
-        return str(value).lower()
+def _string(value: Any) -> str:
+    if isinstance(value, (bool, int, float)):
+        return str(value).lower().removesuffix(".0")
     if isinstance(value, timedelta):
         return f"{value.total_seconds():f}".rstrip("0").rstrip(".") + "s"
     if isinstance(value, datetime):
         text = value.isoformat(timespec="microseconds")
         return text[:-6].rstrip("0").rstrip(".") + text[-6:].replace("+00:00", "Z")
-    return value
+    return value if isinstance(value, str) else bytes.decode(value)
+
+
+def _duration(value: Any) -> timedelta:
+    if isinstance(value, timedelta):
+        return value
+    sign = -1 if value.startswith("-") else 1
+    return sign * timedelta(seconds=parse_duration(value[value.startswith(("-", "+")) :]))
+
+
+def _timestamp(value: Any) -> datetime:
+    if isinstance(value, int):
+        return datetime.fromtimestamp(0, UTC) + timedelta(seconds=value)
+    return value if isinstance(value, datetime) else parse_datetime(value)
+
+
+def _value(optional: OptionalValue) -> Any:
+    if not optional.values:
+        raise CelError("optional.none() dereference")
+    return optional.values[0]
 
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
-    SIZE: len,  # The library counts the bytes of a string instead of its characters.
-    PRINTABLE: _printable,
-    # The library reads the parts of a timestamp in its original UTC offset instead of in UTC.
-    IN_UTC: lambda value: value.astimezone(UTC) if isinstance(value, datetime) else value,
+    "size": len,
+    "contains": str.__contains__,
+    "startsWith": str.startswith,
+    "endsWith": str.endswith,
+    "type": lambda value: TypeValue(TYPE_NAMES[type(value)]),
+    "dyn": lambda value: value,
     "bool": _BOOLS.__getitem__,
-    "int": lambda time: int(time.timestamp()),
-    "timestamp": lambda seconds: datetime.fromtimestamp(seconds, UTC),
-    **{name: partial(_in_zone, part) for name, part in TIME_PARTS.items()},
+    "int": lambda value: int(value.timestamp() if isinstance(value, datetime) else value),
+    "uint": lambda value: integer(int(value), UInt),
+    "double": float,
+    "string": _string,
+    "bytes": lambda value: value if isinstance(value, bytes) else value.encode(),
+    "duration": _duration,
+    "timestamp": _timestamp,
+    **{name: partial(_time_part, name) for name in TIME_PARTS},
+    "optional.of": lambda value: OptionalValue((value,)),
+    "optional.ofNonZeroValue": lambda value: OptionalValue((value,) if value else ()),
+    "optional.none": lambda: OptionalValue(()),
+    "hasValue": lambda optional: len(optional.values) > 0,
+    "value": _value,
 }

@@ -13,7 +13,7 @@ TYPES = frozenset(
         "list",
         "map",
         "null_type",
-        "optional",
+        "optional_type",
         "string",
         "timestamp",
         "type",

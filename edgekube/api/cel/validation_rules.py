@@ -12,15 +12,22 @@ from typing import Any
 
 from edgekube.api.cel.cel_types import RESERVED_WORDS, UNKNOWN, CelType, escape, type_of_schema
 from edgekube.api.cel.cost import check_cost
-from edgekube.api.cel.optionals import optional
-from edgekube.api.cel.program import Budget, CelError, CostExceeded, Program, compile_expression, compile_with
+from edgekube.api.cel.program import (
+    CostExceeded,
+    Program,
+    compile_expression,
+    compile_with,
+    is_usable_message,
+)
 from edgekube.api.cel.type_checker import type_error
+from edgekube.api.cel.values import CelError, optional
 from edgekube.api.field_errors import FieldErrors, join
 from edgekube.api.structural.ratcheting import NEW, in_order_of, is_unchanged, old_field, with_old_items
 from edgekube.api.structural.schema import EMBEDDED, RULES, field_schema
 from edgekube.lib.clock import parse_datetime
 from edgekube.lib.formats.duration import parse_openapi_duration
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.work_budget import WorkBudget
 
 REASONS = ("FieldValueInvalid", "FieldValueForbidden", "FieldValueRequired", "FieldValueDuplicate")
 
@@ -65,8 +72,8 @@ def compiled_rules(schema: JsonObject) -> Callable[[JsonObject, JsonObject | Non
 
     def check(tree: JsonObject, old: JsonObject | None, errors: FieldErrors) -> None:
         try:
-            ratcheted = _Run(errors.ratcheted, Budget()) if errors.ratcheted else None
-            _Run(errors, Budget(), ratcheted).node(node, tree, NEW if old is None else old, "")
+            ratcheted = _Run(errors.ratcheted, WorkBudget()) if errors.ratcheted else None
+            _Run(errors, WorkBudget(), ratcheted).node(node, tree, NEW if old is None else old, "")
         except CostExceeded as error:
             errors.invalid("", "", str(error))
 
@@ -171,7 +178,7 @@ class _Run:
     """Evaluates all CEL validation rules for one object, within a shared cost limit."""
 
     errors: FieldErrors
-    budget: Budget
+    budget: WorkBudget
     ratcheted: "_Run | None" = None
     """The run for the rules of unchanged values. It has its own budget, so it cannot reject the object."""
 
@@ -191,7 +198,7 @@ class _Run:
         Raises:
             CostExceeded: The rules exceed the CEL cost budget.
         """
-        if value is None:
+        if value is None or self.errors.is_full:
             return
         has_old = old is not NEW
         unchanged = unchanged or (has_old and is_unchanged(value, old))
@@ -221,45 +228,40 @@ class _Run:
             value: The value that the update did not change.
             path: The field path of the value.
         """
-        if self.budget.iterations > 0:
+        if not (self.budget.is_exhausted or self.errors.is_full):
             with suppress(CostExceeded):
                 self._evaluate_rule(node, rule, value, None, path)
 
     def _evaluate_rule(self, node: _Node, rule: Rule, value: Any, old: Any, path: str) -> None:
-        variables = {"self": _to_cel(value, node.schema) if node.convert else value}
-        if rule.transition:
-            # The library's `==` compares all lists in order. Kubernetes ignores the order of set and map
-            # lists.
-            old = in_order_of(value, old, node.schema)
-            old_value = _to_cel(old, node.schema) if node.convert else old
-            variables["oldSelf"] = optional(old_value) if rule.optional_old else old_value
+        with self.budget:
+            variables = {"self": _to_cel(value, node.schema) if node.convert else value}
+            if rule.transition:
+                # `==` compares all lists in order. Kubernetes ignores the order of set and map lists.
+                old = in_order_of(value, old, node.schema)
+                old_value = _to_cel(old, node.schema) if node.convert else old
+                variables["oldSelf"] = optional(old_value) if rule.optional_old else old_value
         error_path = path + rule.path if rule.path else path
         try:
             if rule.program.holds(variables, budget=self.budget):
                 return
             message = _message(rule, variables, self.budget)
         except CostExceeded as error:
-            if self.budget.spent:
-                reason = (
-                    "no further validation rules will be run due to call cost exceeds limit for "
-                    f"rule: {rule.text}"
-                )
-                raise CostExceeded(reason) from error
-            raise
+            reason = "no further validation rules will be run due to call cost exceeds limit for rule"
+            raise CostExceeded(f"{reason}: {rule.text}") from error
         except CelError as error:
             self.errors.invalid(error_path, node.type, f'rule "{rule.text}" failed: {error}')
             return
         _add_error(self.errors, rule.reason, error_path.removeprefix("."), node.type, message)
 
 
-def _message(rule: Rule, variables: Mapping[str, Any], budget: Budget) -> str:
+def _message(rule: Rule, variables: Mapping[str, Any], budget: WorkBudget) -> str:
     if rule.message_program is not None:
         try:
             message = rule.message_program.evaluate(variables, budget=budget)
         except CelError:
             message = ""
-        if isinstance(message, str) and message.strip():
-            return message.strip()
+        if is_usable_message(message):
+            return str(message).strip()
     return rule.message or f"failed rule: {rule.text}"
 
 

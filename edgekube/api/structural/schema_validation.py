@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from edgekube.api.cel.regex_match import matches
 from edgekube.api.field_errors import FieldErrors, join
 from edgekube.api.structural.pruning import prune
 from edgekube.api.structural.schema import (
@@ -15,6 +14,8 @@ from edgekube.api.structural.schema import (
     Schema,
 )
 from edgekube.api.structural.value_validation import validate
+from edgekube.lib.regex.search import matches
+from edgekube.lib.work_budget import BudgetExceeded, WorkBudget
 
 TYPES = ("array", "boolean", "integer", "number", "object", "string")
 STRUCTURAL = "must be empty to be structural"
@@ -165,8 +166,8 @@ def _pattern(schema: Schema, path: str, errors: FieldErrors) -> None:
     if not pattern:
         return
     try:
-        matches("", pattern)
-    except ValueError as error:
+        matches("", pattern, budget=WorkBudget())
+    except (ValueError, BudgetExceeded) as error:
         errors.invalid(f"{path}.pattern", pattern, f"must be a valid regular expression, but isn't: {error}")
 
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.cel.regex_match import matches
 from edgekube.api.field_errors import FieldErrors, join
 from edgekube.api.structural.formats import CHECKS
 from edgekube.api.structural.numbers import is_int64
@@ -20,7 +19,12 @@ from edgekube.api.structural.schema import (
     Schema,
     field_schema,
 )
+from edgekube.lib.regex.search import matches
+from edgekube.lib.work_budget import BudgetExceeded, WorkBudget
 
+CPU_SECONDS = 5.0
+"""The limit for one object. It leaves a small board enough time for an object of the maximum size."""
+STEPS_PER_VALUE = 4
 _TYPES: Mapping[str, type | tuple[type, ...]] = {
     "object": dict,
     "array": list,
@@ -41,8 +45,18 @@ def validate(value: Any, schema: Schema, path: str, errors: FieldErrors, *, old:
         errors: Collects the errors.
         old: The value before an update. Parts that have not changed are not validated.
     """
-    if old is not NEW and is_unchanged(value, old):
+    try:
+        _validate(value, schema, path, errors, old=old, budget=WorkBudget(seconds=CPU_SECONDS))
+    except BudgetExceeded as error:
+        errors.forbidden(path, f"the validation was stopped, because {error}. Use fewer or shorter values")
+
+
+def _validate(
+    value: Any, schema: Schema, path: str, errors: FieldErrors, *, old: Any = NEW, budget: WorkBudget
+) -> None:
+    if errors.is_full or (old is not NEW and is_unchanged(value, old)):
         return
+    budget.spend(STEPS_PER_VALUE + len(schema.get("enum") or ()) + len(schema.get("required") or ()))
     if value is None:
         if not (schema.get("nullable") or not schema.get("type")):
             _mistyped(value, schema["type"], path, errors)
@@ -54,18 +68,20 @@ def validate(value: Any, schema: Schema, path: str, errors: FieldErrors, *, old:
             one if isinstance(one, str) else msgspec.json.encode(one).decode() for one in schema["enum"]
         ]
         errors.unsupported(path, value, supported)
-    _by_type(value, schema, path, errors, old=old)
-    _composed(value, schema, path, errors)
+    _by_type(value, schema, path, errors, old=old, budget=budget)
+    _composed(value, schema, path, errors, budget=budget)
 
 
-def _by_type(value: Any, schema: Schema, path: str, errors: FieldErrors, *, old: Any) -> None:
+def _by_type(
+    value: Any, schema: Schema, path: str, errors: FieldErrors, *, old: Any, budget: WorkBudget
+) -> None:
     match value:
         case str():
-            _string(value, schema, path, errors)
+            _string(value, schema, path, errors, budget=budget)
         case dict():
-            _object(value, schema, path, errors, old=old)
+            _object(value, schema, path, errors, old=old, budget=budget)
         case list():
-            _array(value, schema, path, errors, old=old)
+            _array(value, schema, path, errors, old=old, budget=budget)
         case int() | float() if not isinstance(value, bool):
             _number(value, schema, path, errors)
 
@@ -112,21 +128,21 @@ def _same(left: Any, right: Any) -> bool:
     return alike and bool(left == right)
 
 
-def _matching(value: str, pattern: str, path: str, errors: FieldErrors) -> None:
+def _matching(value: str, pattern: str, path: str, errors: FieldErrors, *, budget: WorkBudget) -> None:
     try:
-        if not matches(value, pattern):
+        if not matches(value, pattern, budget=budget):
             errors.invalid(path, value, f"{path} in body should match '{pattern}'")
     except ValueError as error:
         errors.invalid(path, value, f"{path} in body should match '{pattern}': {error}")
 
 
-def _string(value: str, schema: Schema, path: str, errors: FieldErrors) -> None:
+def _string(value: str, schema: Schema, path: str, errors: FieldErrors, *, budget: WorkBudget) -> None:
     if len(value) > schema.get("maxLength", len(value)):
         errors.too_long(path, schema["maxLength"])
     if len(value) < schema.get("minLength", 0):
         errors.invalid(path, value, f"{path} in body should be at least {schema['minLength']} chars long")
     if pattern := schema.get("pattern"):
-        _matching(value, pattern, path, errors)
+        _matching(value, pattern, path, errors, budget=budget)
     check = CHECKS.get(schema.get("format", "")) if not schema.get(INT_OR_STRING) else None
     if check is not None and not check(value):
         errors.mistyped(path, value, f'{path} in body must be of type {schema["format"]}: "{value}"')
@@ -165,7 +181,9 @@ def _format_number(number: float) -> str:
     return str(int(number)) if isinstance(number, float) and number.is_integer() else str(number)
 
 
-def _array(value: list[Any], schema: Schema, path: str, errors: FieldErrors, *, old: Any) -> None:
+def _array(
+    value: list[Any], schema: Schema, path: str, errors: FieldErrors, *, old: Any, budget: WorkBudget
+) -> None:
     if len(value) > schema.get("maxItems", len(value)):
         errors.too_many(path, len(value), schema["maxItems"])
         return
@@ -174,7 +192,7 @@ def _array(value: list[Any], schema: Schema, path: str, errors: FieldErrors, *, 
     items = schema.get("items")
     if isinstance(items, dict):
         for number, (item, before) in enumerate(with_old_items(value, old, schema=schema)):
-            validate(item, items, f"{path}[{number}]", errors, old=before)
+            _validate(item, items, f"{path}[{number}]", errors, old=before, budget=budget)
     # A list that had duplicates before it became a set or a map may keep them.
     _unique(old if isinstance(old, list) else [], schema, path, duplicates := FieldErrors())
     if not duplicates.causes:
@@ -203,7 +221,9 @@ def _unique(value: list[Any], schema: Schema, path: str, errors: FieldErrors) ->
         seen.add(key)
 
 
-def _object(value: dict[str, Any], schema: Schema, path: str, errors: FieldErrors, *, old: Any) -> None:
+def _object(
+    value: dict[str, Any], schema: Schema, path: str, errors: FieldErrors, *, old: Any, budget: WorkBudget
+) -> None:
     for name in schema.get("required") or ():
         if name not in value:
             errors.required(join(path, name))
@@ -223,29 +243,29 @@ def _object(value: dict[str, Any], schema: Schema, path: str, errors: FieldError
         if inner is None or (name in IDENTITY and not path):
             continue
         where = join(path, name) if name in known else f"{path}.{name}"
-        validate(item, inner, where, errors, old=old_field(old, name))
+        _validate(item, inner, where, errors, old=old_field(old, name), budget=budget)
 
 
-def _composed(value: Any, schema: Schema, path: str, errors: FieldErrors) -> None:
+def _composed(value: Any, schema: Schema, path: str, errors: FieldErrors, *, budget: WorkBudget) -> None:
     if not any(keyword in schema for keyword in ("allOf", "anyOf", "oneOf", "not")):
         return
     for inner in schema.get("allOf") or ():
-        validate(value, inner, path, errors)
-    if schema.get("anyOf") and not any(_passes(value, inner) for inner in schema["anyOf"]):
+        _validate(value, inner, path, errors, budget=budget)
+    if schema.get("anyOf") and not any(_passes(value, inner, budget=budget) for inner in schema["anyOf"]):
         errors.invalid(path, _value_for_message(value), f'"{path}" must validate at least one schema (anyOf)')
     if schema.get("oneOf"):
-        valid_count = sum(_passes(value, inner) for inner in schema["oneOf"])
+        valid_count = sum(_passes(value, inner, budget=budget) for inner in schema["oneOf"])
         if valid_count != 1:
             found = f"Found {valid_count} valid alternatives" if valid_count else "Found none valid"
             text = f'"{path}" must validate one and only one schema (oneOf). {found}'
             errors.invalid(path, _value_for_message(value), text)
-    if schema.get("not") and _passes(value, schema["not"]):
+    if schema.get("not") and _passes(value, schema["not"], budget=budget):
         errors.invalid(path, _value_for_message(value), f'"{path}" must not validate the schema (not)')
 
 
-def _passes(value: Any, schema: Schema) -> bool:
+def _passes(value: Any, schema: Schema, *, budget: WorkBudget) -> bool:
     trial = FieldErrors()
-    validate(value, schema, "", trial)
+    _validate(value, schema, "", trial, budget=budget)
     return not trial.causes
 
 

@@ -1,31 +1,31 @@
 """Evaluate CEL device selectors, as k8s.io/dynamic-resource-allocation/cel does."""
 
 import re
-import time
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from edgekube.api.cel import Budget, CelError, CostExceeded, Program, compile_expression
+from edgekube.api.cel import CelError, CostExceeded, compile_expression
 from edgekube.api.cel.functions import FUNCTIONS
 from edgekube.api.edge.devices import CLASS_SELECTORS, DRIVER
 from edgekube.api.types import resource_v1
 from edgekube.lib.time_budget import TimeBudget
+from edgekube.lib.work_budget import WorkBudget
 from edgekube.scheduler.devices.pools import PoolDevice
 
-MAX_CEL_STEPS = 5_000
+MAX_CEL_STEPS = 100_000
 """The number of CEL steps that one pod's selectors may use across all nodes."""
 MAX_CEL_SECONDS = 0.1
 """The CPU time that one pod's selectors may use across all nodes.
 
 It is limited because the scheduler shares its thread with the API server.
 """
-COMPILED_CHARACTERS_PER_STEP = 4
-"""Compiling this many characters of an expression costs one step of the CEL budget."""
-EVALUATED_CHARACTERS_PER_STEP = 256
-"""Evaluating this many characters of a compiled expression costs one step of the CEL budget."""
+MAX_CEL_BYTES = 2 << 20
+"""The memory that one selector may use."""
+MAX_CEL_CHARACTERS = 20_000
+"""The total length of one pod's selectors, which limits the time to compile them."""
 MAX_DOMAINS = 16
 _DOMAIN = re.compile(r"""(?:attributes|capacity)\s*\[\s*["']([-\w.]{1,63})["']""")
 
@@ -34,7 +34,7 @@ class DeviceSelectors:
     """Evaluates one pod's CEL device selectors, and caches the results for identical devices."""
 
     def __init__(self) -> None:
-        self._budget = Budget(MAX_CEL_STEPS, seconds=MAX_CEL_SECONDS, clock_steps=1)
+        self._budget = WorkBudget(MAX_CEL_STEPS, seconds=MAX_CEL_SECONDS, memory_bytes=MAX_CEL_BYTES)
         self._verdicts: dict[tuple[str, bytes], bool] = {}
         self._compiled: set[str] = set()
         self.error = ""
@@ -54,14 +54,14 @@ class DeviceSelectors:
         properties = (device.id.driver, spec.attributes, spec.capacity, spec.allow_multiple_allocations)
         key = (text, msgspec.msgpack.encode(properties))
         if key not in self._verdicts:
-            self._budget.iterations -= len(text) // (
-                EVALUATED_CHARACTERS_PER_STEP if text in self._compiled else COMPILED_CHARACTERS_PER_STEP
-            )
-            if self._budget.iterations <= 0 or self._budget.seconds <= 0:
-                raise CostExceeded("the CEL device selectors are too long to evaluate within the cost limit")
             self._compiled.add(text)
+            if sum(map(len, self._compiled)) > MAX_CEL_CHARACTERS:
+                raise CostExceeded("the CEL device selectors are too long to evaluate within the cost limit")
             try:
-                self._verdicts[key] = self._holds(compile_expression(text), _variable(device, text))
+                program = compile_expression(text)
+                with self._budget:
+                    variables = {"device": _variable(device, text)}
+                self._verdicts[key] = program.holds(variables, budget=self._budget)
             except CostExceeded:
                 raise
             except (CelError, ValueError) as error:
@@ -70,13 +70,6 @@ class DeviceSelectors:
                 self._verdicts[key] = False
                 self.error = str(error)[:200]
         return self._verdicts[key]
-
-    def _holds(self, program: Program, device: dict[str, Any]) -> bool:
-        started_at = time.thread_time()
-        try:
-            return program.holds({"device": device}, budget=self._budget)
-        finally:
-            self._budget.seconds -= time.thread_time() - started_at
 
 
 async def precompile_selectors(claims: Iterable[resource_v1.ResourceClaim]) -> None:
@@ -95,7 +88,7 @@ async def precompile_selectors(claims: Iterable[resource_v1.ResourceClaim]) -> N
     texts = dict.fromkeys(
         one.cel.expression for alternative in alternatives for one in alternative.selectors if one.cel
     )
-    remaining = MAX_CEL_STEPS * COMPILED_CHARACTERS_PER_STEP
+    remaining = MAX_CEL_CHARACTERS
     budget = TimeBudget()
     for text in texts:
         if (remaining := remaining - len(text)) <= 0:

@@ -17,7 +17,7 @@ import msgspec
 import yaml
 
 from edgekube.api import cron, jsonpath, patch, protobuf, quantity, selectors
-from edgekube.api.cel import Budget, CelError, compile_expression
+from edgekube.api.cel import CelError, compile_expression
 from edgekube.api.errors import StatusError
 from edgekube.api.patch import strategic_patch
 from edgekube.api.schema import Schemas
@@ -28,6 +28,7 @@ from edgekube.apiserver.endpoints.list_watch import ContinueToken
 from edgekube.apiserver.serving.parsing import parse_target
 from edgekube.apiserver.streams.spdy import DICTIONARY, SpdyConnection, SpdyError, data
 from edgekube.lib import pki
+from edgekube.lib.work_budget import WorkBudget
 from edgekube.network.neighbors import arp, ndp
 from edgekube.node.env import env_file
 from edgekube.proxy.dns import forwarder, message
@@ -144,7 +145,7 @@ def certificate_request(sent):
 def expression(text):
     program = compile_expression(text)
     return program.evaluate(
-        {"self": {"a": 1, "b": ["x"] * 20, "c": "text" * 20}}, budget=Budget(5_000, seconds=0.2)
+        {"self": {"a": 1, "b": ["x"] * 20, "c": "text" * 20}}, budget=WorkBudget(5_000, seconds=0.2)
     )
 
 

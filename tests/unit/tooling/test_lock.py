@@ -62,13 +62,12 @@ def test_dependency_lock_files_can_be_installed_together():
 
 
 def test_runtime_dependency_lock_file_lists_exactly_the_required_python_packages():
-    # edgekube loads only the CEL library's extension module, which has no dependencies.
     environment = {"extra": ""}
     needed = set()
     pending = applicable(DECLARED["runtime"], environment)
     while pending:
         name = canonicalize_name(pending.pop().name)
-        if name not in needed and name != "common-expression-language":
+        if name not in needed:
             pending += applicable(metadata.requires(name) or (), environment)
         needed.add(name)
     assert set(locked_versions("runtime", environment)) == needed

@@ -228,8 +228,6 @@ def _request(request: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _selectors(tree: JsonObject, path: str, errors: FieldErrors) -> None:
-    from edgekube.api.cel.value_size import check_selector_size  # noqa: PLC0415 - avoids an import cycle
-
     for item_path, selector in list_items(tree, f"{path}.selectors", errors):
         text = selector.get("cel", {}).get("expression", "")
         if len(text) > MAX_EXPRESSION_BYTES:
@@ -237,7 +235,6 @@ def _selectors(tree: JsonObject, path: str, errors: FieldErrors) -> None:
         elif text not in CLASS_SELECTORS:
             try:
                 compile_with(text, ("device",))
-                check_selector_size(text)
                 if message := type_error(text, {"device": _DEVICE}, "bool", "dyn"):
                     errors.invalid(f"{item_path}.cel.expression", text, message)
             except CelError as error:

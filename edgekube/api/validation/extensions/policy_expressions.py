@@ -5,9 +5,10 @@ from typing import Any
 
 from edgekube.api.cel.admission import SCOPE, variable, with_variables
 from edgekube.api.cel.cel_types import CelType
-from edgekube.api.cel.program import CelError, compile_expression
+from edgekube.api.cel.program import compile_expression
 from edgekube.api.cel.type_checker import check as check_types
 from edgekube.api.cel.type_checker import type_error
+from edgekube.api.cel.values import CelError
 from edgekube.api.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.cel import Budget, CelError, Program
+from edgekube.api.cel import CelError, Program
 from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.kinds.core_v1 import NAMESPACES
 from edgekube.api.resource import AnyResource, Key
@@ -27,6 +27,8 @@ from edgekube.apiserver.base.authorization import AuthorizerChain
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.time_budget import TimeBudget
+from edgekube.lib.work_budget import WorkBudget
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +41,7 @@ class PolicyInvocation:
     binding: Binding
     variables: dict[str, Any]
     functions: Mapping[str, Any]
-    budget: Budget
+    budget: WorkBudget
 
     @property
     def key(self) -> tuple[str, str, str, str]:
@@ -95,7 +97,7 @@ class PolicyDispatcher:
         if not policies:
             return
         namespace = await self._namespace(attributes)
-        budget = Budget()
+        time_slice = TimeBudget()
         for policy, bindings in policies:
             constraints = policy.spec.get("matchConstraints") or {}
             if not self._matches(constraints, policy.selectors, attributes, namespace):
@@ -106,7 +108,11 @@ class PolicyDispatcher:
                     constraints, binding.selectors, attributes, namespace
                 ):
                     continue
+                # As in Kubernetes, each binding has its own budget. Otherwise, an object that is expensive
+                # for one policy would bypass the later policies whose failurePolicy is Ignore.
+                budget = WorkBudget()
                 for params in await self._params(policy, binding, attributes):
+                    await time_slice.checkpoint()
                     run = offload_for_expressions(policy.spec, attributes).run
                     invocation = await run(
                         self._build_invocation, policy, binding, attributes, (params, namespace), budget
@@ -120,7 +126,7 @@ class PolicyDispatcher:
         binding: Binding,
         attributes: Attributes,
         params_and_namespace: tuple[JsonObject | None, JsonObject | None],
-        budget: Budget,
+        budget: WorkBudget,
     ) -> PolicyInvocation | None:
         """Build the inputs for one evaluation of an admission policy.
 
@@ -222,7 +228,7 @@ class PolicyDispatcher:
 
 
 def evaluate_variables(
-    policy: Policy, variables: Mapping[str, Any], functions: Mapping[str, Any], budget: Budget
+    policy: Policy, variables: Mapping[str, Any], functions: Mapping[str, Any], budget: WorkBudget
 ) -> JsonObject:
     """Evaluate the variables that a policy defines, and return them by name.
 
@@ -232,7 +238,7 @@ def evaluate_variables(
         policy: The policy whose `spec.variables` are evaluated, in order.
         variables: The built-in CEL variables, such as `object` and `params`.
         functions: The additional CEL functions, by name.
-        budget: The CEL cost budget that all expressions of the request share.
+        budget: The CEL cost budget that all expressions of the binding share.
     """
     found: JsonObject = {}
     for name, program in policy.variables:

@@ -9,10 +9,12 @@ from typing import Any
 
 from edgekube.api import patch
 from edgekube.api.cel import CelError, Program
+from edgekube.api.cel.values import to_json
 from edgekube.api.errors import Cause, Invalid, StatusError
 from edgekube.api.kinds.admissionregistration_v1 import MUTATING_POLICIES, MUTATING_POLICY_BINDINGS
 from edgekube.api.managed_fields.field_schema import FieldSchema, Ownership
 from edgekube.api.managed_fields.merge import merge
+from edgekube.api.patch.tree import limit_depth
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.cel_authorizer import offload_for_expressions
@@ -107,7 +109,7 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
 
         The result is None if the mutation's expression evaluates to null.
         """
-        found = invocation.evaluate(program)
+        found = limit_depth(to_json)(invocation.evaluate(program))
         if kind == "JSONPatch":
             if not isinstance(found, list):
                 raise CelError("must evaluate to a list of JSONPatch")

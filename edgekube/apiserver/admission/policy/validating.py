@@ -9,6 +9,7 @@ import logging
 import msgspec
 
 from edgekube.api.cel import CelError
+from edgekube.api.cel.program import is_usable_message
 from edgekube.api.errors import BY_REASON, Cause, Invalid
 from edgekube.api.kinds.admissionregistration_v1 import VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS
 from edgekube.apiserver.admission.cel_authorizer import offload_for_expressions
@@ -19,6 +20,8 @@ from edgekube.apiserver.base.admission import Attributes
 log = logging.getLogger(__name__)
 
 VERBS = frozenset({"create", "update", "delete", "connect"})
+MAX_ANNOTATION_LENGTH = 10 * 1024
+"""Longer audit annotations are truncated, as in Kubernetes."""
 
 
 class ValidatingAdmissionPolicies(PolicyDispatcher):
@@ -61,7 +64,7 @@ class ValidatingAdmissionPolicies(PolicyDispatcher):
         if rule.message is not None:
             try:
                 evaluated = invocation.evaluate(rule.message)
-                message = evaluated if isinstance(evaluated, str) and evaluated.strip() else message
+                message = evaluated if is_usable_message(evaluated) else message
             except CelError as error:
                 log.info("cannot evaluate a messageExpression of admission policy %s: %s", policy.name, error)
         self._apply_actions(policy, binding, attributes, message, rule.tree.get("reason") or "Invalid")
@@ -105,7 +108,7 @@ def _annotate(invocation: PolicyInvocation, attributes: Attributes) -> None:
             )
             continue
         if isinstance(value, str) and value.strip():
-            attributes.audit_annotations[f"{invocation.policy.name}/{key}"] = value
+            attributes.audit_annotations[f"{invocation.policy.name}/{key}"] = value[:MAX_ANNOTATION_LENGTH]
 
 
 FAILURE_ANNOTATION = "validation.policy.admission.k8s.io/validation_failure"

@@ -15,7 +15,7 @@ from time import perf_counter
 import msgspec
 
 from edgekube.api import patch
-from edgekube.api.cel import Budget, CelError
+from edgekube.api.cel import CelError
 from edgekube.api.errors import BY_REASON, BadRequest, Forbidden, InternalError, StatusError, from_tree
 from edgekube.api.kinds.admissionregistration_v1 import MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS
 from edgekube.api.kinds.core_v1 import NAMESPACES
@@ -40,6 +40,7 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.work_budget import WorkBudget
 
 log = logging.getLogger(__name__)
 
@@ -144,7 +145,7 @@ class _WebhookDispatcher:
         or the request is rejected.
         """
         variables = {**request_variables(attributes), "authorizer": authorizer_variable(attributes)}
-        budget = Budget()
+        budget = WorkBudget()
         functions = authorizer_functions(self._authorization, attributes.user)
         failed = None
         for name, program in hook.conditions:

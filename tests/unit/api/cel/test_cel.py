@@ -3,7 +3,6 @@
 import pytest
 
 from edgekube.api.cel import (
-    Budget,
     CelError,
     CostExceeded,
     check_rules,
@@ -13,6 +12,7 @@ from edgekube.api.cel import (
 )
 from edgekube.api.cel.functions import FUNCTIONS
 from edgekube.api.field_errors import FieldErrors
+from edgekube.lib.work_budget import WorkBudget
 
 
 @pytest.mark.parametrize(
@@ -425,10 +425,10 @@ def test_cel_comprehension_macros_return_the_expected_values(text, expected):
 def test_cel_evaluation_stops_when_the_cost_budget_is_exhausted():
     variables = {"self": {"l": list(range(300))}}
     with pytest.raises(CostExceeded, match="actual cost limit exceeded"):
-        compile_expression(NESTED).holds(variables, budget=Budget(10_000))
-    budget = Budget(1000)
+        compile_expression(NESTED).holds(variables, budget=WorkBudget(10_000))
+    budget = WorkBudget(2000)
     assert compile_expression("self.l.all(x, x >= 0)").holds(variables, budget=budget)
-    assert 600 < budget.iterations < 1000
+    assert 600 < budget.steps < 2000
     with pytest.raises(CostExceeded):
         compile_expression("self.l.map(x, self.l.map(y, y)).size() > 0").holds(variables, budget=budget)
     with pytest.raises(CostExceeded, match="running out of cost budget"):
@@ -502,10 +502,10 @@ def test_cel_compiler_rejects_undeclared_variables_and_accepts_declared_ones(tex
     ],
 )
 def test_every_cel_comprehension_stops_at_its_iteration_limit(text):
-    budget = Budget(10)
+    budget = WorkBudget(10)
     with pytest.raises(CostExceeded):
         compile_expression(text).evaluate({"l": list(range(30))}, budget=budget)
-    assert budget.iterations >= -1
+    assert budget.steps >= -1
 
 
 def test_cel_set_functions_use_hashing_instead_of_pairwise_comparison():
@@ -516,10 +516,30 @@ def test_cel_set_functions_use_hashing_instead_of_pairwise_comparison():
         def __eq__(self, other):
             pytest.fail(f"{self} was compared with {other}")
 
-    for name in ("sets_contains", "sets_equivalent", "sets_intersects"):
+    for name in ("sets.contains", "sets.equivalent", "sets.intersects"):
         assert not FUNCTIONS[name]([Item("a")], [Item("b")])
 
 
 def test_cel_time_limit_applies_to_function_calls_outside_loops():
     with pytest.raises(CostExceeded):
-        compile_expression("[1]" + ".reverse()" * 20).evaluate({}, budget=Budget(seconds=-1))
+        compile_expression("[1]" + ".reverse()" * 20).evaluate({}, budget=WorkBudget(seconds=-1))
+
+
+@pytest.mark.parametrize("expression", ["!t.matches(p)", "t.find(p) == ''", "t.findAll(p) == []"])
+def test_regex_matching_is_charged_to_the_cel_cost_budget(expression):
+    program = compile_expression(expression)
+    assert program.holds({"t": "a" * 20_000 + "!", "p": "(a+)+$"})
+    with pytest.raises(CostExceeded, match="cost limit"):
+        program.holds({"t": "a" * 1_000_000, "p": "(a?){900}b"})
+    with pytest.raises(CelError, match="error parsing regexp"):
+        program.holds({"t": "a", "p": "("})
+
+
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+def test_messages_of_validation_rules_are_limited_in_size_and_number():
+    rules = rule("false", message="m" * 1000, messageExpression="self")
+    check = compiled_rules({"type": "array", "items": {"type": "string", "x-kubernetes-validations": rules}})
+    problems = FieldErrors()
+    check(["short", "x" * 6000, *[""] * 10_000], None, problems)
+    assert [cause.message[-5:] for cause in problems.causes[:2]] == ["short", "mmmmm"]
+    assert len(problems.causes) < 1100

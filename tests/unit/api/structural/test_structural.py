@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 from edgekube.api import structural
 from edgekube.api.field_errors import FieldErrors
-from edgekube.api.structural.value_validation import matches
 
 names = st.sampled_from(["a", "b", "c", "d", "metadata", "kind"])
 scalars = st.one_of(
@@ -110,12 +109,12 @@ def test_pruning_unknown_fields_does_not_change_the_number_of_validation_errors(
     ],
 )
 def test_schema_patterns_follow_re2_semantics(pattern, text, fits):
-    assert matches(text, pattern) == fits
+    assert (not validation_errors(text, {"pattern": pattern})) == fits
 
 
 def test_schema_pattern_cannot_cause_catastrophic_backtracking():
     # A backtracking engine would not finish, and the test's time limit would stop it.
-    assert not matches("a" * 4000 + "!", "^(a+)+$")
+    assert "should match" in validation_errors("a" * 4000 + "!", {"pattern": "^(a+)+$"})[0].message
 
 
 def test_number_validation_rejects_infinity_but_tolerates_float_rounding_errors():
@@ -131,3 +130,12 @@ def test_pruning_keeps_api_version_kind_and_metadata_of_embedded_resources():
         "properties": {"t": {"type": "object", "x-kubernetes-embedded-resource": True}},
     }
     assert structural.prune(tree, schema) == ["t.zap"]
+
+
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+def test_schema_validation_is_limited_for_the_whole_object():
+    schema = {"type": "array", "items": {"type": "string", "enum": ["a", *map(str, range(10_000))]}}
+    assert validation_errors(["a"] * 10, schema) == []
+    (cause,) = validation_errors(["a"] * 1000, schema)
+    assert "needs too much computation" in cause.message
+    assert len(validation_errors(["b"] * 100, schema)) < 20, "each error repeats all supported values"

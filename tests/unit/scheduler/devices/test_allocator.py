@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from edgekube.api.cel import compile_with
-from edgekube.api.cel.value_size import check_selector_size
 from edgekube.api.types import resource_v1
 from edgekube.scheduler.devices import selectors
 from edgekube.scheduler.devices.allocator import AllocationError, Allocator
@@ -77,6 +76,17 @@ def test_device_allocator_rejects_claims_that_are_too_expensive_to_evaluate():
         allocate([device_request(f'bus != "" && {loops}')], devices=devices)
 
 
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+def test_device_selector_that_builds_a_huge_string_is_stopped():
+    def request(text):
+        test = "['a'].all(i,v,cel.bind(__4,{'v':S.replace('',S)},__4.v.replace('',__4.v)!=''))"
+        return device_request(f"bus != '' && {test.replace('S', repr(text))}")
+
+    assert allocate([request("abc")], devices=[device("a")]) == "r0=a"
+    with pytest.raises(AllocationError, match="exceed the evaluation cost limit"):
+        allocate([request("a" * 135)], devices=[device("a")])
+
+
 def test_device_selector_time_limit_applies_to_all_devices_together(monkeypatch):
     clock = itertools.count(step=selectors.MAX_CEL_SECONDS / 20)
     monkeypatch.setattr(time, "thread_time", lambda: next(clock))
@@ -113,7 +123,6 @@ async def test_precompiling_device_selectors_yields_to_event_loop(monkeypatch):
 )
 def test_device_selectors_can_use_all_attribute_types_and_capacities(expression):
     compile_with(expression, ["device"])
-    check_selector_size(expression)
     attributes = {"pci.io/firmware": {"version": "1.10.0"}, "cores": {"int": 0}, "fast": {"bool": True}}
     small, large = ({"memory": {"value": str((80 << 30) + more)}} for more in (0, 1))
     devices = [device("a", capacity=small), device("b", attributes=attributes, capacity=large)]

@@ -144,3 +144,12 @@ async def test_mutating_admission_policy_and_its_binding_have_the_expected_kubec
     assert result["rows"][0]["cells"][:3] == ["p", 1, "<unset>"]
     result = await api.get(BINDINGS, accept=table)
     assert result["rows"][0]["cells"][:3] == ["p", "p", "<unset>"]
+
+
+@pytest.mark.attack("user", "bypasses an admission policy by exhausting the CEL budget of another one")
+async def test_expensive_policy_does_not_use_up_the_budget_of_other_policies(api):
+    expensive = "Object{data: {'size': string(size(object.data.text.replace('', object.data.text)))}}"
+    await bound(api, policy("a", apply(expensive), failurePolicy="Ignore"))
+    await bound(api, policy("b", apply("Object{data: {'checked': 'yes'}}"), failurePolicy="Ignore"))
+    assert set((await api.post(MAPS, config("small", text="a")))["data"]) == {"text", "size", "checked"}
+    assert set((await api.post(MAPS, config("large", text="a" * 8000)))["data"]) == {"text", "checked"}
