@@ -16,6 +16,7 @@ version was cached. Before a controller acts on the absence of an object, it cal
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any, Generic, TypeVar
 
@@ -25,8 +26,10 @@ from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.base import Unreachable
 from edgekube.client.typed import Client
+from edgekube.control.events import EventBroadcaster
 from edgekube.control.index import Index
 from edgekube.control.object_cache import Lister, ObjectCache, Subset
+from edgekube.control.object_errors import REASON, ObjectErrors
 from edgekube.control.shared_parts import share_parts
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import expected_if
@@ -59,8 +62,9 @@ class Informer(ObjectCache[T], Generic[T]):
         labels: str = "",
         fields: str = "",
         jitter: Callable[[], float] = random.random,
+        errors: ObjectErrors | None = None,
     ) -> None:
-        super().__init__()
+        super().__init__(errors=errors)
         self.resource = resource
         self.quarantined: frozenset[Key] = frozenset()
         """The quarantined objects of this resource, whether or not they would match the selectors."""
@@ -254,7 +258,8 @@ def _number(version: str) -> int:
 class Informers:
     """A factory for shared informers, like client-go's SharedInformerFactory.
 
-    There is one informer for each combination of resource and selectors. `run` runs all of them.
+    There is one informer for each combination of resource and selectors. `run` runs all of them. It also
+    writes the events for the exceptions that are reported to `errors`.
     """
 
     name = "informers"
@@ -266,6 +271,14 @@ class Informers:
         self._subsets: dict[tuple[int, Callable[[Any], bool]], Subset[Any]] = {}
         self._group: asyncio.TaskGroup | None = None
         self._start_budget = TimeBudget()
+        self._events = EventBroadcaster(client, time.time)
+        self.errors = ObjectErrors()
+        self.errors.subscribe(self._record_error)
+
+    def _record_error(self, obj: Any, component: str, message: str) -> None:
+        # An event about an Event could cause the same exception again.
+        if getattr(obj, "kind", "") not in {"", "Event"}:
+            self._events.recorder(component).warning(obj, REASON, message)
 
     def __iter__(self) -> Iterator[Informer[Any]]:
         return iter(tuple(self._informers.values()))
@@ -281,7 +294,9 @@ class Informers:
         path = (resource.group, resource.version, resource.plural, labels, fields)
         informer = self._informers.get(path)
         if informer is None:
-            informer = self._informers[path] = Informer(self._client, resource, labels=labels, fields=fields)
+            informer = self._informers[path] = Informer(
+                self._client, resource, labels=labels, fields=fields, errors=self.errors
+            )
             self._start(informer)
         return informer
 
@@ -319,7 +334,7 @@ class Informers:
             try:
                 for informer in self:
                     self._start(informer)
-                await asyncio.Event().wait()
+                await self._events.run()
             finally:
                 self._group = None
 

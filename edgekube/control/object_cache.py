@@ -6,13 +6,11 @@ on the read-only `Lister` interface.
 """
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Iterator
 from typing import Generic, Protocol, TypeVar
 
 from edgekube.api.resource import Key, Object, key_of
-
-log = logging.getLogger(__name__)
+from edgekube.control.object_errors import ObjectErrors
 
 T = TypeVar("T", bound=Object)
 T_co = TypeVar("T_co", bound=Object, covariant=True)
@@ -25,6 +23,8 @@ class Lister(Protocol[T_co]):
     synced: asyncio.Event
     """An event that is set once the cache has been filled for the first time, like client-go's HasSynced.
     """
+    errors: ObjectErrors
+    """Receives the exceptions that the cached objects cause."""
 
     def get(self, key: Key) -> T_co | None:
         """Return the cached object, or None if there is none."""
@@ -46,9 +46,16 @@ class ObjectCache(Generic[T]):
     The code that creates the cache fills it with the methods `set`, `delete` and `replace`.
     """
 
-    def __init__(self, objects: Iterable[T] = (), *, synced: asyncio.Event | None = None) -> None:
+    def __init__(
+        self,
+        objects: Iterable[T] = (),
+        *,
+        synced: asyncio.Event | None = None,
+        errors: ObjectErrors | None = None,
+    ) -> None:
         # A cache that is derived from another cache shares that cache's event.
         self.synced = synced or asyncio.Event()
+        self.errors = errors or ObjectErrors()
         self._objects: dict[Key, T] = {key_of(obj): obj for obj in objects}
         self._handlers: list[ChangeHandler[T]] = []
 
@@ -69,7 +76,7 @@ class ObjectCache(Generic[T]):
         """
         self._handlers.append(handler)
         for obj in tuple(self._objects.values()):
-            _call(handler, None, obj)
+            self._call(handler, None, obj)
 
     def set(self, obj: T) -> None:
         """Store an object and notify the handlers, unless the same version is already cached."""
@@ -97,7 +104,16 @@ class ObjectCache(Generic[T]):
 
     def _notify(self, old: T | None, new: T | None) -> None:
         for handler in self._handlers:
-            _call(handler, old, new)
+            self._call(handler, old, new)
+
+    def _call(self, handler: ChangeHandler[T], old: T | None, new: T | None) -> None:
+        """Call a change handler, and report its exception so that the other handlers keep working."""
+        try:
+            handler(old, new)
+        except Exception as error:  # noqa: BLE001 - `report` logs it
+            obj = old if new is None else new
+            assert obj is not None
+            self.errors.report(obj, error, component="change-handler")
 
 
 class Subset(ObjectCache[T]):
@@ -107,7 +123,7 @@ class Subset(ObjectCache[T]):
     """
 
     def __init__(self, whole: Lister[T], belongs: Callable[[T], bool]) -> None:
-        super().__init__(synced=whole.synced)
+        super().__init__(synced=whole.synced, errors=whole.errors)
         self._belongs = belongs
         whole.subscribe(self._follow)
 
@@ -116,20 +132,6 @@ class Subset(ObjectCache[T]):
             self.set(new)
         elif old is not None and self._objects:
             self.delete(key_of(old))
-
-
-def _call(handler: ChangeHandler[T], old: T | None, new: T | None) -> None:
-    """Call one of the cache's change handlers, and log any exception that it raises.
-
-    The cache and the other handlers therefore keep working.
-    """
-    try:
-        handler(old, new)
-    except Exception:
-        obj = old if new is None else new
-        log.exception(
-            "a change handler failed for %s %s", type(obj).__name__, key_of(obj) if obj is not None else ""
-        )
 
 
 def _same(old: Object, new: Object) -> bool:

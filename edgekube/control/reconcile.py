@@ -6,14 +6,25 @@ that changed it. It reads the current state from its caches, computes the change
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Generic, Protocol, TypeVar
 
-from edgekube.api.errors import Conflict, Invalid, Quarantined, StatusError, is_rejection
-from edgekube.api.resource import Object
+from edgekube.api.errors import (
+    BadRequest,
+    Conflict,
+    Invalid,
+    Quarantined,
+    RequestEntityTooLarge,
+    StatusError,
+    is_rejection,
+)
+from edgekube.api.resource import Key, Object, key_of
 from edgekube.client.base import Unreachable
 from edgekube.control.object_cache import Lister
+from edgekube.control.object_errors import ObjectErrors, ObjectsFailed
 from edgekube.control.queue import WorkQueue
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
@@ -27,6 +38,7 @@ K_contra = TypeVar("K_contra", bound=Hashable, contravariant=True)
 T = TypeVar("T", bound=Object)
 
 QUARANTINE_RETRY_SECONDS = 10.0
+TERMINAL_RETRY_SECONDS = 300.0
 MAX_UNBATCHED_OBJECTS = 100
 BATCH_SECONDS_PER_OBJECT = 0.001
 MAX_BATCH_SECONDS = 1.0
@@ -54,7 +66,11 @@ class Reconciler(Protocol[K_contra]):
 
 @dataclass(slots=True)
 class Controller(Generic[K]):
-    """A control loop that runs a reconciler on the keys of a queue, with `workers` tasks."""
+    """A control loop that runs a reconciler on the keys of a queue, with `workers` tasks.
+
+    If the reconciler fails, the object that the key names gets a Warning event. That object is taken from the
+    first watched cache that has it. For keys that are neither a Key nor a name, call `report_errors_on`.
+    """
 
     name: str
     reconciler: Reconciler[K]
@@ -62,6 +78,7 @@ class Controller(Generic[K]):
     queue: WorkQueue[K] = field(default_factory=WorkQueue)
     backoff: Backoff[K] = field(default_factory=Backoff)
     _synced: list[asyncio.Event] = field(default_factory=list)
+    _finders: list[tuple[ObjectErrors, Callable[[K], Object | None]]] = field(default_factory=list)
 
     def watch(
         self, reader: Lister[T], keys: Callable[[T], Iterable[K]], *, size: Callable[[K], int] | None = None
@@ -102,6 +119,11 @@ class Controller(Generic[K]):
     def wait_for(self, reader: Lister[T]) -> None:
         """Delay the controller's workers until the given informer cache has synced."""
         self._synced.append(reader.synced)
+        self._finders.append((reader.errors, partial(_find_by_name, reader)))
+
+    def report_errors_on(self, errors: ObjectErrors, find: Callable[[K], Object | None]) -> None:
+        """Report the failure of a key to `errors`, for the object that `find` returns for that key."""
+        self._finders.insert(0, (errors, find))
 
     async def run(self) -> None:
         """Wait until the caches have synced, then reconcile until canceled."""
@@ -132,29 +154,49 @@ class Controller(Generic[K]):
     async def _reconcile(self, key: K) -> None:
         try:
             requeue_after = await self.reconciler.reconcile(key)
-        except (TerminalError, Invalid) as error:
-            # An early retry cannot help, and a change to the object enqueues it again. Still retry after a
-            # long delay, because the cause may not be an object that this controller watches.
-            log.error("%s: %s: not retrying: %s", self.name, key, error, extra=EXPECTED)  # noqa: TRY400
-            self.backoff.forget(key)
-            self.queue.add_after(key, 300)
-        except Quarantined as error:
-            # The server reports the quarantine itself. Its end causes no event if the object is deleted.
-            log.debug("%s: %s: %s", self.name, key, error)
-            self.queue.add_after(key, QUARANTINE_RETRY_SECONDS)
-        except Conflict:
-            # Another client changed the object first. The watch will deliver the newer version.
-            self.queue.add_after(key, self.backoff.next(key))
-        except (StatusError, Unreachable) as error:
-            # Also retry Forbidden. Its cause, such as a quota or a missing ServiceAccount, is often
-            # temporary.
-            log.warning("%s: %s: %s", self.name, key, error, extra=expected_if(is_rejection(error)))
-            self.queue.add_after(key, self.backoff.next(key))
-        except Exception:
-            # Catch every exception here, so that one bad object does not stop the controller.
-            log.exception("%s: reconciling %s failed", self.name, key)
-            self.queue.add_after(key, self.backoff.next(key))
+        except ObjectsFailed as failed:
+            errors = self._finders[0][0] if self._finders else ObjectErrors()
+            for failed_object, error in failed.failures:
+                self._report(key_of(failed_object), error, subject=(errors, failed_object))
+            self.queue.add_after(key, min(self.backoff.next(key), failed.requeue_after or math.inf))
+        except Exception as error:  # noqa: BLE001 - one bad object must not stop the controller
+            found = ((errors, obj) for errors, find in self._finders if (obj := find(key)) is not None)
+            self._report(key, error, subject=next(found, None))
+            self.queue.add_after(key, self._retry_seconds(key, error))
         else:
             self.backoff.forget(key)
             if requeue_after is not None:
                 self.queue.add_after(key, requeue_after)
+
+    def _retry_seconds(self, key: K, error: Exception) -> float:
+        if isinstance(error, (TerminalError, Invalid)):
+            # An early retry cannot help, and a change to the object enqueues it again. Still retry after a
+            # long delay, because the cause may not be an object that this controller watches.
+            self.backoff.forget(key)
+            return TERMINAL_RETRY_SECONDS
+        # The end of a quarantine causes no watch event if the object is deleted. Forbidden is retried
+        # normally, because its cause, such as a quota or a missing ServiceAccount, is often temporary.
+        return QUARANTINE_RETRY_SECONDS if isinstance(error, Quarantined) else self.backoff.next(key)
+
+    def _report(
+        self, key: Hashable, error: Exception, *, subject: tuple[ObjectErrors, Object] | None
+    ) -> None:
+        if isinstance(error, (Quarantined, Conflict)):
+            # The server reports a quarantine itself. After a conflict, the watch delivers the newer version.
+            log.debug("%s: %s: %s", self.name, key, error)
+        elif isinstance(error, (TerminalError, Invalid)):
+            log.error("%s: %s: not retrying: %s", self.name, key, error, extra=EXPECTED)
+        elif isinstance(error, (StatusError, Unreachable)):
+            log.warning("%s: %s: %s", self.name, key, error, extra=expected_if(is_rejection(error)))
+        elif subject is None:
+            log.error("%s: reconciling %s failed", self.name, key, exc_info=error)
+        else:
+            subject[0].report(subject[1], error, component=self.name)
+        if subject and isinstance(error, (TerminalError, Invalid, BadRequest, RequestEntityTooLarge)):
+            subject[0].warn(subject[1], str(error), component=self.name)
+
+
+def _find_by_name(reader: Lister[T], key: Hashable) -> T | None:
+    if isinstance(key, str):
+        return reader.get(Key("", key))
+    return reader.get(key) if isinstance(key, Key) else None

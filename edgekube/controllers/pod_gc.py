@@ -4,7 +4,7 @@ These are the pods of deleted nodes, terminating pods on out-of-service nodes, a
 when there are too many.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from edgekube.api.errors import Conflict, Invalid, NotFound, RequestEntityTooLarge
@@ -14,6 +14,7 @@ from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
+from edgekube.control.object_errors import ObjectsFailed
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
@@ -132,12 +133,20 @@ class PodGcReconciler:
         planned = plan(
             tuple(self.pods), nodes, self._missing, now, keep=self._keep, out_of_service=out_of_service
         )
-        for pod in planned.orphans:
-            await self._delete_orphan(pod, self._clock())
-        for pod in planned.lost:
-            await self._fail_and_delete(pod, self._clock(), "node is out of service")
-        for pod in planned.surplus:
-            await self._writer.delete(pod, grace=0)
+        failures = []
+        deletions: tuple[tuple[Sequence[core_v1.Pod], Callable[[core_v1.Pod], Awaitable[object]]], ...] = (
+            (planned.orphans, lambda pod: self._delete_orphan(pod, self._clock())),
+            (planned.lost, lambda pod: self._fail_and_delete(pod, self._clock(), "node is out of service")),
+            (planned.surplus, lambda pod: self._writer.delete(pod, grace=0)),
+        )
+        for pods, delete in deletions:
+            for pod in pods:
+                try:
+                    await delete(pod)
+                except Exception as error:  # noqa: BLE001 - the control loop reports it
+                    failures.append((pod, error))
+        if failures:
+            raise ObjectsFailed(failures, planned.requeue_after)
         return planned.requeue_after
 
     async def _delete_orphan(self, pod: core_v1.Pod, now: float) -> None:

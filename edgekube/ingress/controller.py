@@ -37,6 +37,7 @@ from edgekube.ingress.plan import (
     certificate_parts,
     ingresses_to_serve,
     is_for_this_controller,
+    plan,
 )
 from edgekube.ingress.rejected import RefusedIngresses
 from edgekube.lib.clock import Clock
@@ -154,7 +155,7 @@ class IngressController:
         addresses = await self._external_names.look_up(names, inputs.services.values())
         inputs = replace(inputs, external_names=addresses, default_certificate=self._default_certificate)
         try:
-            table = await self._refusals.table(inputs)
+            table = await self._table_for(inputs)
             if table != self._table:
                 self._table = None
                 await self._proxy.serve(table)
@@ -170,6 +171,20 @@ class IngressController:
         for each in inputs.ingresses:
             self._status.queue.add(key_of(each))
         return RESOLVE_SECONDS if names else CERTIFICATE_CHECK_SECONDS
+
+    async def _table_for(self, inputs: IngressInputs) -> RoutingTable:
+        """Return the routing table, without the Ingresses that cause an exception."""
+        try:
+            return await self._refusals.table(inputs)
+        except IngressFailed:
+            raise
+        except Exception:  # noqa: BLE001 - the loop reports it, or the second attempt raises it again
+            usable = []
+            for ingress in inputs.ingresses:
+                with self.ingresses.errors.isolate(ingress, component="ingress"):
+                    plan(replace(inputs, ingresses=(ingress,)))
+                    usable.append(ingress)
+        return await self._refusals.table(replace(inputs, ingresses=usable))
 
     def _inputs(self) -> IngressInputs:
         services = {key_of(item): item for item in self.services}

@@ -20,6 +20,7 @@ from edgekube.api.helpers.trust_bundles import bundle_projections
 from edgekube.api.resource import Key, Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.board.base import Board
+from edgekube.control import object_errors
 from edgekube.control.recorded_times import RecordedTimes
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.lib.clock import Clock
@@ -153,6 +154,7 @@ class Kubelet:
         self.events = EventRecorder(
             self._reporter, config.node_name, is_over_budget=lambda: self.budget.status.is_over
         )
+        cache.errors.subscribe(self._record_error)
 
         # Each component is created after the ones that it uses. The pod workers share these first ones.
         self._containers = ContainerCache(
@@ -295,6 +297,13 @@ class Kubelet:
         )
         self._fence = None if hooks.fence is None else self._new_fence(hooks.fence)
 
+    def _record_error(self, obj: Object, _component: str, message: str) -> None:
+        # A node may write events only about itself and its pods. The message names any other object.
+        if isinstance(obj, core_v1.Pod) and self._cache.cron_pods.get(key_of(obj)) is not obj:
+            self.events.pod_event(obj, object_errors.REASON, message, warning=True)
+        else:
+            self.events.node_event(object_errors.REASON, message, warning=True)
+
     def _new_status_loop(self) -> NodeStatusLoop:
         builder = NodeBuilder(
             config=self._config,
@@ -364,6 +373,7 @@ class Kubelet:
             prober=self._prober,
             allocations=self._allocations,
             events=self.events,
+            errors=self._cache.errors,
             clock=self._clock,
         )
 
@@ -650,9 +660,14 @@ class Kubelet:
             self._group.create_task(work, name=f"pod-{new.metadata.name}")
 
     async def _run_worker(self, worker: PodWorker, *, late: bool) -> None:
-        if late:
-            await self._admission.admit_late(worker)
-        await worker.run()
+        # An exception that left this task would terminate the agent, and again after each restart.
+        with self._cache.errors.isolate(worker.pod, component="kubelet"):
+            if late:
+                await self._admission.admit_late(worker)
+            await worker.run()
+            self._worker_finished(worker)
+
+    def _worker_finished(self, worker: PodWorker) -> None:
         meta = worker.pod.metadata
         if worker.outcome is not None:
             self._status_checkpoint.remember_outcome(meta.uid, worker.outcome)

@@ -5,14 +5,13 @@ and stores the objects on the node's disk. The kubelet, the proxy and DNS theref
 control plane is unreachable.
 """
 
-from dataclasses import dataclass, field
-
 from edgekube.api.edge.endpoints_on_demand import EndpointSample, EndpointSubscription
 from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.helpers.trust_bundles import TrustBundle
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1, storage_v1
 from edgekube.control.object_cache import ObjectCache
+from edgekube.control.object_errors import ObjectErrors
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node_state.network_policy import PeerSlice
 
@@ -21,39 +20,40 @@ class NotLoaded(EdgekubeError):
     """An object is not in the node's cache, but it may exist."""
 
 
-@dataclass(slots=True)
 class ClusterCache:
     """The node's local copy of cluster objects, with one ObjectCache for each kind."""
 
-    pods: ObjectCache[core_v1.Pod] = field(default_factory=ObjectCache)
-    """The pods that are bound to this node."""
-    cron_pods: ObjectCache[core_v1.Pod] = field(default_factory=ObjectCache)
-    """The prepared pods of the CronJobs that are pinned to this node (see `api.edge.cron_pods`)."""
-    config_maps: ObjectCache[core_v1.ConfigMap] = field(default_factory=ObjectCache)
-    secrets: ObjectCache[core_v1.Secret] = field(default_factory=ObjectCache)
-    trust_bundles: ObjectCache[TrustBundle] = field(default_factory=ObjectCache)
-    claims: ObjectCache[core_v1.PersistentVolumeClaim] = field(default_factory=ObjectCache)
-    volumes: ObjectCache[core_v1.PersistentVolume] = field(default_factory=ObjectCache)
-    """The volumes of this node's pods, and the volumes whose data this node must delete."""
-    attachments: ObjectCache[storage_v1.VolumeAttachment] = field(default_factory=ObjectCache)
-    """The VolumeAttachments for the CSI volumes of this node's pods."""
-    csi_drivers: ObjectCache[storage_v1.CSIDriver] = field(default_factory=ObjectCache)
-    resource_claims: ObjectCache[ClaimedDevices] = field(default_factory=ObjectCache)
-    nodes: ObjectCache[core_v1.Node] = field(default_factory=ObjectCache)
-    runtime_classes: ObjectCache[node_v1.RuntimeClass] = field(default_factory=ObjectCache)
-    services: ObjectCache[core_v1.Service] = field(default_factory=ObjectCache)
-    endpoint_slices: ObjectCache[discovery_v1.EndpointSlice] = field(default_factory=ObjectCache)
-    endpoint_samples: ObjectCache[EndpointSample] = field(default_factory=ObjectCache)
-    endpoint_subscriptions: ObjectCache[EndpointSubscription] = field(default_factory=ObjectCache)
-    policies: ObjectCache[networking_v1.NetworkPolicy] = field(default_factory=ObjectCache)
-    """The NetworkPolicies that select a pod on this node."""
-    namespaces: ObjectCache[core_v1.Namespace] = field(default_factory=ObjectCache)
-    """The Namespaces of this node's pods, with only their labels.
+    def __init__(self) -> None:
+        self.errors = ObjectErrors()
+        self.pods = ObjectCache[core_v1.Pod](errors=self.errors)
+        """The pods that are bound to this node."""
+        self.cron_pods = ObjectCache[core_v1.Pod](errors=self.errors)
+        """The prepared pods of the CronJobs that are pinned to this node (see `api.edge.cron_pods`)."""
+        self.config_maps = ObjectCache[core_v1.ConfigMap](errors=self.errors)
+        self.secrets = ObjectCache[core_v1.Secret](errors=self.errors)
+        self.trust_bundles = ObjectCache[TrustBundle](errors=self.errors)
+        self.claims = ObjectCache[core_v1.PersistentVolumeClaim](errors=self.errors)
+        self.volumes = ObjectCache[core_v1.PersistentVolume](errors=self.errors)
+        """The volumes of this node's pods, and the volumes whose data this node must delete."""
+        self.attachments = ObjectCache[storage_v1.VolumeAttachment](errors=self.errors)
+        """The VolumeAttachments for the CSI volumes of this node's pods."""
+        self.csi_drivers = ObjectCache[storage_v1.CSIDriver](errors=self.errors)
+        self.resource_claims = ObjectCache[ClaimedDevices](errors=self.errors)
+        self.nodes = ObjectCache[core_v1.Node](errors=self.errors)
+        self.runtime_classes = ObjectCache[node_v1.RuntimeClass](errors=self.errors)
+        self.services = ObjectCache[core_v1.Service](errors=self.errors)
+        self.endpoint_slices = ObjectCache[discovery_v1.EndpointSlice](errors=self.errors)
+        self.endpoint_samples = ObjectCache[EndpointSample](errors=self.errors)
+        self.endpoint_subscriptions = ObjectCache[EndpointSubscription](errors=self.errors)
+        self.policies = ObjectCache[networking_v1.NetworkPolicy](errors=self.errors)
+        """The NetworkPolicies that select a pod on this node."""
+        self.namespaces = ObjectCache[core_v1.Namespace](errors=self.errors)
+        """The Namespaces of this node's pods, with only their labels.
 
-    They are sent only if a policy needs them.
-    """
-    peer_slices: ObjectCache[PeerSlice] = field(default_factory=ObjectCache)
-    """The addresses of the pods that the peer selectors of the policies match."""
+        They are sent only if a policy needs them.
+        """
+        self.peer_slices = ObjectCache[PeerSlice](errors=self.errors)
+        """The addresses of the pods that the peer selectors of the policies match."""
 
     def find_secret(self, key: Key) -> core_v1.Secret | None:
         """Return a Secret, or None if it does not exist.

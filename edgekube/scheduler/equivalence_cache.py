@@ -67,9 +67,8 @@ def equivalence_class(pod: PodInfo) -> bytes:
     affinity = spec.affinity.node_affinity if spec.affinity else None
     names = (spec.node_name, [container.image for container in spec.containers])
     resources = (pod.requests, pod.score_requests, has_memory_limit(spec))
-    return msgspec.msgpack.encode(
-        (resources, pod.ports, spec.node_selector, affinity, spec.tolerations, names)
-    )
+    # Unlike msgpack, JSON can encode amounts of more than 64 bits, such as 1e30 CPUs in millicores.
+    return msgspec.json.encode((resources, pod.ports, spec.node_selector, affinity, spec.tolerations, names))
 
 
 class NodeEvaluator:

@@ -61,6 +61,7 @@ class Scheduler:
     ) -> None:
         self._client = client
         self._clock = clock
+        self._errors = informers.errors
         self._profiles = profiles or {DEFAULT_SCHEDULER: installed_plugins()}
         self.queue = SchedulingQueue(self._profiles.values())
         self.cache = SchedulerCache()
@@ -122,9 +123,8 @@ class Scheduler:
                 await self._bind(pod, result)
         except (StatusError, Unreachable) as error:
             log.warning("%s: %s", pod.key, error, extra=expected_if(is_rejection(error)))
-        except Exception:
-            # Catch everything here, so that a pod that crashes a plugin does not stop the scheduler.
-            log.exception("%s", pod.key)
+        except Exception as error:  # noqa: BLE001 - one bad pod must not stop the scheduler
+            self._errors.report(pod.pod, error, component=self.name)
             self._handle_failure(pod)
         finally:
             self._slots.release()
@@ -149,6 +149,9 @@ class Scheduler:
         except (VolumeBindingError, AllocationError, StatusError, Unreachable) as error:
             self._handle_failure(pod)
             self._events[_profile(pod)].warning(pod.pod, "FailedScheduling", str(error))
+        except Exception as error:  # noqa: BLE001 - one bad pod must not stop the scheduler
+            self._errors.report(pod.pod, error, component=self.name)
+            self._handle_failure(pod)
 
     async def _bind(self, pod: PodInfo, result: ScheduleResult) -> None:
         binding = core_v1.Binding(

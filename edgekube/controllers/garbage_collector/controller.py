@@ -55,8 +55,17 @@ class GarbageCollector:
         self._scheme = context.options.scheme
         self.graph = OwnershipGraph()
         self._loop = Controller[str](self.name, self, workers=WORKERS)
+        self._loop.report_errors_on(context.informers.errors, self._object_of)
         self._monitors: dict[tuple[str, str], Informer[Any]] = {}
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
+
+    def _object_of(self, uid: str) -> PartialObject | None:
+        item = self.graph.get(uid)
+        if item is None:
+            return None
+        return PartialObject(
+            api_version=item.resource.api_version, kind=item.resource.kind, metadata=item.meta
+        )
 
     async def run(self) -> None:
         """Watch all resources and collect garbage until the task is canceled."""
@@ -207,7 +216,9 @@ class GarbageCollector:
     def _start_monitor(self, path: tuple[str, str], resource: AnyResource, group: asyncio.TaskGroup) -> None:
         informer = self._context.informers.known(resource)
         if informer is None:
-            informer = Informer(self._client, replace(resource, type=PartialObject))
+            informer = Informer(
+                self._client, replace(resource, type=PartialObject), errors=self._context.informers.errors
+            )
             self._tasks[path] = group.create_task(informer.run(), name=f"informer-{resource.plural}-metadata")
         self._monitors[path] = informer
         informer.subscribe(lambda old, new: self._on_change(resource, old, new))

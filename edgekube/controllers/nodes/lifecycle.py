@@ -15,6 +15,7 @@ from edgekube.api.kinds import coordination_v1 as coordination
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import key_of
 from edgekube.api.types import coordination_v1, core_v1
+from edgekube.control.object_errors import ObjectsFailed
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
@@ -98,7 +99,7 @@ class NodeLifecycleReconciler:
             lost = set()
         self._disrupted = disrupted
         self._lost = lost
-        await self._write_changed(nodes)
+        failures = await self._write_changed(nodes)
         delays = [
             self._heartbeats[n.metadata.name].observed_at + self._grace - now
             for n in nodes
@@ -106,6 +107,8 @@ class NodeLifecycleReconciler:
         ]
         requeue_after = max(1.0, min(delays) + 0.1) if delays else None
         self._due = math.inf if requeue_after is None else now + requeue_after
+        if failures:
+            raise ObjectsFailed(failures, requeue_after)
         return requeue_after
 
     def _reset_heartbeats(self, now: float) -> None:
@@ -147,10 +150,10 @@ class NodeLifecycleReconciler:
                 self._events.normal(current[name], "NodeNotReady", text)
         self._known = current
 
-    async def _write_changed(self, nodes: Sequence[core_v1.Node]) -> None:
+    async def _write_changed(self, nodes: Sequence[core_v1.Node]) -> list[tuple[core_v1.Node, Exception]]:
         """Write the changed Nodes concurrently, so that the database commits them together.
 
-        A failed write does not prevent the other writes.
+        A failed write does not prevent the other writes. The result lists each failed Node with its error.
         """
         states = {
             (
@@ -162,7 +165,7 @@ class NodeLifecycleReconciler:
             for node in nodes
         }
         changed = [node for state, node in states.items() if state not in self._settled]
-        errors = []
+        results = []
         for start in range(0, len(changed), MAX_CONCURRENT_WRITES):
             writes = (
                 self._write(
@@ -170,10 +173,15 @@ class NodeLifecycleReconciler:
                 )
                 for node in changed[start : start + MAX_CONCURRENT_WRITES]
             )
-            errors += [error for error in await asyncio.gather(*writes, return_exceptions=True) if error]
-        if errors:
-            raise errors[0]
-        self._settled = set(states)
+            results += await asyncio.gather(*writes, return_exceptions=True)
+        failures = [
+            (node, error)
+            for node, error in zip(changed, results, strict=True)
+            if isinstance(error, Exception)
+        ]
+        if not any(results):
+            self._settled = set(states)
+        return failures
 
     async def _write(self, node: core_v1.Node, now: float, *, lost: bool, evict: bool) -> None:
         planned = plan(node, now, lost=lost, evict=evict)

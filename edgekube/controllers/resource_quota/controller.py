@@ -128,7 +128,11 @@ class ResourceQuotaReconciler:
             if api_resource is None or self._group is None:
                 # The resource does not exist, so its usage is zero.
                 return True
-            informer = Informer(self._context.client, replace(api_resource, type=PartialObject))
+            informer = Informer(
+                self._context.client,
+                replace(api_resource, type=PartialObject),
+                errors=self._context.informers.errors,
+            )
             self._watch(resource, informer, Index(informer, namespace_of))
             self._group.create_task(informer.run(), name=f"quota-{resource}")
             self._group.create_task(self._requeue_when_synced(resource), name=f"quota-{resource}-synced")

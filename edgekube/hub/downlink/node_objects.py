@@ -82,6 +82,7 @@ class NodeObjects:
         cron_pods: ObjectCache[core_v1.Pod],
     ) -> None:
         self._node_changed = node_changed
+        self._errors = informers.errors
         self._versions = ViewVersions()
         self._references: dict[str, tuple[core_v1.Pod, frozenset[ObjectRef]]] = {}
         """The references of each pod, by UID. Replicas share one set to save memory."""
@@ -144,18 +145,22 @@ class NodeObjects:
         referenced: set[ObjectRef] = set()
         for path, pod in (*product([PODS], pods), *product([CRON_PODS_PATH], cron_pods)):
             ref = ObjectRef(path, pod.metadata.namespace, pod.metadata.name)
-            desired[ref] = self._versions.version(ref, pod)
-            referenced |= self._references_of(pod)
+            try:
+                referenced |= self._references_of(pod)
+                desired[ref] = self._versions.version(ref, pod)
+            except Exception as error:  # noqa: BLE001 - the node must still receive its other pods
+                self._errors.report(pod, error, component="hub")
         if SELECTED_BUNDLES in referenced:
             referenced.update(*map(self._selected_bundles, pods + cron_pods))
         for ref in referenced:
             obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
             if obj is None:
                 continue
-            desired[ref] = self._versions.version(ref, obj)
-            if ref.path == CLAIMS and obj.spec.volume_name:
-                for needed in self._claim_dependencies(node, obj):
-                    self._add_version(desired, needed)
+            with self._errors.isolate(obj, component="hub"):
+                desired[ref] = self._versions.version(ref, obj)
+                if ref.path == CLAIMS and obj.spec.volume_name:
+                    for needed in self._claim_dependencies(node, obj):
+                        self._add_version(desired, needed)
         for volume in self._released_volumes.of("going"):
             if self._has_volume_data(node, volume):
                 self._add_version(desired, ObjectRef(VOLUMES, *key_of(volume)))

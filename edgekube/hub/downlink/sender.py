@@ -97,7 +97,7 @@ class Downlink:
         """Nodes that connect at the same time or use the same Service often receive identical bodies."""
         self.controller: Controller[str] = Controller("hub-downlink", self, workers=WORKERS)
         self._own = NodeObjects(informers, self._node_changed, cron_pods=cron_pods)
-        self._shared = SharedObjects()
+        self._shared = SharedObjects(informers.errors)
         self._kept = KeptObjects(
             informers, (*PER_NODE_RESOURCES, *BROADCAST_RESOURCES), exists=self._own.exists
         )

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from edgekube.api.resource import Object, key_of
 from edgekube.control.object_cache import Lister
+from edgekube.control.object_errors import ObjectErrors
 from edgekube.hub.downlink.node_view import content_version, object_delta
 from edgekube.hub.object_refs import ObjectRef
 from edgekube.transport.digest import BUCKETS, bucket_of, checksum_of, equal_buckets
@@ -17,7 +18,8 @@ class SharedObjects:
     not depend on the number of objects.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, errors: ObjectErrors) -> None:
+        self._errors = errors
         self._changed: dict[ObjectRef, Object | None] = {}
         self._buckets: dict[int | None, dict[str, ObjectDelta]] = {}
         self._sums = [0] * BUCKETS
@@ -38,12 +40,13 @@ class SharedObjects:
         """Return the API objects that changed since the last call, and mark them as broadcast."""
         changed = self._changed
         self._changed = {}
-        deltas = (
-            ObjectDelta(*ref, "", b"")
-            if obj is None
-            else object_delta(ref, content_version(ref.path, obj), obj)
-            for ref, obj in changed.items()
-        )
+        deltas = []
+        for ref, obj in changed.items():
+            if obj is None:
+                deltas.append(ObjectDelta(*ref, "", b""))
+                continue
+            with self._errors.isolate(obj, component="hub"):
+                deltas.append(object_delta(ref, content_version(ref.path, obj), obj))
         return [delta for delta in deltas if self._store(delta)]
 
     def is_pending(self, ref: ObjectRef) -> bool:

@@ -52,6 +52,7 @@ class MirrorPodWriter:
         self.controller: Controller[NodePodKey] = Controller("hub-mirrors", self, workers=16)
         self.controller.wait_for(self._pods)
         self.controller.wait_for(self._nodes)
+        self.controller.report_errors_on(informers.errors, lambda key: self._nodes.get(Key("", key[0])))
 
     def enqueue(self, node: str, report_id: ReportId, body: MirrorPod) -> None:
         """Queue a mirror pod for creation. A malformed pod is logged and dropped.

@@ -69,6 +69,9 @@ class PodReportWriter:
         self._pending: dict[PodKey, _PendingReport] = {}
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[PodKey] = Controller("hub-pods", self, workers=WORKERS)
+        self.controller.report_errors_on(
+            informers.errors, lambda key: self._pods.get(Key(key.namespace, key.name))
+        )
         # A report can arrive before the caches have synced.
         self.controller.wait_for(self._pods)
         self.controller.wait_for(self._nodes)

@@ -38,6 +38,7 @@ class VolumeReportWriter:
         self.controller: Controller[tuple[str, str, str]] = Controller("hub-volumes", self)
         self.controller.wait_for(self._volumes)
         self.controller.wait_for(self._nodes)
+        self.controller.report_errors_on(informers.errors, lambda key: self._volumes.get(Key("", key[1])))
 
     def enqueue(self, node: str, report_id: ReportId, body: VolumeDeleted) -> None:
         """Queue a node's report that it has deleted the data of a PersistentVolume.

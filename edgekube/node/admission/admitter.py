@@ -14,6 +14,7 @@ from edgekube.node.admission.checks import (
     Requests,
     admitted_pods,
     check_admission,
+    rejection,
 )
 from edgekube.node.admission.preemption import PREEMPTED, select_victims
 from edgekube.node.common.config import KubeletConfig
@@ -121,7 +122,12 @@ class PodAdmission:
         return self._check(pod)
 
     def _check(self, pod: core_v1.Pod) -> TerminationReason | None:
-        return check_admission(pod, self._node_snapshot(pod))
+        try:
+            return check_admission(pod, self._node_snapshot(pod))
+        except Exception as error:  # noqa: BLE001 - `report` logs it
+            self._pods.errors.report(pod, error, component="kubelet")
+        # The pod must not stay admitted, because it would cause the same exception for every later pod.
+        return rejection("UnexpectedAdmissionError", "The node cannot check the pod's requirements")
 
     def _node_snapshot(self, pod: core_v1.Pod) -> NodeSnapshot:
         # A pod waits for a resource that has no devices, because the device plugin may still be starting.

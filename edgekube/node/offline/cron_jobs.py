@@ -163,7 +163,8 @@ class OfflineCronJobs:
                 self._seen[template.metadata.uid] = self._now()
                 record = self._runs.records.setdefault(template.metadata.uid, CronRecord(self._clock()))
                 if self._now() - self._started >= SERVER_WAIT_SECONDS and not self._is_cordoned():
-                    await self._schedule(template, record)
+                    with self._link.cache.errors.isolate(template, component="offline-cronjobs"):
+                        await self._schedule(template, record)
             for uid, record in tuple(self._runs.records.items()):
                 self._update_runs(uid, record)
             await self._runs.save()

@@ -12,6 +12,7 @@ from dataclasses import replace
 from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
+from edgekube.control.object_errors import ObjectErrors
 from edgekube.lib.aio import run_until_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
@@ -59,7 +60,7 @@ STEPS_ALLOWED_WHILE_ATTACHING = frozenset({MakeVolumes, EnsureImage, CreateConta
 class PodWorker:
     """Reconciles one pod with its spec until the pod is deleted."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - each argument is a separate dependency
         self,
         pod: core_v1.Pod,
         state: WorkerState,
@@ -70,6 +71,7 @@ class PodWorker:
         prober: Prober,
         allocations: Allocations,
         events: EventRecorder,
+        errors: ObjectErrors,
         clock: Clock,
     ) -> None:
         self.pod = pod
@@ -86,6 +88,7 @@ class PodWorker:
         self._executor = executor
         self._reports = reports
         self._prober = prober
+        self._errors = errors
         self._allocations = allocations
         self._events = events
         self._clock = clock
@@ -274,9 +277,8 @@ class PodWorker:
                 "pod %s: %s", full_name(self.pod), error, extra=expected_if(isinstance(error, Disconnected))
             )
             return self._backoff.next("pod")
-        except Exception:
-            # As in the control loop, an error in one pod must not stop the others.
-            log.exception("pod %s", full_name(self.pod))
+        except Exception as error:  # noqa: BLE001 - one bad pod must not stop the others
+            self._errors.report(self.pod, error, component="kubelet")
             return self._backoff.next("pod")
         self._backoff.forget("pod")
         return requeue_after

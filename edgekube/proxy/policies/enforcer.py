@@ -174,7 +174,8 @@ class NetworkPolicyEnforcer:
                     namespace.metadata.name: namespace.metadata.labels for namespace in cache.namespaces
                 },
                 slices=tuple(cache.peer_slices),
-            )
+            ),
+            cache.errors,
         )
         return self._block_deleted_pods(desired, attached)
 

@@ -3,13 +3,13 @@
 The functions in this module do no I/O.
 """
 
-import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, networking_v1
+from edgekube.control.object_errors import ObjectErrors
 from edgekube.control.selector_index import SelectorIndex
 from edgekube.network.base import Transport
 from edgekube.network.policy import (
@@ -33,8 +33,6 @@ from edgekube.node_state.network_policy import (
     policy_directions,
     selects,
 )
-
-log = logging.getLogger(__name__)
 
 Ports = tuple[networking_v1.NetworkPolicyPort, ...]
 Network = IPv4Network | IPv6Network
@@ -76,8 +74,11 @@ class _Draft:
     descriptions: dict[str, str] = field(default_factory=dict)
 
 
-def plan_policies(inputs: PolicyInputs) -> DesiredPolicies:
-    """Return the NetworkPolicies to enforce on the node, with selectors resolved to addresses."""
+def plan_policies(inputs: PolicyInputs, errors: ObjectErrors | None = None) -> DesiredPolicies:
+    """Return the NetworkPolicies to enforce on the node, with selectors resolved to addresses.
+
+    A policy that causes an exception is reported to `errors`.
+    """
     slices_by_query: dict[str, list[PeerSlice]] = {}
     for piece in inputs.slices:
         slices_by_query.setdefault(piece.query, []).append(piece)
@@ -90,9 +91,9 @@ def plan_policies(inputs: PolicyInputs) -> DesiredPolicies:
     for policy, selected in _selected(inputs.policies, local):
         try:
             _add(draft, policy, selected)
-        except Exception:
+        except Exception as error:  # noqa: BLE001 - `report` logs it
             # An invalid policy must not affect the others. It isolates its pods and allows no traffic.
-            log.exception("NetworkPolicy %s is invalid and allows no traffic", key_of(policy))
+            (errors or ObjectErrors()).report(policy, error, component="network-policies")
             _add_deny_all(draft, policy, selected)
     return DesiredPolicies(
         isolated={pod: tuple(sorted(names, key=str)) for pod, names in draft.isolated.items()},

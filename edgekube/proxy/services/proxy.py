@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from edgekube.api.helpers.endpoint_slices import service_key
 from edgekube.api.resource import Key, key_of
-from edgekube.api.types import core_v1, discovery_v1
+from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.control.reconcile import Controller
 from edgekube.network.base import ForwardingRule, Frontend, NetworkError, PodNetwork, ServiceRules
 from edgekube.network.sysctl import has_ipv6
@@ -280,9 +280,10 @@ class ServiceProxy:
             key = self._dirty.pop()
             try:
                 frontends |= self._plan_service(key)
-            except Exception:
-                # An error in one Service must not affect the others. The Service keeps its current rules.
-                log.exception("cannot compute the forwarding rules of Service %s", key)
+            except Exception as error:  # noqa: BLE001 - one bad Service must not affect the others
+                # The Service keeps its current rules.
+                meta = meta_v1.ObjectMeta(namespace=key.namespace, name=key.name)
+                self._cache.errors.report(core_v1.Service(metadata=meta), error, component="service-proxy")
         return frontends
 
     def _plan_service(self, key: Key) -> set[Frontend]:
@@ -320,11 +321,8 @@ class ServiceProxy:
             pod_ips = addresses.get(pod.metadata.uid) or status_ips
             # A Service name cannot contain a slash, so this key is unique.
             key = Key(pod.metadata.namespace, f"pod/{pod.metadata.name}")
-            try:
+            with self._cache.errors.isolate(pod, component="service-proxy"):
                 desired[key] = pod, plan_host_ports(pod, *pod_ips)
-            except Exception:
-                # An error in one pod must not affect the others.
-                log.exception("cannot compute the hostPort rules of pod %s", key_of(pod))
         frontends: set[Frontend] = set()
         for key in self._host_ports | desired.keys():
             owner, rules = desired.get(key, (None, {}))

@@ -18,6 +18,6 @@ def test_failing_cache_handler_does_not_affect_other_handlers(caplog):
     for name in ("bad", "good"):
         cache.set(core_v1.ConfigMap(metadata=meta_v1.ObjectMeta(namespace="a", name=name)))
     assert seen == ["bad", "good"]
-    assert "a change handler failed for ConfigMap a/bad" in caplog.text
+    assert "change-handler cannot process ConfigMap a/bad" in caplog.text
     cache.subscribe(failing_handler)
     assert cache.get(Key("a", "bad"))

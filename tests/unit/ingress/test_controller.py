@@ -14,10 +14,12 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.dialer.allowed_address import resolve_allowed
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
+from edgekube.ingress import plan as ingress_plan
 from edgekube.ingress.controller import IngressController
 from edgekube.ingress.external_names import ExternalNames
 from edgekube.ingress.rejected import RefusedIngresses
 from tests.support import waiting
+from tests.support.faults import fail_for_bad_object
 from tests.support.ingress.certificates import GOOD, with_pass_phrase
 from tests.support.ingress.objects import encoded, ingress, ingress_inputs, rule, to
 
@@ -164,3 +166,18 @@ async def test_ingress_external_name_lookup_rejects_any_cluster_cidr_address_and
     for _ in range(2):
         found = await names.look_up(("silent", "10.245.7.2", "192.0.2.9"), [])
     assert found == {"192.0.2.9": "192.0.2.9"}
+
+
+@pytest.mark.attack("user", "blocks a component that all users share")
+async def test_ingress_that_causes_an_exception_does_not_block_others(api_client, proxy, monkeypatch):
+    fail_for_bad_object(monkeypatch, ingress_plan._TableBuilder, "add_ingress")
+    for name in ("bad", "good"):
+        new_ingress = ingress(rule(f"{name}.example.com", ("/", "Prefix", to())), name=name)
+        await api_client.create(networking.INGRESSES, new_ingress)
+
+    async def is_reported():
+        events = (await api_client.list(core.EVENTS)).items
+        return ("bad", "ProcessingFailed") in {(each.involved_object.name, each.reason) for each in events}
+
+    await waiting.until(lambda: proxy.hosts() == {"good.example.com"})
+    await waiting.until(is_reported)

@@ -10,14 +10,17 @@ import pytest
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.node.admission import admitter
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.env.environment import Sources, environment
 from edgekube.node.env.expand import TooLong
+from edgekube.node.pod import worker as pod_worker
 from edgekube.node.pod.state import TerminationReason
 from edgekube.node.probes.check import ProbeTarget, run_handler
 from edgekube.node.volumes.atomic import write_files
 from edgekube.node.volumes.base import VolumeFile
 from edgekube.runtime.base import InvalidContainerSpec
+from tests.support.faults import fail_for_bad_object
 
 YEARS = 300_000_000
 FAILS = {"exec": {"command": ["false"]}}
@@ -183,3 +186,35 @@ async def test_huge_runtime_error_is_truncated_in_status_and_events(harness, pod
     await harness.until(lambda: "Started" in harness.reporter.reasons())
     assert "invalid signal" in repr(harness.reporter.statuses)
     assert len(repr((harness.reporter.statuses, harness.reporter.events))) < 100_000
+
+
+@pytest.mark.attack("pod", "crashes the agent or blocks other pods with an unexpected exception")
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("owner", "function"),
+    [(admitter, "with_granted_resources"), (pod_worker, "plan"), (pod_worker.PodWorker, "run")],
+)
+async def test_exception_for_one_pod_becomes_its_event_while_other_pods_run(
+    harness, pod_factory, monkeypatch, owner, function
+):
+    fail_for_bad_object(monkeypatch, owner, function)
+    harness.start()
+    harness.put(pod_factory(name="bad", uid="uid-bad"))
+    harness.put(pod_factory())
+    await harness.until(
+        lambda: harness.containers() and "ProcessingFailed" in harness.reporter.reasons("v1/pods")
+    )
+    assert {each.key.name for each in harness.reporter.events if each.reason == "ProcessingFailed"} == {"bad"}
+    assert not harness.task.done()
+
+
+@pytest.mark.looptime
+async def test_agent_reports_an_exception_for_a_service_as_an_event_on_its_node(harness):
+    harness.start()
+    harness.cache.services.subscribe(lambda _old, _new: 1 / 0)
+    harness.cache.services.set(
+        msgspec.convert({"metadata": {"namespace": "a", "name": "bad"}}, core_v1.Service)
+    )
+    (event,) = (each for each in harness.reporter.events if each.reason == "ProcessingFailed")
+    assert (event.path, event.type) == ("v1/nodes", "Warning")
+    assert "Service a/bad" in event.message

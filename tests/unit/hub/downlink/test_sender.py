@@ -8,8 +8,10 @@ from msgspec.structs import replace
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.hub.downlink import node_objects, shared_objects
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import MessageKind
+from tests.support.faults import fail_for_bad_object
 from tests.support.waiting import until
 
 TOPICS = Topics("c")
@@ -309,3 +311,25 @@ async def test_resync_messages_in_a_large_cluster_list_only_objects_that_differ_
         assert len(link.cache.nodes) == 58
         assert link.cache.nodes.get(Key("", "n3")).metadata.labels == {"x": "1"}
         assert max(envelope.body.count(b"v1/nodes") for _, _, envelope in cluster.messages) <= 3
+
+
+@pytest.mark.attack("user", "blocks a component that all users share")
+async def test_object_that_the_hub_cannot_send_does_not_block_other_objects(cluster, monkeypatch):
+    fail_for_bad_object(monkeypatch, node_objects, "pod_references")
+    fail_for_bad_object(monkeypatch, shared_objects, "object_delta")
+    for name in ("bad", "good"):
+        await cluster.pod(name)
+        meta = meta_v1.ObjectMeta(namespace="default", name=name)
+        spec = core_v1.ServiceSpec(ports=(core_v1.ServicePort(port=80),))
+        await cluster.client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=spec))
+
+    async def both_are_reported():
+        events = (await cluster.client.list(core.EVENTS)).items
+        reported = {each.involved_object.kind for each in events if each.reason == "ProcessingFailed"}
+        return reported == {"Pod", "Service"}
+
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(link.cache.pods.synced.is_set)
+        assert [pod.metadata.name for pod in link.cache.pods] == ["good"]
+        assert link.cache.services.get(Key("default", "good"))
+        await until(both_are_reported)

@@ -8,7 +8,6 @@ import pytest
 
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH
 from edgekube.api.types import core_v1
-from edgekube.control.object_cache import ObjectCache
 from edgekube.lab.power import cut_power
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.env.downward import PodPlacement
@@ -20,6 +19,15 @@ from edgekube.node_state.cluster_cache import ClusterCache
 
 CLAIMED = {"name": "data", "persistentVolumeClaim": {"claimName": "web"}}
 EPHEMERAL = {"name": "data", "ephemeral": {"volumeClaimTemplate": {"spec": {}}}}
+
+
+def cache_of(volumes, claims=()):
+    cache = ClusterCache()
+    for each in volumes:
+        cache.volumes.set(each)
+    for each in claims:
+        cache.claims.set(each)
+    return cache
 
 
 def claim(name="web", volume="pv1", uid="c1"):
@@ -47,7 +55,7 @@ async def set_up_volumes(tmp_path, pod_factory, claims=(), volumes=(), source=CL
     config = KubeletConfig(node_name="pi", node_ip="10.0.0.1", data_dir=tmp_path / "ek")
     manager = VolumeManager(
         config,
-        ClusterCache(claims=ObjectCache(claims), volumes=ObjectCache(volumes)),
+        cache_of(volumes, claims),
         clock=lambda: 0.0,
         tmpfs=False,
         certificates=PodCertificates(None),
@@ -159,7 +167,7 @@ async def test_node_deletes_the_directory_of_a_released_persistent_volume_and_re
         (folder / "file").write_text("x")
     neighbor = tmp_path / "pv2_default_web"
     neighbor.mkdir()
-    cache = ClusterCache(volumes=ObjectCache([volume(local_path(folder), **DELETING)]))
+    cache = cache_of([volume(local_path(folder), **DELETING)])
     assert await run_reclaimer(cache) == [("pv1", "v1")]
     assert not folder.exists()
     assert neighbor.is_dir()
@@ -172,7 +180,7 @@ async def test_volume_that_was_reported_as_deleted_does_not_return_after_a_power
     neighbor = simulated_disk.folder / "pv2_default_web"
     neighbor.mkdir()
     simulated_disk.sync()
-    cache = ClusterCache(volumes=ObjectCache([volume(local_path(folder), **DELETING)]))
+    cache = cache_of([volume(local_path(folder), **DELETING)])
     assert await run_reclaimer(cache) == [("pv1", "v1")]
     cut_power(simulated_disk, list)
     assert not folder.exists()
@@ -184,10 +192,9 @@ async def test_volume_reclaimer_keeps_volumes_that_are_in_use_or_not_deleted(tmp
     folder = tmp_path / "pv1_default_web"
     folder.mkdir()
     pod = pod_factory({"volumes": [CLAIMED]})
-    used = ClusterCache(
-        pods=ObjectCache([pod]), volumes=ObjectCache([volume(local_path(folder), **DELETING)])
-    )
-    not_deleted = ClusterCache(volumes=ObjectCache([volume(local_path(folder), finalizers=[LOCAL_PATH])]))
+    used = cache_of([volume(local_path(folder), **DELETING)])
+    used.pods.set(pod)
+    not_deleted = cache_of([volume(local_path(folder), finalizers=[LOCAL_PATH])])
     assert await run_reclaimer(used) == []
     assert await run_reclaimer(not_deleted) == []
     assert folder.is_dir()

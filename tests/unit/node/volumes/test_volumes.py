@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from edgekube.api.types import core_v1
-from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.pod_folder import PodFolder
@@ -49,10 +48,9 @@ def config(tmp_path):
 
 @pytest.fixture
 def manager(config):
-    cache = ClusterCache(
-        config_maps=ObjectCache([msgspec.convert(CONFIG, core_v1.ConfigMap)]),
-        secrets=ObjectCache([msgspec.convert(SECRET, core_v1.Secret)]),
-    )
+    cache = ClusterCache()
+    cache.config_maps.replace([msgspec.convert(CONFIG, core_v1.ConfigMap)])
+    cache.secrets.replace([msgspec.convert(SECRET, core_v1.Secret)])
     cache.secrets.synced.set()
     return VolumeManager(config, cache, clock=lambda: NOW, tmpfs=False, certificates=PodCertificates(None))
 
