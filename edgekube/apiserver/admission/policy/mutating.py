@@ -82,24 +82,23 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
                     )
 
     def _mutate(self, invocation: PolicyInvocation, attributes: Attributes) -> bool:
-        """Apply one policy's mutations, and return whether the object changed."""
+        """Apply all of a policy's mutations or none of them, and return whether the object changed."""
         changed = False
+        # Each mutation replaces the top-level fields with copies, so a shallow copy is enough to undo it.
+        before = (dict(attributes.obj), attributes.missing, attributes.changed)
         for kind, program in invocation.policy.mutations:
             invocation.refresh_variables(attributes)
             try:
                 tree = self._mutated(kind, program, invocation, attributes)
                 if tree is not None:
-                    changed = (
-                        replace_object(attributes, tree, self._renew, source=invocation.policy.name)
-                        or changed
-                    )
+                    changed |= replace_object(attributes, tree, self._renew, source=invocation.policy.name)
             except (CelError, StatusError) as error:
-                self._fail(
-                    invocation.policy,
-                    invocation.binding,
-                    attributes,
-                    f"expression '{program.text}' resulted in error: {error}",
-                )
+                fields, attributes.missing, attributes.changed = before
+                attributes.obj.clear()
+                attributes.obj.update(fields)
+                text = f"expression '{program.text}' resulted in error: {error}"
+                self._fail(invocation.policy, invocation.binding, attributes, text)
+                return False
         return changed
 
     def _mutated(

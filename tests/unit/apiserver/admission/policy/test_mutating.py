@@ -153,3 +153,15 @@ async def test_expensive_policy_does_not_use_up_the_budget_of_other_policies(api
     await bound(api, policy("b", apply("Object{data: {'checked': 'yes'}}"), failurePolicy="Ignore"))
     assert set((await api.post(MAPS, config("small", text="a")))["data"]) == {"text", "size", "checked"}
     assert set((await api.post(MAPS, config("large", text="a" * 8000)))["data"]) == {"text", "checked"}
+
+
+async def test_failed_policy_with_failure_policy_ignore_leaves_no_partial_changes(api):
+    mutations = [
+        apply("Object{data: {'first': '1'}}"),
+        apply("Object{data: {'second': object.data.needed}}"),
+        apply("Object{data: {'third': object.data.first}}"),
+    ]
+    await bound(api, policy("p", *mutations, failurePolicy="Ignore"))
+    complete = await api.post(MAPS, config("complete", needed="x"))
+    assert complete["data"] == {"needed": "x", "first": "1", "second": "x", "third": "1"}
+    assert (await api.post(MAPS, config("failed", other="x")))["data"] == {"other": "x"}
