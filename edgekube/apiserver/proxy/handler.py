@@ -30,6 +30,7 @@ from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints
 from edgekube.apiserver.proxy.link_rewriter import MAX_PAGE_BYTES, LinkRewriter
 from edgekube.apiserver.proxy.tunnel import tunnel
 from edgekube.apiserver.serving.upgrade import requested_protocol
+from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
 from edgekube.lib.net.hosts import url_host
 
 log = logging.getLogger(__name__)
@@ -168,7 +169,7 @@ class ProxyHandler:
         named = {p.get("name"): p["containerPort"] for p in ports}
         number = named.get(target.port) if target.port in named and target.port else None
         if number is None:
-            if target.port and not target.port.isdigit():
+            if target.port and not parse_unsigned(target.port, MAX_PORT):
                 raise BadRequest(f"pod {target.name} has no port {target.port!r}")
             number = int(target.port) if target.port else (ports[0]["containerPort"] if ports else 80)
         key = Key(request_info.namespace, target.name)

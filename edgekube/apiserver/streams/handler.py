@@ -169,7 +169,11 @@ async def _forward(
         return response
     # As in Kubernetes, a client that offers no subprotocol uses v4 channels.
     _require_websocket(request)
-    ports = [_port(text) for value in request.query.getall("ports", ()) for text in value.split(",")]
+    ports = [
+        port_forward.parse_port(text)
+        for value in request.query.getall("ports", ())
+        for text in value.split(",")
+    ]
     socket = await accept_websocket(
         request, (*port_forward.PROTOCOLS, *websocket_channels.PROTOCOLS), limit=MAX_MESSAGE_BYTES
     )
@@ -183,12 +187,6 @@ async def _forward(
 def replace_port(stream_request: StreamRequest, port: int) -> StreamRequest:
     """Return a copy of a port-forward request that targets the given pod port."""
     return msgspec.structs.replace(stream_request, port=port)
-
-
-def _port(text: str) -> int:
-    if text.isascii() and text.isdigit() and 0 < int(text) < 65536:
-        return int(text)
-    raise BadRequest(f'ports: Invalid value: "{text}": must be between 1 and 65535')
 
 
 def _require_websocket(request: web.BaseRequest) -> None:

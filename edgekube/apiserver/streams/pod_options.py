@@ -10,6 +10,7 @@ from edgekube.api.helpers.annotations import DEFAULT_CONTAINER_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.apiserver.base.request import truthy
 from edgekube.lib.clock import parse_datetime
+from edgekube.lib.formats.integers import parse_unsigned
 from edgekube.transport.base import StreamRequest
 
 
@@ -122,6 +123,6 @@ def _number(query: MultiMapping[str], name: str) -> int | None:
     text = query.get(name, "")
     if not text:
         return None
-    if not text.isascii() or not text.isdigit():
+    if (number := parse_unsigned(text)) is None:
         raise BadRequest(f'{name}: Invalid value: "{text}": must be greater than or equal to 0')
-    return int(text)
+    return number

@@ -16,11 +16,12 @@ from typing import NoReturn
 
 from aiohttp import WSMsgType, web
 
-from edgekube.api.errors import StatusError
+from edgekube.api.errors import BadRequest, StatusError
 from edgekube.apiserver.streams import spdy
 from edgekube.apiserver.streams.node_data import receive_data
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
 from edgekube.lib.problems import EXPECTED
 from edgekube.transport.base import STDIN, Stream, StreamClosed
 
@@ -49,8 +50,15 @@ class _Pair:
 
     error: int = 0
     data: int = 0
-    port: int = 0
+    port: str = ""
     incoming: "asyncio.Queue[bytes]" = field(default_factory=lambda: asyncio.Queue(MAX_QUEUED_CHUNKS))
+
+
+def parse_port(text: str) -> int:
+    """Return the port that a client wants to forward to. Raise BadRequest if it is invalid."""
+    if port := parse_unsigned(text, MAX_PORT):
+        return port
+    raise BadRequest(f'ports: Invalid value: "{text}": must be between 1 and {MAX_PORT}')
 
 
 async def forward_spdy(transport: SpdyTransport, connect: Connect) -> None:
@@ -115,7 +123,7 @@ class _Tunnel:
             pair.error = event.stream
         elif kind == "data":
             pair.data = event.stream
-            pair.port = int(event.headers.get("port", "0") or "0")
+            pair.port = event.headers.get("port", "")[:100]
         if pair.error and pair.data:
             del self._pairs[request]
             self._group.create_task(self._serve(pair), name="forward")
@@ -123,7 +131,7 @@ class _Tunnel:
     async def _serve(self, pair: _Pair) -> None:
         problem = ""
         try:
-            stream = await self._connect(pair.port)
+            stream = await self._connect(parse_port(pair.port))
         except EdgekubeError as error:
             problem = str(error)
         else:
