@@ -18,6 +18,7 @@ from typing import Any
 from edgekube.lib.errors import EdgekubeError
 
 Step = Callable[[Any], Iterator[Any]]
+MAX_LENGTH = 512
 _TOKEN = re.compile(
     r"""\.\.|\.?(?P<name>(?:[A-Za-z_]|\\.)(?:[\w/-]|\\.)*|\*)|\.(?P<dotted>[^.\[\]]+)
     |\[\s*(?P<index>-?\d+)\s*\]|\[\s*(?P<slice>-?\d*:-?\d*)\s*\]|\[\s*\*\s*\]
@@ -77,6 +78,11 @@ def parse(text: str) -> JsonPath:
     Raises:
         JsonPathError: The expression is malformed.
     """
+    # Each further `..` would multiply the number of results by the depth of the object.
+    if len(text) > MAX_LENGTH or text.count("..") > 1:
+        raise JsonPathError(
+            f"a JSONPath may have at most {MAX_LENGTH} characters and one recursive descent (..)"
+        )
     inner = text.strip()
     if inner.startswith("{") and inner.endswith("}"):
         inner = inner[1:-1].strip()

@@ -26,6 +26,8 @@ MAX_COPIED_BYTES = 3 * 1024 * 1024
 
 This is AccumulatedCopySizeLimit in evanphx/json-patch.
 """
+CONTAINER_BYTES = 32
+"""What each copied list or object counts in addition to its JSON text, because it needs much more memory."""
 _INDEX = re.compile(r"[-+]?[0-9]{1,9}")
 COPIED = "copied"
 """The key under which the internal root object counts the copied bytes."""
@@ -113,7 +115,8 @@ def _move(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
 
 def _copy(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
     found = _get(root, _pointer(operation, "from"), "copy")
-    root[COPIED] += len(_encode_within_depth_limit(found))
+    encoded = _encode_within_depth_limit(found)
+    root[COPIED] += len(encoded) + CONTAINER_BYTES * (encoded.count(b"[") + encoded.count(b"{"))
     if root[COPIED] > MAX_COPIED_BYTES:
         raise RequestEntityTooLarge(
             f"the copy operations of a JSON patch may add at most {MAX_COPIED_BYTES} bytes"

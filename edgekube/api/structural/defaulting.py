@@ -1,30 +1,55 @@
 """Applies the default values of a structural schema to custom resources. This is idempotent."""
 
-from copy import deepcopy
+import math
 from typing import Any
 
+import msgspec
+
+from edgekube.api.errors import RequestEntityTooLarge
 from edgekube.api.structural.schema import Schema, field_schema
+from edgekube.lib.work_budget import BudgetExceeded, WorkBudget
+
+MAX_ADDED_BYTES = 1536 * 1024
+"""The limit for the JSON that defaults add to an object. A default applies once for each item of a list."""
+PROPERTIES_PER_STEP = 16
 
 
 def fill(value: Any, schema: Schema) -> None:
     """Set each missing field that has a default value, in place.
 
     A null counts as missing unless the field is nullable.
+
+    Raises:
+        RequestEntityTooLarge: The defaults would add too much. Some of them have been set.
     """
+    try:
+        # There is no time limit, because all servers must get the same result for a stored object.
+        _fill(value, schema, WorkBudget(seconds=math.inf, memory_bytes=MAX_ADDED_BYTES))
+    except BudgetExceeded as error:
+        raise RequestEntityTooLarge(
+            f"cannot apply the schema's default values, because {error}. Use fewer list items or map entries"
+        ) from error
+
+
+def _fill(value: Any, schema: Schema, budget: WorkBudget) -> None:
     if isinstance(value, dict):
         _drop_invalid_nulls(value, schema)
-        for name, inner in (schema.get("properties") or {}).items():
+        properties = schema.get("properties") or {}
+        budget.spend(1 + len(properties) // PROPERTIES_PER_STEP)
+        for name, inner in properties.items():
             if name not in value and "default" in inner:
-                value[name] = deepcopy(inner["default"])
+                encoded = msgspec.json.encode(inner["default"])
+                budget.allocate(len(name) + len(encoded))
+                value[name] = msgspec.json.decode(encoded)
         for name, item in value.items():
             inner = field_schema(schema, name)
             if inner:
-                fill(item, inner)
+                _fill(item, inner, budget)
     elif isinstance(value, list):
         items = schema.get("items")
         if isinstance(items, dict):
             for item in value:
-                fill(item, items)
+                _fill(item, items, budget)
 
 
 def _drop_invalid_nulls(value: dict[str, Any], schema: Schema) -> None:

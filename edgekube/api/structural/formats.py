@@ -40,7 +40,8 @@ def _date_time(text: str) -> datetime:
 
 
 def _uri(text: str) -> None:
-    if not urlsplit(text).scheme and not text.startswith("/"):
+    # Only the start of the text is checked. Python would keep all of it in the cache of parsed URLs.
+    if not urlsplit(text[:2048]).scheme and not text.startswith("/"):
         raise ValueError(text)
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from edgekube.api.errors import NotFound, Timeout
+from edgekube.api.errors import NotFound, RequestEntityTooLarge, Timeout
 from edgekube.api.resource import AnyResource, Key
 from edgekube.apiserver.cache import (
     CacheEntry,
@@ -93,7 +93,11 @@ class _EntryDecoders:
 
         def filled(record: Record) -> CacheEntry:
             tree = msgspec.json.decode(record.value)
-            custom.fill(tree)
+            try:
+                custom.fill(tree)
+            except RequestEntityTooLarge:
+                # The defaults were added to the schema later. The object must stay readable and deletable.
+                return decode(record)
             return decode(msgspec.structs.replace(record, value=msgspec.json.encode(tree)))
 
         return filled

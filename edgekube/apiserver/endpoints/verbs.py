@@ -140,6 +140,8 @@ def apply_patch(context: RequestContext, tree: JsonObject, api_version: str, kin
         # JSON Patch operations can copy values and move them below long keys, so check the limits again.
         if any(each["op"] not in {"remove", "test"} for each in change):
             check_tree(result)
+        # A small patch can produce a large object, which must not be processed on the event loop.
+        context.offload.is_large |= any(each["op"] == "copy" for each in change)
         return result
     if not isinstance(change, dict):
         raise BadRequest("error decoding patch: a merge patch must be a JSON object")

@@ -18,6 +18,9 @@ from edgekube.lib.json_types import JsonObject
 
 AGE = Definition("Age", "date", ".metadata.creationTimestamp")
 """The column that is shown if a definition specifies no columns."""
+MAX_JOINED_LENGTH = 4096
+MAX_DATE_LENGTH = 64
+"""Longer dates are invalid, because `since` would keep them in its cache."""
 
 
 def printer(kind: CustomKind) -> Printer:
@@ -44,7 +47,13 @@ def _cell(kind: str, values: list[Any], now: datetime) -> Any:
         return _format_date(values[0], now)
     if kind in _KINDS:
         return values[0] if isinstance(values[0], _KINDS[kind]) else None
-    return ",".join(map(_text, values))
+    # The values of a recursive path contain each other, so together they can be much larger than the object.
+    text = _text(values[0])
+    for value in values[1:]:
+        if len(text) > MAX_JOINED_LENGTH:
+            return f"{text},..."
+        text += f",{_text(value)}"
+    return text
 
 
 _KINDS: Mapping[str, type | tuple[type, ...]] = {"integer": int, "number": (int, float), "boolean": bool}
@@ -52,7 +61,7 @@ _KINDS: Mapping[str, type | tuple[type, ...]] = {"integer": int, "number": (int,
 
 def _format_date(value: Any, now: datetime) -> str:
     try:
-        return since(value, now)
+        return since(value, now) if len(value or "") <= MAX_DATE_LENGTH else "<invalid>"
     except (ValueError, TypeError):
         return "<invalid>"
 

@@ -27,6 +27,8 @@ MAX_INTEGER_BITS = 1024
 TEXT, TIMESTAMP, VALUE = (f"tag:yaml.org,2002:{name}" for name in ("str", "timestamp", "value"))
 BASE_60 = r"[-+]?[0-9][0-9_]*:"
 """The start of a YAML 1.1 base-60 number such as `22:22`. Kubernetes reads these, and `=`, as strings."""
+TAG_DIRECTIVE = r"(?:^|[\n\r\x85\u2028\u2029\ufeff])%TAG[ \t]"
+"""A directive that defines a tag prefix. The parser would copy the prefix for every value that uses it."""
 CONSTRUCTOR_ERRORS = (ValueError, TypeError, LookupError, AttributeError, OverflowError)
 """The errors that PyYAML raises for a value that does not match its tag, such as `!!bool x`."""
 
@@ -80,6 +82,14 @@ def dump(tree: Any) -> str:
 def _load(text: str | bytes, *, single: bool) -> tuple[list[Any], list[DuplicateKey]]:
     import yaml  # noqa: PLC0415
 
+    # The checks must read the same characters as the parser, which also accepts UTF-16.
+    if isinstance(text, bytes):
+        try:
+            text = text.decode("utf-16" if text.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8")
+        except UnicodeDecodeError as error:
+            raise YamlError(f"the YAML document has an invalid encoding: {error}") from error
+    if "%TAG" in text and re.search(TAG_DIRECTIVE, text):
+        raise YamlError("%TAG directives are not supported. Remove the directive and the tags that use it")
     try:
         loader = _loader()(text)
         try:
@@ -99,15 +109,12 @@ def _documents(loader: Any) -> Any:
 
 
 def _json_tree(node: Any, depth: int = 0) -> Any:
-    """Convert all keys to strings. Raise YamlError for a value that JSON cannot represent."""
+    """Return a copy of a value without aliases. Raise YamlError if JSON cannot represent it."""
     # Aliases can nest a value deeper than the text does.
     if depth >= MAX_DEPTH and isinstance(node, (dict, list)):
         raise YamlError(TOO_DEEP_MESSAGE)
     if isinstance(node, dict):
-        return {
-            key if isinstance(key, str) else _text_of(_json_tree(key)): _json_tree(value, depth + 1)
-            for key, value in node.items()
-        }
+        return {key: _json_tree(value, depth + 1) for key, value in node.items()}
     if isinstance(node, list):
         return [_json_tree(item, depth + 1) for item in node]
     if isinstance(node, int) and node.bit_length() > MAX_INTEGER_BITS:
@@ -117,10 +124,14 @@ def _json_tree(node: Any, depth: int = 0) -> Any:
     raise YamlError(f"{node!r} cannot be represented in JSON")
 
 
-def _text_of(key: object) -> str:
+def _key_text(key: object) -> str:
+    if isinstance(key, str):
+        return key
+    if isinstance(key, (dict, list)):
+        raise YamlError("found unhashable key: a YAML key cannot be a list or a mapping")
     import msgspec  # noqa: PLC0415 - a third of the startup time of `edgekube get`
 
-    return msgspec.json.encode(key).decode()
+    return msgspec.json.encode(_json_tree(key)).decode()
 
 
 @cache
@@ -140,13 +151,12 @@ def _loader() -> type[Any]:  # noqa: C901 - defines a class whose base is import
             for first, rules in base.yaml_implicit_resolvers.items()
         }
 
-        def __init__(self, text: str | bytes) -> None:
+        def __init__(self, text: str) -> None:
             super().__init__(text)
             self.duplicates: list[DuplicateKey] = []
             self.nodes = 0
             self.depth = 0
-            anchor, alias = ("&", "*") if isinstance(text, str) else (b"&", b"*")
-            self.limit = len(text) + MAX_EXPANSION_BYTES if anchor in text and alias in text else 0  # type: ignore[operator]
+            self.limit = len(text) + MAX_EXPANSION_BYTES if "&" in text and "*" in text else 0
 
         def descend_resolver(self, _parent: Any, _index: Any) -> None:
             """Count one YAML node, and raise YamlError if the document has too many or is too deep.
@@ -175,14 +185,27 @@ def _loader() -> type[Any]:  # noqa: C901 - defines a class whose base is import
                 raise YamlError(f"a YAML value does not match its type: {error}") from error
 
         def construct_mapping(self, node: Any, deep: bool = False) -> Any:  # noqa: FBT001, FBT002 - PyYAML's API
+            if not isinstance(node, yaml.MappingNode):
+                return super().construct_mapping(node, deep)
             seen: set[str] = set()
-            for key, _ in node.value if isinstance(node, yaml.MappingNode) else ():
+            for key, _ in node.value:
                 if isinstance(key, yaml.ScalarNode):
                     if key.value in seen:
                         self.duplicates.append(DuplicateKey(key.start_mark.line + 1, key.value))
                     seen.add(key.value)
-            return super().construct_mapping(node, deep)
+            self.flatten_mapping(node)
+            # Keys become strings before they are hashed, because many numbers can have the same hash.
+            return {
+                _key_text(self.construct_object(key, deep)): self.construct_object(value, deep)
+                for key, value in node.value
+            }
 
+        def construct_integer(self, node: Any) -> Any:
+            if ":" in self.construct_scalar(node):
+                raise YamlError("base-60 integers are not supported. Write a decimal number")
+            return self.construct_yaml_int(node)
+
+    JsonLoader.add_constructor("tag:yaml.org,2002:int", JsonLoader.construct_integer)
     return JsonLoader
 
 

@@ -44,3 +44,11 @@ def test_jsonpath_splits_into_field_names_unless_it_has_a_list_index():
     assert fields(".spec.replicas") == ("spec", "replicas")
     assert fields(".spec['a.b']") == ("spec", "a.b")
     assert fields(".spec.list[0]") is None
+
+
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+@pytest.mark.parametrize("path", ["..*..*", "..[?(@..a)]", ".a" * 300], ids=len)
+def test_jsonpath_whose_cost_is_not_linear_is_rejected(path):
+    assert parse("..replicas").find(TREE) == [3]
+    with pytest.raises(JsonPathError, match="at most"):
+        parse(path)

@@ -278,3 +278,11 @@ def test_json_patch_operations_cannot_exceed_the_depth_limit():
     assert nest(256)
     with pytest.raises(BadRequest, match="nested too deeply"):
         nest(257)
+
+
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+def test_json_patch_cannot_copy_more_values_than_a_request_body_may_have():
+    doubling = [{"op": "copy", "from": "/a", "path": "/a/-"}]
+    assert json_patch({"a": []}, doubling * 2) == {"a": [[], [[]]]}
+    with pytest.raises(RequestEntityTooLarge, match="may add at most"):
+        json_patch({"a": []}, doubling * 19)

@@ -463,3 +463,29 @@ async def test_cel_rule_violation_in_an_unchanged_field_is_only_a_warning(api):
         return "small" in dict(response.headers).get("Warning", "")
 
     await until(warns)
+
+
+def with_item_default(**default):
+    item = {"type": "object", "properties": {"text": {"type": "string", **default}}}
+    spec = {"type": "object", "properties": {"parts": {"type": "array", "items": item}}}
+    return definition(
+        schema={"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}, selectableFields=[]
+    )
+
+
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+async def test_schema_defaults_cannot_multiply_the_size_of_a_custom_resource(api):
+    await define(api, with_item_default())
+    await api.post(WIDGETS, widget("stored", parts=[{}] * 1000))
+    await api.post(WIDGETS, widget("small", parts=[{}]))
+    await api.patch(
+        f"{DEFINITIONS}/widgets.example.com", {"spec": with_item_default(default="x" * 10_000)["spec"]}
+    )
+
+    async def has_default():
+        return (await api.get(f"{WIDGETS}/small"))["spec"]["parts"][0]
+
+    await until(has_default)
+    assert (await api.get(f"{WIDGETS}/stored"))["spec"]["parts"][0] == {}
+    await api.delete(f"{WIDGETS}/stored")
+    assert "default values" in (await api.post(WIDGETS, widget(parts=[{}] * 1000), 413))["message"]
