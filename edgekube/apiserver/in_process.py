@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 
 from edgekube.api.errors import from_tree
+from edgekube.api.resource import Durability
 from edgekube.apiserver.base.codec import from_json
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.request_info import METHODS
@@ -19,6 +20,9 @@ class InProcessTransport:
     All instances in a server share `budget`, a limit on how long their calls may run in each event loop
     iteration. A burst of calls from controllers therefore cannot delay the requests of external clients for
     long.
+
+    Writes are recorded in the audit log. The exceptions are resources that are kept in memory, such as Leases
+    and Events, because the audit events of their periodic writes would wear out the disk of an idle cluster.
     """
 
     def __init__(self, handler: ApiHandler, user: User, *, budget: TimeBudget) -> None:
@@ -29,7 +33,12 @@ class InProcessTransport:
     async def do(self, call: ApiRequest) -> bytes:
         """Perform an API call and return the response body. Raise StatusError if it fails."""
         await self._budget.checkpoint()
-        response = await self._handler.dispatch(self._request(call))
+        request = self._request(call)
+        if request.method == "GET" or call.resource.durability is Durability.VOLATILE:
+            return (await self._handler.dispatch(request)).body
+        with self._handler.filters.recording(request) as in_flight:
+            response = await self._handler.dispatch(request)
+            in_flight.complete(response)
         return response.body
 
     async def watch(self, call: ApiRequest) -> AsyncIterator[RawWatchEvent]:
@@ -59,17 +68,3 @@ class InProcessTransport:
             ignores_warnings=True,
             is_in_process=True,
         )
-
-
-class AuditedTransport(InProcessTransport):
-    """Calls the request handler on behalf of an external user, and records writes in the audit log."""
-
-    async def do(self, call: ApiRequest) -> bytes:
-        """Perform an API call and return the response body. Writes are audited."""
-        if call.verb in {"get", "list"}:
-            return await super().do(call)
-        await self._budget.checkpoint()
-        response = await self._handler.answer(self._request(call))
-        if response.code >= 400:
-            raise from_tree(from_json(response.body))
-        return response.body

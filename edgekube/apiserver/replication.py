@@ -22,8 +22,9 @@ from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.request_info import RequestInfo, resolve
 from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.apiserver.cache.watch_caches import WatchCaches
-from edgekube.apiserver.endpoints.handler import ApiHandler, Serve, failure
+from edgekube.apiserver.endpoints.handler import ApiHandler, Serve
 from edgekube.apiserver.endpoints.request_context import ApiServices
+from edgekube.apiserver.endpoints.request_filters import failure
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.peers import PeerConnection, PeerMethods
 from edgekube.store.replicated import ReplicatedStore
@@ -42,6 +43,7 @@ class _ForwardedResponse(msgspec.Struct, frozen=True):
     content_type: str
     headers: list[tuple[str, str]]
     audit_annotations: dict[str, str]
+    audit_reference: dict[str, str]
 
 
 class ReplicationMiddleware:
@@ -132,6 +134,7 @@ class ReplicationMiddleware:
         )
         answer = await leader.call("request", plain, returns=_ForwardedResponse)
         request.audit_annotations.update(answer.audit_annotations)
+        request.audit_reference.update(answer.audit_reference)
         if answer.code >= 400:
             raise from_tree(msgspec.json.decode(answer.body))
         return Response(
@@ -142,7 +145,8 @@ class ReplicationMiddleware:
 def forwarding_methods(handler: ApiHandler) -> PeerMethods:
     """Return the server-to-server RPC method that handles forwarded API requests.
 
-    The method passes each request from another server to `handler`.
+    The method passes each request from another server to `handler`. It writes no audit event, because the
+    server that received the request from the client does that.
     """
 
     async def serve(_peer: PeerConnection, request: Request) -> _ForwardedResponse:
@@ -151,7 +155,12 @@ def forwarding_methods(handler: ApiHandler) -> PeerMethods:
         except StatusError as error:
             response = failure(error)
         return _ForwardedResponse(
-            response.code, response.body, response.content_type, response.headers, request.audit_annotations
+            response.code,
+            response.body,
+            response.content_type,
+            response.headers,
+            request.audit_annotations,
+            request.audit_reference,
         )
 
     return {"request": (Request, serve)}

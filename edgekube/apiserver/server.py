@@ -1,6 +1,7 @@
 """Assembles the API server from storage, the registry, admission, authorization and the HTTP server."""
 
 import asyncio
+import secrets
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -44,8 +45,9 @@ from edgekube.apiserver.endpoints.handler import ApiHandler, Middleware, NonReso
 from edgekube.apiserver.endpoints.list_watch import ListWatch
 from edgekube.apiserver.endpoints.representation import ResponseTransformer
 from edgekube.apiserver.endpoints.request_context import ApiServices
+from edgekube.apiserver.endpoints.request_filters import RequestFilters
 from edgekube.apiserver.flowcontrol.dispatcher import TOTAL_SEATS, FlowDispatcher
-from edgekube.apiserver.in_process import AuditedTransport, InProcessTransport
+from edgekube.apiserver.in_process import InProcessTransport
 from edgekube.apiserver.ipallocator.cluster_ips import ClusterIpAllocator
 from edgekube.apiserver.ipallocator.ip_addresses import AddressRegistry
 from edgekube.apiserver.ipallocator.service_cidrs import ServiceCidrController
@@ -171,6 +173,7 @@ class ApiServer:
         self._versions = VersionRegistry()
         self._dialer = ServiceDialer(self._storage, gateway)
         self._webhooks = WebhookClient(self._dialer)
+        self._static_tokens = StaticTokenAuthenticator(config.tokens)
         self.services = replace(self._services(schemas), summaries=summaries)
         self._in_process_budget = TimeBudget()
         self._definitions = CrdController(
@@ -191,9 +194,7 @@ class ApiServer:
             self.services,
             ResponseTransformer(utcnow),
             self._non_resource_paths(),
-            self.metrics,
-            FlowDispatcher(self.caches, seats=config.seats),
-            auditor=config.auditor,
+            RequestFilters(FlowDispatcher(self.caches, seats=config.seats), self.metrics, config.auditor),
             middleware=middleware(self.services, self.caches) if middleware else None,
         )
         self.routes = self.handler.routes
@@ -216,9 +217,14 @@ class ApiServer:
         """Return an API transport that calls the API handler in this process as `user`."""
         return InProcessTransport(self.handler, user, budget=self._in_process_budget)
 
-    def audited(self, user: User) -> ApiTransport:
-        """Return an in-process API transport for `user` that records writes in the audit log."""
-        return AuditedTransport(self.handler, user, budget=self._in_process_budget)
+    def loopback_token(self, user: User) -> str:
+        """Return a new bearer token for a component of this process that calls the API over HTTPS.
+
+        The token is never stored, so it is valid only on this server and until the server stops.
+        """
+        token = secrets.token_urlsafe()
+        self._static_tokens.add(token, user)
+        return token
 
     def end_connections(self, user: str) -> None:
         """Close all connections of a user, including watches, after their credentials were revoked."""
@@ -284,7 +290,7 @@ class ApiServer:
         authenticators: tuple[Authenticator, ...] = (
             BoardAuthenticator(storage),
             CertificateAuthenticator(),
-            StaticTokenAuthenticator(config.tokens),
+            self._static_tokens,
             *config.authenticators,
             *((tokens,) if tokens else ()),
             BootstrapTokenAuthenticator(storage, utcnow),

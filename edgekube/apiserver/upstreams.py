@@ -1,19 +1,36 @@
 """Routes proxied requests to extension API servers, pods, Services, nodes and pod streams."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from aiohttp import web
+from msgspec.structs import replace
 
-from edgekube.apiserver.aggregation.controller import ApiServiceController
+from edgekube.api.errors import BadRequest, StatusError, Timeout
+from edgekube.apiserver.aggregation.controller import ApiServiceController, TrackedExtension
 from edgekube.apiserver.aggregation.extension_server import FrontProxy
-from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.request_info import RequestInfo, parse_path
 from edgekube.apiserver.dialer.service_dialer import ServiceDialer
 from edgekube.apiserver.endpoints.handler import ApiHandler
-from edgekube.apiserver.kubelet.pod_streams import PodStreamHandler
+from edgekube.apiserver.endpoints.request_filters import (
+    REQUEST_TIMEOUT_SECONDS,
+    InFlightRequest,
+    is_long_running,
+)
+from edgekube.apiserver.kubelet.pod_streams import KINDS, PodStreamHandler
+from edgekube.apiserver.serving.upgrade import requested_protocol
+from edgekube.lib.aio import abort
+from edgekube.lib.net.metered_server import observing_response
 from edgekube.transport.base import StreamGateway
 
 SummarySource = Callable[[str], bytes | Awaitable[bytes | None] | None]
 """Returns the latest statistics of a node as kubelet summary JSON, or None if it has not sent any."""
+Upstream = Callable[[web.BaseRequest, Request], Awaitable[web.StreamResponse]]
+"""Serves an authorized request and returns the finished response. Raises StatusError."""
+PROXIED_RESOURCES = frozenset({"pods", "services", "nodes"})
 
 
 class UpstreamRouter:
@@ -39,27 +56,78 @@ class UpstreamRouter:
         self._front_proxy = front_proxy
         self._streaming = PodStreamHandler(handler, gateway)
 
-    async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        """Proxy an API request to an extension API server, a pod, a Service or a node.
+    async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | Response | None:
+        """Pass a request through the filter chain to an extension API server, a pod, a Service or a node.
 
-        Return the finished response, or None if this API server must handle the request itself.
+        Returns:
+            The finished response, or a `Status` that the caller must send. None means that this API server
+            must handle the request itself.
+
+        Raises:
+            ConnectionResetError: The request failed after its response had started.
         """
-        is_aggregated = self._aggregation.find(request.path) is not None
-        if is_aggregated and (answer := await self._serve_aggregated(raw, request)) is not None:
-            return answer
-        if "/proxy" in request.path and (answer := await self._serve_proxy(raw, request)) is not None:
-            return answer
-        return await self._streaming.serve(raw, request)
+        upstream = self._find(request.path)
+        if upstream is None:
+            return None
 
-    async def _serve_aggregated(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
+        async def serve(
+            _address: RequestInfo | None, access: AccessRequest, in_flight: InFlightRequest
+        ) -> web.StreamResponse:
+            self._handler.services.authorization.authorize(request, access)
+            in_flight.is_long_running = is_long_running(access) or bool(requested_protocol(raw))
+            return await _relay(raw, partial(upstream, raw, request), in_flight=in_flight)
+
+        try:
+            # The body is meant for another server and may contain its credentials, so it is not audited.
+            return await self._handler.filters.run(replace(request, body=b""), serve)
+        except StatusError as error:
+            if raw.transport is not None:
+                abort(raw.transport)
+            raise ConnectionResetError from error
+
+    def _find(self, path: str) -> Upstream | None:
+        if (extension := self._aggregation.find(path)) is not None:
+            return partial(self._serve_aggregated, extension=extension)
+        address = parse_path(path)
+        if address is None or address.group:
+            return None
+        if address.subresource == "proxy" and address.plural in PROXIED_RESOURCES:
+            return self._serve_proxy
+        is_stream = address.plural == "pods" and address.subresource in KINDS and not address.rest
+        return self._streaming.serve if is_stream else None
+
+    async def _serve_aggregated(
+        self, raw: web.BaseRequest, request: Request, *, extension: TrackedExtension
+    ) -> web.StreamResponse:
         from edgekube.apiserver.aggregation.proxy import AggregatedProxy  # noqa: PLC0415 - lazy import
 
-        proxy = AggregatedProxy(self._handler, self._aggregation, self._dialer, self._front_proxy)
-        return await proxy.serve(raw, request)
+        return await AggregatedProxy(extension, self._dialer, proxy=self._front_proxy).serve(raw, request)
 
-    async def _serve_proxy(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
+    async def _serve_proxy(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
         from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints  # noqa: PLC0415
         from edgekube.apiserver.proxy.handler import ProxyHandler  # noqa: PLC0415
 
         kubelet = KubeletEndpoints(self._handler, self._summaries)
         return await ProxyHandler(self._handler, self._dialer, kubelet).serve(raw, request)
+
+
+async def _relay(
+    raw: web.BaseRequest, serve: Callable[[], Awaitable[web.StreamResponse]], *, in_flight: InFlightRequest
+) -> web.StreamResponse:
+    """Call an upstream's handler with the request timeout, and report the start of its response."""
+
+    def started(response: web.StreamResponse) -> None:
+        response.headers.extend(in_flight.headers)
+        in_flight.response_started(Response(code=response.status))
+
+    try:
+        async with asyncio.timeout(None if in_flight.is_long_running else REQUEST_TIMEOUT_SECONDS):
+            with observing_response(raw, started):
+                response = await serve()
+                await response.prepare(raw)
+    except web.HTTPBadRequest as error:
+        # aiohttp raises this for an invalid WebSocket handshake.
+        raise BadRequest(error.text or error.reason) from error
+    except TimeoutError as error:
+        raise Timeout("Timeout: request did not complete within the allotted timeout") from error
+    return response

@@ -1,16 +1,26 @@
 """Builds the audit events (audit.k8s.io/v1 Event) for requests and their responses."""
 
+import ipaddress
 import re
 import uuid
+from contextlib import suppress
 from typing import Any
+from urllib.parse import quote, urlencode
 
 import msgspec
 
+from edgekube.api.errors import StatusError
+from edgekube.apiserver.audit import redaction
 from edgekube.apiserver.audit.log_backend import LogBackend
 from edgekube.apiserver.audit.policy import Policy, Rule
 from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.codec import decode
+from edgekube.apiserver.base.negotiation import YAML
+from edgekube.apiserver.base.offload import is_large
 from edgekube.apiserver.base.request import Request, Response
-from edgekube.apiserver.base.user import ANONYMOUS
+from edgekube.apiserver.base.request_info import parse_path
+from edgekube.apiserver.base.routes import TOKEN_ID_ANNOTATION
+from edgekube.apiserver.base.user import ANONYMOUS, UNKNOWN_USER
 from edgekube.lib.clock import format_micro_time, utcnow
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
@@ -23,6 +33,11 @@ MAX_TEXT_LENGTH = 1024
 
 It also limits the strings in the events of unauthenticated requests.
 """
+MAX_FORWARDED_ADDRESSES = 8
+"""The number of addresses that are logged from the end of an X-Forwarded-For header."""
+IN_PROCESS_ADDRESS = "127.0.0.1"
+"""The source of requests from the server's own components, like kube-apiserver's loopback client."""
+IN_PROCESS_AGENT = "edgekube-server"
 
 
 class AuditContext:
@@ -32,8 +47,14 @@ class AuditContext:
         self._sink = sink
         self._rule = rule
         self._request = request
+        self._is_confidential = redaction.is_confidential(access)
         self._event = _base_event(rule, request, access)
-        self.stage("RequestReceived")
+        # As in Kubernetes, a failed authentication has only the stage ResponseStarted, and RequestReceived
+        # does not name the impersonated user.
+        if request.user != UNKNOWN_USER:
+            self.stage("RequestReceived")
+        if request.impersonator is not None:
+            self._event["impersonatedUser"] = request.user.tree()
 
     @property
     def id(self) -> str:
@@ -44,16 +65,31 @@ class AuditContext:
         """Write the audit event for a stage, such as ResponseComplete, unless the policy omits it."""
         if name in self._rule.omitted:
             return
+        request = self._request
         event = {**self._event, "stage": name, "stageTimestamp": format_micro_time(utcnow())}
+        if "objectRef" in event:
+            event["objectRef"] = _truncate_strings(request.audit_reference) | event["objectRef"]
+        if request.audit_annotations:
+            event["annotations"] = request.audit_annotations
+        is_anonymous = (request.impersonator or request.user).name in {UNKNOWN_USER.name, ANONYMOUS.name}
         if response is not None:
-            event.update(_response_fields(self._rule, self._request, response))
-        if self._request.audit_annotations:
-            event["annotations"] = self._request.audit_annotations
-        if self._request.user.name in {"", ANONYMOUS.name}:
-            event.pop("requestObject", None)
-            self._sink.put_anonymous(msgspec.json.encode(_truncate_strings(event)))
+            event["responseStatus"] = self._status(response)
+            if not (is_anonymous or self._is_confidential):
+                event.update(_objects(self._rule, request, response))
+        line = msgspec.json.encode(_truncate_strings(event) if is_anonymous else event)
+        if is_anonymous and TOKEN_ID_ANNOTATION not in request.audit_annotations:
+            self._sink.put_anonymous(line)
         else:
-            self._sink.put(msgspec.json.encode(event))
+            self._sink.put(line)
+
+    def _status(self, response: Response) -> JsonObject:
+        status: JsonObject = {"metadata": {}}
+        if response.code >= 400 and isinstance(tree := _decode(response.body, response.content_type), dict):
+            names = ["status", "reason"]
+            if not (self._is_confidential and self._request.body and redaction.may_quote_body(response.code)):
+                names += ("message", "details")
+            status |= {name: tree[name] for name in names if name in tree}
+        return status | {"code": response.code}
 
 
 class Auditor:
@@ -64,61 +100,90 @@ class Auditor:
         self.sink = sink
 
     def begin(self, request: Request, access: AccessRequest) -> AuditContext | None:
-        """Start auditing a request. Return None if the audit policy excludes it (level `None`)."""
-        rule = self._policy.of(request.user, access)
+        """Start auditing a request. Return None if the audit policy excludes it (level `None`).
+
+        The policy applies to the authenticated user, so impersonation cannot hide a request.
+        """
+        rule = self._policy.of(request.impersonator or request.user, access)
         return None if rule.level == "None" else AuditContext(self.sink, rule, request, access)
 
 
 def _base_event(rule: Rule, request: Request, access: AccessRequest) -> JsonObject:
-    query = "&".join(f"{name}={value}" for name, value in request.query.items())
+    target = request.target or f"{quote(request.path, safe='/:')}?{urlencode(request.query)}".rstrip("?")
     client_id = request.headers.get("audit-id", "")
     event: JsonObject = {
         "kind": "Event",
         "apiVersion": "audit.k8s.io/v1",
         "level": rule.level,
         "auditID": client_id if AUDIT_ID.fullmatch(client_id) else str(uuid.uuid4()),
-        "requestURI": f"{request.path}?{query}" if query else request.path,
+        "requestURI": redaction.redact_query(target),
         "verb": access.verb,
-        "user": request.user.tree(),
-        "userAgent": request.headers.get("user-agent", "")[:MAX_TEXT_LENGTH],
+        "user": (request.impersonator or request.user).tree(),
+        "sourceIPs": _source_addresses(request),
         "requestReceivedTimestamp": format_micro_time(utcnow()),
     }
-    if access.plural:
-        version = request.path.split("/")[3 if access.group else 2]
+    if agent := IN_PROCESS_AGENT if request.is_in_process else request.headers.get("user-agent", ""):
+        event["userAgent"] = agent[:MAX_TEXT_LENGTH]
+    if (address := parse_path(request.path)) is not None:
+        is_namespace = (access.group, access.plural) == ("", "namespaces")
         reference = {
             "resource": access.plural,
-            "namespace": access.namespace,
+            "namespace": address.name if is_namespace else access.namespace,
             "name": access.name,
             "apiGroup": access.group,
-            "apiVersion": version,
+            "apiVersion": address.version,
             "subresource": access.subresource,
         }
         event["objectRef"] = {name: value for name, value in reference.items() if value}
     return event
 
 
-def _response_fields(rule: Rule, request: Request, response: Response) -> JsonObject:
-    found: JsonObject = {"responseStatus": {"metadata": {}, "code": response.code}}
-    if response.code >= 400 and (tree := _decode_object(response.body)):
-        found["responseStatus"] |= {
-            name: tree[name] for name in ("status", "message", "reason") if name in tree
-        }
-    bodies = {"request": request.body, "response": response.body if response.events is None else b""}
+def _source_addresses(request: Request) -> list[str]:
+    """Return the addresses in X-Forwarded-For and X-Real-Ip, followed by the address of the connection.
+
+    This follows SourceIPs in k8s.io/apimachinery/pkg/util/net. A client can forge all but the last address.
+    """
+    header = request.headers.get("x-forwarded-for", "").replace("\n", ",")
+    forwarded = header.rsplit(",", MAX_FORWARDED_ADDRESSES)[-MAX_FORWARDED_ADDRESSES:]
+    addresses = list(filter(None, map(_parse_address, forwarded)))
+    if (real := _parse_address(request.headers.get("x-real-ip", ""))) and real not in addresses:
+        addresses.append(real)
+    peer = request.peer or IN_PROCESS_ADDRESS
+    return addresses if addresses[-1:] == [peer] else [*addresses, peer]
+
+
+def _parse_address(text: str) -> str:
+    """Return an IP address in its canonical form, or "" if it is invalid or has an IPv6 zone."""
+    with suppress(ValueError):
+        return str(ipaddress.ip_address(text.strip())) if text and "%" not in text else ""
+    return ""
+
+
+def _objects(rule: Rule, request: Request, response: Response) -> JsonObject:
+    """Return the `requestObject` and `responseObject` fields that the rule's level includes."""
+    found: JsonObject = {}
     for name in BODIES_OF_LEVEL.get(rule.level, ()):
-        if tree := _decode_object(bodies[name]):
-            if rule.omit_managed_fields:
-                _remove_managed_fields(tree)
+        if name == "request":
+            tree = _decode(request.body, request.headers.get("content-type", ""))
+        else:
+            tree = _decode(response.body, response.content_type)
+        if isinstance(tree, dict) and rule.omit_managed_fields:
+            _remove_managed_fields(tree)
+        if tree:
             found[f"{name}Object"] = tree
     return found
 
 
-def _decode_object(body: bytes) -> JsonObject:
-    """Decode a body as a JSON object. Return an empty dict if it is anything else."""
-    try:
-        tree = decode_json(body) if body else None
-    except MalformedData:
-        return {}
-    return tree if isinstance(tree, dict) else {}
+def _decode(body: bytes, content_type: str) -> Any:
+    """Decode a body. Return None if it is malformed, or if it is YAML or protobuf that is slow to decode."""
+    if not body:
+        return None
+    with suppress(MalformedData):
+        return decode_json(body)
+    with suppress(StatusError, RecursionError):
+        if not is_large(body, content_type):
+            return decode(body, YAML if "yaml" in content_type else content_type)
+    return None
 
 
 def _remove_managed_fields(tree: JsonObject) -> None:

@@ -25,13 +25,17 @@ It prevents a user who can write Secrets in kube-system from joining arbitrary g
 
 
 class StaticTokenAuthenticator:
-    """Authenticates a fixed set of bearer tokens.
+    """Authenticates bearer tokens that are kept in memory.
 
     It compares hashes of the tokens to prevent timing attacks.
     """
 
     def __init__(self, users: Mapping[str, User]) -> None:
         self._users = {_digest(token): with_authenticated_group(user) for token, user in users.items()}
+
+    def add(self, token: str, user: User) -> None:
+        """Accept one more token."""
+        self._users[_digest(token)] = with_authenticated_group(user)
 
     async def authenticate(self, credentials: Credentials) -> User | None:
         """Return the token's user, or None if the token is unknown."""

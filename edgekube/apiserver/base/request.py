@@ -61,11 +61,15 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """The IP address at the other end of the connection, or "" for a request from this process."""
     certificate: Mapping[str, Any] | None = None
     """The client certificate in the format of `ssl.SSLSocket.getpeercert`, if there is one."""
+    target: str = ""
+    """The path and query as the client sent them, or "" for a request that did not arrive over HTTP."""
     query: Mapping[str, str] = msgspec.field(default_factory=dict)
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     body: bytes = b""
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
     """The annotations to add to the audit event of the request."""
+    audit_reference: dict[str, str] = msgspec.field(default_factory=dict)
+    """The name, UID and resourceVersion of the object in the body, for the audit event's `objectRef`."""
     ignores_warnings: bool = False
     """Whether the client ignores warnings."""
     is_in_process: bool = False

@@ -36,6 +36,8 @@ class User:
 
 
 ANONYMOUS = User("system:anonymous", (UNAUTHENTICATED,))
+UNKNOWN_USER = User("")
+"""The user in the audit event of a request with invalid credentials."""
 
 
 def with_authenticated_group(user: User) -> User:

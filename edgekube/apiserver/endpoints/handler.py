@@ -1,9 +1,6 @@
 """Turns an authenticated request into a response, for both HTTP clients and in-process clients."""
 
-import logging
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -13,40 +10,33 @@ from edgekube.api import validation
 from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.errors import (
     BadRequest,
-    InternalError,
     MethodNotAllowed,
     NotFound,
     ServiceUnavailable,
-    StatusError,
 )
 from edgekube.api.kinds.apiextensions_v1 import CUSTOM_RESOURCE_DEFINITIONS
 from edgekube.api.kinds.apiregistration_v1 import API_SERVICES
 from edgekube.api.kinds.metrics_v1beta1 import POD_METRICS
 from edgekube.api.resource import Key
 from edgekube.api.warnings import DEPRECATED
-from edgekube.apiserver.audit.auditor import AuditContext, Auditor
 from edgekube.apiserver.base.authorization import AccessRequest
-from edgekube.apiserver.base.codec import encode_status, json_to_yaml
-from edgekube.apiserver.base.metrics import RequestMetrics
+from edgekube.apiserver.base.codec import json_to_yaml
 from edgekube.apiserver.base.negotiation import PROTOBUF, YAML, choose, not_acceptable
 from edgekube.apiserver.base.offload import Offload, is_large, owner_of
-from edgekube.apiserver.base.request import Events, Request, Response
+from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.request_info import (
     RequestInfo,
     RequestTarget,
     not_served,
     parse_path,
     resolve,
-    verb_of,
 )
 from edgekube.apiserver.base.routes import (
     Route,
     RouteTable,
 )
-from edgekube.apiserver.base.user import UNAUTHENTICATED
 from edgekube.apiserver.cache.field_selectors import convert_selector
 from edgekube.apiserver.cache.lists import without_item_types
-from edgekube.apiserver.cache.watch_stream import close
 from edgekube.apiserver.endpoints import resource_metrics, virtual_resources
 from edgekube.apiserver.endpoints.converted_selection import selection_handler
 from edgekube.apiserver.endpoints.representation import LISTS, ResponseTransformer
@@ -56,17 +46,13 @@ from edgekube.apiserver.endpoints.request_context import (
     RequestContext,
     VerbHandler,
 )
-from edgekube.apiserver.endpoints.request_filters import RequestFilters
+from edgekube.apiserver.endpoints.request_filters import InFlightRequest, RequestFilters, access_of
 from edgekube.apiserver.endpoints.subresources import subresource_of
 from edgekube.apiserver.endpoints.verbs import VERBS
-from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.versions import ServedVersion
 from edgekube.lib.formats.duration import parse_duration
-from edgekube.lib.problems import expected_if
 from edgekube.store.base import StoreUnavailable
-
-log = logging.getLogger(__name__)
 
 VERBS_WITH_OBJECT = frozenset({"create", "update", "delete", "deletecollection"})
 """The verbs whose request body is an API object."""
@@ -103,87 +89,31 @@ class ApiHandler:
         services: ApiServices,
         transformer: ResponseTransformer,
         paths: NonResourcePaths,
-        metrics: RequestMetrics,
-        dispatcher: FlowDispatcher,
+        filters: RequestFilters,
         *,
-        auditor: Auditor | None = None,
         middleware: Middleware | None = None,
     ) -> None:
-        self._dispatcher = dispatcher
-        self._auditor = auditor
+        self.filters = filters
         self.services = services
         self._transformer = transformer
         self._paths = paths
         self.routes = RouteTable()
-        self._metrics = metrics
         self.serve: Serve = (
             self.serve_locally if middleware is None else partial(middleware, self.serve_locally)
         )
-        self.filters = RequestFilters(dispatcher, metrics, services.authorization, auditor, failure)
-        """The filters for requests that are proxied to another server."""
 
     async def answer(self, request: Request) -> Response:
-        """Serve a request with auditing, flow control and metrics. Errors are returned as a `Status`."""
-        started = time.perf_counter()
-        seat = record = access = None
-        try:
-            address = parse_path(request.path)
-            access = access_of(request, address)
+        """Serve a request through the filter chain. Errors are returned as a `Status`."""
+
+        def serve(
+            address: RequestInfo | None, access: AccessRequest, _in_flight: InFlightRequest
+        ) -> Awaitable[Response]:
             _check_timeout(request, access)
-            if self._auditor is not None:
-                record = self._auditor.begin(request, access)
-            if self.routes.find(request.method, request.path) is None:
-                seat = self._dispatcher.classify(request.user, access)
-                await self._dispatcher.acquire(seat)
-            kind = self._metrics.begin(access.verb)
-            try:
-                response = await self.serve(request, address, access)
-            finally:
-                self._metrics.end(kind)
-                if seat is not None:
-                    self._dispatcher.release(seat)
-        except StatusError as error:
-            response = failure(error)
-        except RecursionError:
-            response = failure(BadRequest("the request is nested too deeply"))
-        except Exception:
-            # Send an error response, so that an unexpected exception does not close the connection.
-            log.exception(
-                "%s %s",
-                request.method,
-                request.path,
-                extra=expected_if(UNAUTHENTICATED in request.user.groups),
-            )
-            response = failure(InternalError("Internal error occurred: see the server's log"))
-        if seat is not None:
-            response.headers += seat.headers
-        if record is not None:
-            response.headers.append(("Audit-Id", record.id))
-            record.stage("ResponseComplete" if response.events is None else "ResponseStarted", response)
-            if response.events is not None:
-                response.events = _audited_events(response.events, record)
-        self._metrics.count(access, response.code, time.perf_counter() - started)
-        return response
+            return self.serve(request, address, access)
 
-    def begin_audit(self, request: Request, address: RequestInfo | None) -> AuditContext | None:
-        """Start auditing a request that is not served by the `answer` method.
-
-        The `answer` method audits its requests itself.
-
-        Returns:
-            The audit context, or None if the request is not audited.
-
-        Raises:
-            MethodNotAllowed: The HTTP method is not valid for the request path.
-        """
-        return None if self._auditor is None else self._auditor.begin(request, access_of(request, address))
-
-    def audit_unauthenticated(self, request: Request, error: StatusError) -> None:
-        """Write an audit event for a request that failed authentication."""
-        with suppress(MethodNotAllowed):
-            record = self.begin_audit(request, parse_path(request.path))
-            if record is not None:
-                record.stage("ResponseStarted", failure(error))
+        # Joining takes seconds, and would otherwise occupy the seats that anonymous clients share with users.
+        is_route = self.routes.find(request.method, request.path) is not None
+        return await self.filters.run(request, serve, is_throttled=not is_route)
 
     async def dispatch(self, request: Request) -> Response:
         """Serve a request without auditing, flow control or metrics. Raise StatusError on failure."""
@@ -331,41 +261,6 @@ def _check_timeout(request: Request, access: AccessRequest) -> None:
         raise BadRequest(message) from error
 
 
-async def _audited_events(events: Events, record: AuditContext) -> Events:
-    """Yield the events of a watch, and write the final audit event when the watch ends."""
-    try:
-        async for batch in events:
-            yield batch
-    finally:
-        await close(events)
-        record.stage("ResponseComplete", Response())
-
-
-def access_of(request: Request, address: RequestInfo | None) -> AccessRequest:
-    """Return the authorization attributes of a request.
-
-    A list or watch whose field selector requires one name counts as a request for that name. This lets RBAC
-    rules with `resourceNames` allow it.
-
-    Raises:
-        MethodNotAllowed: The method has no meaning for the path.
-    """
-    if address is None:
-        return AccessRequest(verb=request.method.lower(), path=request.path)
-    access = AccessRequest(
-        verb=verb_of(request.method, address, request.query),
-        group=address.group,
-        plural=address.plural,
-        subresource=address.subresource,
-        namespace=address.namespace,
-        name=address.name,
-        fields=request.query.get("fieldSelector", ""),
-    )
-    if address.name or not access.fields or access.verb == "create":
-        return access
-    return msgspec.structs.replace(access, name=access.selected("metadata.name"))
-
-
 WARNINGS_LIMIT = 4096
 """The maximum total length of the warnings in a response, in characters."""
 WARNING_LIMIT = 256
@@ -443,12 +338,6 @@ def _verb_handlers(context: RequestContext) -> Mapping[str, VerbHandler]:
     if target.resource.group == POD_METRICS.group and target.resource.custom is None:
         return resource_metrics.VERBS
     return VERBS if context.verb in target.resource.verbs else {}
-
-
-def failure(error: StatusError) -> Response:
-    """Return the `Status` response for an error."""
-    headers = [("Retry-After", str(error.retry_after))] if error.retry_after else []
-    return Response(code=error.code, body=encode_status(error.tree()), headers=headers)
 
 
 def _truncate_warnings(warnings: Iterable[str]) -> Sequence[str]:

@@ -88,7 +88,12 @@ class RequestContext(msgspec.Struct):
         """Decode the request body. Raise BadRequest or UnsupportedMediaType if that fails."""
         if self.sent is not None:
             return self.sent
-        return decode(self.request.body, self.request.headers.get("content-type", ""))
+        tree = decode(self.request.body, self.request.headers.get("content-type", ""))
+        if isinstance(meta := tree.get("metadata"), dict):
+            for field_name in ("name", "uid", "resourceVersion"):
+                if isinstance(value := meta.get(field_name), str):
+                    self.request.audit_reference[field_name] = value
+        return tree
 
     def action(self) -> WriteRequest:
         """Build the `WriteRequest` for this request. Raise Invalid if its options are invalid."""

@@ -8,10 +8,8 @@ from urllib.parse import quote, unquote
 
 import msgspec
 from aiohttp import web
-from multidict import CIMultiDict
 
 from edgekube.api.errors import ServiceUnavailable
-from edgekube.apiserver.endpoints.request_filters import InFlightRequest
 from edgekube.apiserver.streams.node_data import status_error
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.transport.base import (
@@ -49,23 +47,19 @@ def stream_request(raw: web.BaseRequest, page: str) -> StreamRequest:
     return StreamRequest(kind=STREAMS[page], url=raw.raw_path.partition(f"/proxy/{page}")[2])
 
 
-async def relay(raw: web.BaseRequest, stream: Stream, in_flight: InFlightRequest) -> web.StreamResponse:
+async def relay(raw: web.BaseRequest, stream: Stream) -> web.StreamResponse:
     """Stream a node's response to the client, and close the stream.
 
     Args:
         raw: The client's HTTP request.
         stream: The open stream to the node.
-        in_flight: Tracks the request and provides additional response headers.
 
     Raises:
         StatusError: The node reported an error or sent no valid response header.
     """
     try:
         head = await _read_head(stream)
-        response = web.StreamResponse(
-            status=head.code,
-            headers=CIMultiDict((*_headers(head).items(), *in_flight.response_started(head.code))),
-        )
+        response = web.StreamResponse(status=head.code, headers=_headers(head))
         await response.prepare(raw)
         if raw.method != "HEAD":
             await _copy(stream, response)

@@ -12,8 +12,11 @@ from edgekube.api.types import core_v1
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.request_info import RequestInfo, not_served, parse_path
 from edgekube.apiserver.endpoints.connect_admission import connect
-from edgekube.apiserver.endpoints.handler import ApiHandler, access_of
+from edgekube.apiserver.endpoints.handler import ApiHandler
 from edgekube.apiserver.endpoints.request_context import RequestContext
+from edgekube.apiserver.endpoints.request_filters import (
+    access_of,
+)
 from edgekube.transport.base import StreamGateway
 
 KINDS = frozenset({"log", "exec", "attach", "portforward"})
@@ -26,35 +29,18 @@ VERBS = {
 
 
 class PodStreamHandler:
-    """Recognizes, authorizes and serves requests for a pod's streams."""
+    """Authorizes and serves requests for a pod's streams."""
 
     def __init__(self, handler: ApiHandler, gateway: StreamGateway | None) -> None:
         self._handler = handler
         self._gateway = gateway
 
-    async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        """Serve a pod stream request and return its response. Return None for any other request."""
-        if request.path.rpartition("/")[2] not in KINDS:
-            return None
-        request_info = parse_path(request.path)
-        if (
-            request_info is None
-            or request_info.subresource not in KINDS
-            or request_info.plural != "pods"
-            or request_info.group
-        ):
-            return None
-        access = access_of(request, request_info)
-        async with self._handler.filters.of(request, access, upgrade=True) as in_flight:
-            stream = await self._stream(raw, request, request_info)
-            in_flight.response_started(stream.status)
-            return stream
-
-    async def _stream(
-        self, raw: web.BaseRequest, request: Request, request_info: RequestInfo
-    ) -> web.StreamResponse:
+    async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
+        """Serve a request for one of the pod subresources in `KINDS`, and return its response."""
         from edgekube.apiserver.streams import serve_stream  # noqa: PLC0415 - loads WebSocket code only on demand
 
+        request_info = parse_path(request.path)
+        assert request_info is not None
         context = self._context(request, request_info)
         if request_info.subresource != "log":
             # A WebSocket starts with a GET request. Require `create` as well, so that read-only users cannot

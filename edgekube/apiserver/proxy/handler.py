@@ -23,8 +23,7 @@ from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.request_info import RequestInfo, not_served, parse_path
 from edgekube.apiserver.dialer.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.endpoints.connect_admission import connect
-from edgekube.apiserver.endpoints.handler import ApiHandler, access_of
-from edgekube.apiserver.endpoints.request_filters import InFlightRequest
+from edgekube.apiserver.endpoints.handler import ApiHandler
 from edgekube.apiserver.kubelet import node_streams
 from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints
 from edgekube.apiserver.proxy.link_rewriter import MAX_PAGE_BYTES, LinkRewriter
@@ -97,31 +96,15 @@ class ProxyHandler:
             "services": self._service,
         }
 
-    async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        """Proxy a request and return the completed response, or None if it is not a proxy request.
+    async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
+        """Proxy a request and return the response.
 
         Raises:
             StatusError: The request is not allowed or the target is unreachable, and no response was sent
                 yet.
         """
-        if "/proxy" not in request.path:
-            return None
         request_info = parse_path(request.path)
-        if (
-            request_info is None
-            or request_info.subresource != "proxy"
-            or request_info.group
-            or request_info.plural not in (*self._targets, NODES)
-        ):
-            return None
-        access = access_of(request, request_info)
-        upgrade = bool(requested_protocol(raw))
-        async with self._handler.filters.of(request, access, upgrade=upgrade) as in_flight:
-            return await self._proxy(raw, request, request_info, in_flight)
-
-    async def _proxy(
-        self, raw: web.BaseRequest, request: Request, request_info: RequestInfo, in_flight: InFlightRequest
-    ) -> web.StreamResponse:
+        assert request_info is not None
         context = self._handler.context_of(request, request_info)
         if not context.target.name or (context.target.resource.namespaced and not request_info.namespace):
             raise not_served()
@@ -129,18 +112,16 @@ class ProxyHandler:
         await connect(context, (), path=f"/{request_info.rest}" if request_info.rest else "")
         is_page = request.method in {"GET", "HEAD"} and not requested_protocol(raw)
         if is_page and not request_info.rest and not request.path.endswith("/"):
-            return await _redirect_to_root(raw, in_flight)
+            return _redirect_to_root(raw)
         if request_info.plural == NODES:
-            return await self._node(raw, request_info, target, in_flight)
+            return await self._node(raw, request_info, target)
         endpoint = await self._targets[request_info.plural](request_info, target)
         async with self._dialer.endpoint(endpoint) as (host, port):
             formatted_host = url_host(host)
             prefix = context.target.resource.path(request_info.namespace, request_info.name, "proxy")
             links = LinkRewriter(f"{target.scheme}://{formatted_host}:{port}", prefix)
             try:
-                return await _forward(
-                    raw, request, links, request_info.rest, response_started=in_flight.response_started
-                )
+                return await _forward(raw, request, links, request_info.rest)
             except (ClientError, TimeoutError) as error:
                 raise ServiceUnavailable(f"error trying to reach service: {error}") from error
 
@@ -177,11 +158,7 @@ class ProxyHandler:
         return Endpoint(ip, number, node, key, stored["metadata"]["uid"])
 
     async def _node(
-        self,
-        raw: web.BaseRequest,
-        request_info: RequestInfo,
-        target: ProxyTarget,
-        in_flight: InFlightRequest,
+        self, raw: web.BaseRequest, request_info: RequestInfo, target: ProxyTarget
     ) -> web.StreamResponse:
         if target.port not in KUBELET_PORTS:
             raise ServiceUnavailable(
@@ -191,32 +168,20 @@ class ProxyHandler:
         if (page := request_info.rest.split("/")[0]) in node_streams.STREAMS:
             await self._kubelet.require_node(target.name)
             stream = await self._dialer.stream(target.name, node_streams.stream_request(raw, page))
-            return await node_streams.relay(raw, stream, in_flight)
+            return await node_streams.relay(raw, stream)
         result = await self._kubelet.respond(target.name, request_info.rest)
-        headers = CIMultiDict(
-            (("Content-Type", result.content_type), *in_flight.response_started(result.code))
+        return web.Response(
+            status=result.code, body=result.body, headers={"Content-Type": result.content_type}
         )
-        response = web.Response(status=result.code, body=result.body, headers=headers)
-        await response.prepare(raw)
-        await response.write_eof()
-        return response
 
 
 Headers = Sequence[tuple[str, str]]
-ResponseStartedCallback = Callable[[int], Headers]
-"""A callback that receives the status code before the response is sent, and returns additional headers."""
 
 
-async def _redirect_to_root(raw: web.BaseRequest, in_flight: InFlightRequest) -> web.StreamResponse:
+def _redirect_to_root(raw: web.BaseRequest) -> web.StreamResponse:
     """Redirect to the path with a trailing slash, so that relative links stay within the proxy."""
     path, mark, query = raw.raw_path.partition("?")
-    location = f"/{path.lstrip('/')}/{mark}{query}"
-    response = web.Response(
-        status=301, headers=CIMultiDict((("Location", location), *in_flight.response_started(301)))
-    )
-    await response.prepare(raw)
-    await response.write_eof()
-    return response
+    return web.Response(status=301, headers={"Location": f"/{path.lstrip('/')}/{mark}{query}"})
 
 
 async def _forward(
@@ -224,8 +189,6 @@ async def _forward(
     request: Request,
     links: LinkRewriter,
     rest: str,
-    *,
-    response_started: ResponseStartedCallback,
 ) -> web.StreamResponse:
     query = raw.raw_path.partition("?")[2]
     url = (
@@ -247,7 +210,6 @@ async def _forward(
             url,
             pairs,
             links=links,
-            response_started=response_started,
         )
 
 
@@ -260,7 +222,6 @@ async def relay(
     *,
     server_hostname: str | None = None,
     links: LinkRewriter | None = None,
-    response_started: ResponseStartedCallback,
 ) -> web.StreamResponse:
     """Forward a request to a backend and stream its response to the client.
 
@@ -274,7 +235,6 @@ async def relay(
         headers: The headers to send to the backend.
         server_hostname: The name to verify in the backend's TLS certificate.
         links: Rewrites redirects and HTML links. If None, redirects are rejected.
-        response_started: Receives the status code and returns additional response headers.
 
     Raises:
         ClientError: The backend failed before the response started.
@@ -299,7 +259,6 @@ async def relay(
                 "client did not request an upgrade"
             )
         response_headers = _response_headers(upstream, url, links=links)
-        response_headers.extend(response_started(upstream.status))
         if upstream.status == SWITCHING_PROTOCOLS:
             return await tunnel(raw, upstream, response_headers)
         response = web.StreamResponse(status=upstream.status, headers=response_headers)

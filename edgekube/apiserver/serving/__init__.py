@@ -2,7 +2,7 @@
 
 `listener` accepts connections and performs TLS handshakes, and `connection_limits` decides which connections
 to close when there are too many. aiohttp parses the requests. `server` authenticates each one, reads its body
-with `bodies`, and passes it to the API handler. `responses` writes the result. `reauthorization` ends
+with `bodies`, and passes it to the filter chain. `responses` writes the result. `reauthorization` ends
 long-running requests whose user has lost access. `upgrade` and `websocket` switch to other protocols.
 
 Read `server` first.

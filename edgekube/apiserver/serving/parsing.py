@@ -24,6 +24,8 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
     """The verified client certificate in the format of `ssl.SSLSocket.getpeercert`, if there is one."""
     peer: str = ""
     """The IP address of the client."""
+    target: str = ""
+    """The path and query as the client sent them."""
 
     def to_request(self, user: User, body: bytes = b"") -> Request:
         """Combine the parsed method, path, query and headers with a user and body into a Request."""
@@ -36,6 +38,7 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
             body=body,
             peer=self.peer,
             certificate=self.certificate,
+            target=self.target,
         )
 
 

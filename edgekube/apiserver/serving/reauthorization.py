@@ -30,8 +30,7 @@ from edgekube.apiserver.base.user import ANONYMOUS, User
 from edgekube.apiserver.cache import WatchCache
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.cache.watch_stream import close
-from edgekube.apiserver.endpoints.handler import access_of
-from edgekube.apiserver.endpoints.request_filters import LONG_RUNNING
+from edgekube.apiserver.endpoints.request_filters import LONG_RUNNING, access_of
 from edgekube.apiserver.serving.parsing import RequestHead
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError

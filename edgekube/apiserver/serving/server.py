@@ -6,7 +6,9 @@ unauthenticated client can send only one small request per connection, so it can
 
 import asyncio
 import logging
+import string
 from collections.abc import Awaitable, Callable
+from urllib.parse import quote
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -20,10 +22,10 @@ from edgekube.apiserver.base.request import Events, Request, Response
 from edgekube.apiserver.base.routes import (
     Audience,
 )
-from edgekube.apiserver.base.user import ANONYMOUS, User
+from edgekube.apiserver.base.user import ANONYMOUS, UNKNOWN_USER, User
 from edgekube.apiserver.cache.watch_stream import close
-from edgekube.apiserver.endpoints.handler import ApiHandler, failure
-from edgekube.apiserver.endpoints.request_filters import REQUEST_TIMEOUT_SECONDS
+from edgekube.apiserver.endpoints.handler import ApiHandler
+from edgekube.apiserver.endpoints.request_filters import REQUEST_TIMEOUT_SECONDS, failure
 from edgekube.apiserver.serving import responses, websocket
 from edgekube.apiserver.serving.bodies import BodyReader
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
@@ -50,10 +52,8 @@ READ_METHODS = frozenset({"GET", "HEAD"})
 TIMEOUT_MESSAGE = (
     "Timeout: request did not complete within the allotted timeout, but may still be processing the request"
 )
-UNKNOWN_USER = User("")
-"""The user in the audit event of a request with invalid credentials."""
 
-StreamHandler = Callable[[web.BaseRequest, Request], Awaitable[web.StreamResponse | None]]
+StreamHandler = Callable[[web.BaseRequest, Request], Awaitable[web.StreamResponse | Response | None]]
 """Serves logs, exec and proxied requests. Returns None for any other request."""
 
 
@@ -113,71 +113,61 @@ class HttpServer:
             abort(transport)
 
     async def _serve(self, raw: web.BaseRequest) -> web.StreamResponse:
+        """Authenticate and impersonate the user of a request, and pass it to the filter chain."""
+        head = head_of(raw)
+        request = head.to_request(UNKNOWN_USER)
         user = ANONYMOUS
         try:
-            head, user = await self._identify(raw)
+            request = head.to_request(await self._authenticate(head))
+            if request.user is ANONYMOUS:
+                _check_anonymous_size(raw, head)
+            elif len(raw.raw_path) > MAX_ANONYMOUS_TARGET_BYTES:
+                head = head_of(raw, MAX_REQUEST_LINE_BYTES)
+                request = head.to_request(request.user)
+            request = self._impersonate(request, head)
+            user = request.user
             if user.name != ANONYMOUS.name:
                 self.limits.authenticated(raw.transport, user)
                 renew_allowance(raw)
             elif end_backpressure(raw):
                 limit = f"limit is {MAX_HEAD_BYTES} without credentials"
                 raise RequestEntityTooLarge(f"Request too large: {limit}")
-            request = head.to_request(user, await self._bodies.read(raw, user))
-            if self._handler.routes.find(head.method, head.path) is not None:
-                return await _send_body(raw, await self._handler.answer(request), user=user)
-            with self.reauthorizer.tracking(raw.transport, head, expires=user.expires):
-                return await self._serve_api(raw, head, request=request)
+            request = replace(request, body=await self._bodies.read(raw, user))
         except StatusError as error:
-            return await _send_body(raw, failure(error), user=user)
-
-    async def _identify(self, raw: web.BaseRequest) -> tuple[RequestHead, User]:
-        """Parse an HTTP request and authenticate its client.
-
-        This raises Unauthorized, Forbidden or RequestEntityTooLarge if the request is rejected.
-        """
-        target = raw.raw_path
-        path, query = parse_target(target[:MAX_ANONYMOUS_TARGET_BYTES])
-        certificate = raw.get_extra_info("peercert")
-        peer = (raw.remote or "::").removeprefix("::ffff:")
-        head = RequestHead(raw.method, path, query, join_headers(raw.raw_headers), certificate, peer)
-        has_credentials = certificate or head.headers.get("authorization")
-        route = self._handler.routes.find(head.method, path)
-        is_public = not has_credentials and route is not None and route.allow is Audience.EVERYONE
-        user = ANONYMOUS if is_public else await self._authenticate(head)
-        if len(target) <= MAX_ANONYMOUS_TARGET_BYTES:
-            return head, user
-        if user.name == ANONYMOUS.name:
-            limit = f"limit is {MAX_ANONYMOUS_TARGET_BYTES} without credentials"
-            raise RequestEntityTooLarge(f"URL too long: {limit}")
-        path, query = parse_target(target)
-        head = replace(head, path=path, query=query)
-        if is_impersonating(head.headers):
-            # The rest of the URL may change the action for which the impersonation was allowed.
-            user = await self._authenticate(head)
-        return head, user
+            return await _send_body(raw, self._handler.filters.reject(request, error), user=user)
+        if self._handler.routes.find(head.method, head.path) is not None:
+            return await _send_body(raw, await self._handler.answer(request), user=user)
+        with self.reauthorizer.tracking(raw.transport, head, expires=user.expires):
+            return await self._serve_api(raw, head, request=request)
 
     async def _authenticate(self, head: RequestHead) -> User:
+        has_credentials = head.certificate or head.headers.get("authorization")
+        route = self._handler.routes.find(head.method, head.path)
+        if not has_credentials and route is not None and route.allow is Audience.EVERYONE:
+            return ANONYMOUS
         try:
             user = await self._authentication.user_of(credentials_of(head.headers, head.certificate))
-        except Unauthorized as error:
+        except Unauthorized:
             self._metrics.attempts["failure"] += 1
-            self._handler.audit_unauthenticated(head.to_request(UNKNOWN_USER), error)
             raise
         self._metrics.attempts["success"] += 1
-        if user is ANONYMOUS and sum(map(len, head.headers.values())) > MAX_ANONYMOUS_HEADER_BYTES:
-            limit = f"limit is {MAX_ANONYMOUS_HEADER_BYTES} without credentials"
-            raise RequestEntityTooLarge(f"Headers too large: {limit}")
+        return user
+
+    def _impersonate(self, request: Request, head: RequestHead) -> Request:
+        """Apply the Impersonate-* headers of a request. Raise Forbidden if its user lacks the permission."""
         if not is_impersonating(head.headers):
-            return user
+            return request
         authorization = self._handler.services.authorization
-        return impersonated_user(user, head.headers, authorization, action=action_of(head))
+        user = impersonated_user(request.user, head.headers, authorization, action=action_of(head))
+        return request if user is request.user else replace(request, user=user, impersonator=request.user)
 
     async def _serve_api(
         self, raw: web.BaseRequest, head: RequestHead, *, request: Request
     ) -> web.StreamResponse:
-        if (streamed := await self._stream(raw, request)) is not None:
-            return streamed
-        response = self.reauthorizer.guard(head, await self._answer(request))
+        response = await self._stream(raw, request)
+        if isinstance(response, web.StreamResponse):
+            return response
+        response = response or self.reauthorizer.guard(head, await self._answer(request))
         if response.events is None:
             return await _send_body(raw, response, user=request.user)
         return await self._send_watch(raw, response, events=response.events)
@@ -210,6 +200,33 @@ class HttpServer:
             self._metrics.watchers -= 1
             self._watching -= {transport}
             await close(events)
+
+
+def head_of(raw: web.BaseRequest, limit: int = MAX_ANONYMOUS_TARGET_BYTES) -> RequestHead:
+    """Parse the headers of a request and the first `limit` characters of its URL."""
+    target = raw.raw_path[:limit]
+    if not target.isascii():
+        # aiohttp represents invalid UTF-8 with surrogates, which an audit event could not contain.
+        target = quote(target, safe=string.punctuation, errors="surrogateescape")
+    path, query = parse_target(target)
+    return RequestHead(
+        raw.method,
+        path,
+        query,
+        join_headers(raw.raw_headers),
+        raw.get_extra_info("peercert"),
+        peer=(raw.remote or "::").removeprefix("::ffff:"),
+        target=target,
+    )
+
+
+def _check_anonymous_size(raw: web.BaseRequest, head: RequestHead) -> None:
+    if sum(map(len, head.headers.values())) > MAX_ANONYMOUS_HEADER_BYTES:
+        limit = f"limit is {MAX_ANONYMOUS_HEADER_BYTES} without credentials"
+        raise RequestEntityTooLarge(f"Headers too large: {limit}")
+    if len(raw.raw_path) > MAX_ANONYMOUS_TARGET_BYTES:
+        limit = f"limit is {MAX_ANONYMOUS_TARGET_BYTES} without credentials"
+        raise RequestEntityTooLarge(f"URL too long: {limit}")
 
 
 async def _send_body(raw: web.BaseRequest, response: Response, *, user: User) -> web.StreamResponse:

@@ -121,7 +121,7 @@ class ControlPlane:
         self.leader: Leader | None = None
         """The leader-only components, or None while another server is the leader."""
         self.joining = JoinHandler(
-            client_for=lambda token: Client(self.api.audited(_joining_user(token))),
+            client_for=lambda token: Client(self.api.local(_joining_user(token))),
             facts=cluster_facts(options),
             authorities=authority_history.authorities(paths.api_authority),
             renew=board_renewer(secret.authorities),
@@ -299,7 +299,10 @@ class ControlPlane:
         renewal = self._renewal
         group.create_task(renewal.run(), name="renewal")
         group.create_task(self.rotation.run(), name="ca-rotation")
-        group.create_task(serve_discovery(self.joining, lambda: renewal.options), name="discovery")
+        group.create_task(
+            serve_discovery(self.joining, lambda: renewal.options, api=self.api.handler.answer),
+            name="discovery",
+        )
 
         def address_for_users() -> str:
             return options.published_address or renewal.options.advertise

@@ -1,15 +1,18 @@
 """Let nodes on the LAN discover this server and send it join requests over CoAP."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
+from http import HTTPStatus
 from importlib import import_module
 
 import msgspec
 
-from edgekube.api.errors import StatusError
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.user import ANONYMOUS
+from edgekube.config.membership import JOIN_PATH
 from edgekube.config.options import ServerOptions
-from edgekube.joining.messages import JoinAnswer, JoinPending
+from edgekube.joining.messages import JoinPending
 from edgekube.joining.server.handler import JoinHandler
 from edgekube.lib import pki
 from edgekube.lib.aio import keep_running
@@ -20,9 +23,14 @@ SCAN_SECONDS = 30.0
 UNPLUGGED_SCAN_SECONDS = 2.0
 """The interval between scans while there is no usable interface."""
 WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::"})
+USER_AGENT = "edgekube-coap"
+"""The user agent in the audit events of join requests that arrive over CoAP."""
+
+Api = Callable[[Request], Awaitable[Response]]
+"""Serves a request through the API server's filter chain."""
 
 
-async def serve_discovery(joining: JoinHandler, options: Callable[[], ServerOptions]) -> None:
+async def serve_discovery(joining: JoinHandler, options: Callable[[], ServerOptions], *, api: Api) -> None:
     """Answer the CoAP requests with which new nodes discover this server, until canceled.
 
     Requests are answered on every LAN on which the API server listens. Return immediately if discovery is
@@ -31,16 +39,17 @@ async def serve_discovery(joining: JoinHandler, options: Callable[[], ServerOpti
     Args:
         joining: The handler for join requests.
         options: A function that returns the current options, because the server's address can change.
+        api: Serves the join route.
     """
     if not options().discovery or all(map(is_loopback, options().bind)):
         return
     while is_loopback(options().advertise):  # noqa: ASYNC110 - wait for DHCP
         await asyncio.sleep(UNPLUGGED_SCAN_SECONDS)
     # A failure to read an interface must not stop the server.
-    await keep_running(partial(_respond, joining, options), "discovery")
+    await keep_running(partial(_respond, joining, options, api=api), "discovery")
 
 
-async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -> None:
+async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions], *, api: Api) -> None:
     # Import these lazily, because a server without a LAN does not need them.
     await asyncio.to_thread(import_module, "edgekube.transport.coap.responder")
     from edgekube.board.interfaces import lan_interfaces  # noqa: PLC0415
@@ -56,7 +65,7 @@ async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -
             f"https://{url_host(options().advertise)}:{options().port}",
             tuple(former),
         ),
-        partial(handle_coap_request, joining),
+        partial(handle_coap_request, api),
     )
     async with asyncio.TaskGroup() as group:
         group.create_task(responder.run(), name="coap")
@@ -70,24 +79,27 @@ async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -
             await asyncio.sleep(SCAN_SECONDS if served else UNPLUGGED_SCAN_SECONDS)
 
 
-async def handle_coap_request(joining: JoinHandler, body: bytes, address: str) -> tuple[int, bytes]:
+async def handle_coap_request(api: Api, body: bytes, address: str) -> tuple[int, bytes]:
     """Handle a join request that arrived over CoAP.
 
     An approved request gets only the message "approved". Certificates and cluster settings are sent only over
     HTTPS.
 
     Args:
-        joining: The handler for join requests.
+        api: Serves the join route.
         body: The JSON-encoded JoinRequest.
         address: The IP address of the sender.
 
     Returns:
         The HTTP status code and the JSON body of the response.
     """
-    try:
-        answer = await joining.join(body, address)
-    except StatusError as error:
-        return error.code, msgspec.json.encode({"message": str(error)[:300]})
-    if isinstance(answer, JoinAnswer):
-        answer = JoinPending(answer.nonce, "approved")
-    return 201, msgspec.json.encode(answer)
+    headers = {"user-agent": USER_AGENT}
+    response = await api(
+        Request(method="POST", path=JOIN_PATH, user=ANONYMOUS, peer=address, headers=headers, body=body)
+    )
+    if response.code == HTTPStatus.ACCEPTED:
+        return 201, response.body
+    answer = msgspec.json.decode(response.body)
+    if response.code == HTTPStatus.OK:
+        return 201, msgspec.json.encode(JoinPending(answer["nonce"], "approved"))
+    return response.code, msgspec.json.encode({"message": answer["message"][:300]})

@@ -43,6 +43,7 @@ from edgekube.apiserver.authn.tokens import BOOTSTRAP_TOKEN
 from edgekube.apiserver.base.request import Request as ApiRequest
 from edgekube.apiserver.base.request import Response
 from edgekube.apiserver.base.routes import (
+    TOKEN_ID_ANNOTATION,
     json_response,
 )
 from edgekube.client.typed import Client
@@ -66,6 +67,8 @@ USAGES = ("digital signature", "client auth")
 PENDING_SECONDS = 3.0
 """The time that a join request waits for the signer before the server responds that the node must retry."""
 POLL_SECONDS = 0.05
+NODE_ANNOTATION = "edgekube.io/node"
+"""The audit annotation with the name that a joining node requests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,16 +125,29 @@ class JoinHandler:
 
     async def route(self, request: ApiRequest) -> Response:
         """Handle a POST of a JSON-encoded JoinRequest. Most joining nodes are anonymous."""
-        answer = await self.join(request.body, request.peer, user_name=request.user.name)
+        answer = await self.join(
+            request.body,
+            request.peer,
+            user_name=request.user.name,
+            audit_annotations=request.audit_annotations,
+        )
         return json_response(answer, 202 if isinstance(answer, JoinPending) else 200)
 
-    async def join(self, body: bytes, address: str, *, user_name: str = "") -> JoinAnswer | JoinPending:
+    async def join(
+        self,
+        body: bytes,
+        address: str,
+        *,
+        user_name: str = "",
+        audit_annotations: dict[str, str] | None = None,
+    ) -> JoinAnswer | JoinPending:
         """Process one join request.
 
         Args:
             body: The JSON-encoded JoinRequest.
             address: The IP address of the sender.
             user_name: The authenticated name of the sender, if it has one.
+            audit_annotations: Receives the node's name and the ID of its join token.
 
         Returns:
             A JoinAnswer if the node is admitted, or a JoinPending while it waits for approval.
@@ -139,7 +155,7 @@ class JoinHandler:
         Raises:
             StatusError: The request is invalid, denied or rate limited, or must be retried later.
         """
-        attempt = await self._read(body, address)
+        attempt = await self._read(body, address, {} if audit_annotations is None else audit_annotations)
         client = self.client_for(attempt.token.id if attempt.token else "")
         if (end := attempt.message.certificate_end) is not None:
             is_local = await self._accept_local_key(client, attempt)
@@ -210,7 +226,7 @@ class JoinHandler:
             log.info("node %s has replaced its key", attempt.name)
         return attempt.csr_info.key in {current, following}
 
-    async def _read(self, body: bytes, address: str) -> _ValidatedRequest:
+    async def _read(self, body: bytes, address: str, annotations: dict[str, str]) -> _ValidatedRequest:
         """Decode, authenticate, rate limit and validate a join request."""
         try:
             message = decode_json(body, JoinRequest)
@@ -234,7 +250,11 @@ class JoinHandler:
         )
         if csr_info is None or problem:
             raise BadRequest(f"join request: csr: {problem}")
-        return _ValidatedRequest(message, csr_info, token, address)
+        attempt = _ValidatedRequest(message, csr_info, token, address)
+        annotations[NODE_ANNOTATION] = attempt.name
+        if token is not None and not is_unauthenticated:
+            annotations[TOKEN_ID_ANNOTATION] = token.id
+        return attempt
 
     def _is_within_rate_limit(self, message: JoinRequest, address: str) -> bool:
         now = asyncio.get_running_loop().time()

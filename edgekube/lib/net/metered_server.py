@@ -10,8 +10,9 @@ aiohttp has no public hook for this, so this module extends its connection class
 import asyncio
 import math
 import re
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, cast
 
 from aiohttp import web
@@ -51,7 +52,8 @@ class MeteredServer(web.Server):
         backpressure: bool = False,
         **options: Any,
     ) -> None:
-        super().__init__(handler, **options)
+        factory = partial(_ObservedRequest, loop=asyncio.get_running_loop())
+        super().__init__(handler, request_factory=factory, **options)
         self._allowance = allowance
         self._backpressure = backpressure
 
@@ -60,6 +62,15 @@ class MeteredServer(web.Server):
         return _MeteredConnection(
             self, allowance=self._allowance, backpressure=self._backpressure, **self._kwargs
         )
+
+
+class _ObservedRequest(web.BaseRequest):
+    ATTRS = web.BaseRequest.ATTRS | {"observer"}
+    observer: Callable[[web.StreamResponse], None] | None = None
+
+    async def _prepare_hook(self, response: web.StreamResponse) -> None:
+        if self.observer is not None:
+            self.observer(response)
 
 
 class _MeteredConnection(web.RequestHandler):
@@ -198,6 +209,23 @@ def _release_cancellation(task: "asyncio.Task[None]") -> None:
     """Retrieve a canceled task's CancelledError, to break the reference cycle through its traceback."""
     with suppress(asyncio.CancelledError):
         task.result()
+
+
+@contextmanager
+def observing_response(
+    request: web.BaseRequest, observer: Callable[[web.StreamResponse], None]
+) -> Iterator[None]:
+    """Call `observer` just before the headers of a response are sent within the `with` block.
+
+    This is the `on_response_prepare` signal of aiohttp's applications, which its low-level server lacks.
+    `request` must belong to a `MeteredServer`.
+    """
+    observed = cast("_ObservedRequest", request)
+    observed.observer = observer
+    try:
+        yield
+    finally:
+        observed.observer = None
 
 
 def renew_allowance(request: web.BaseRequest, allowance: float | None = None) -> None:

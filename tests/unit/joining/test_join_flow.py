@@ -136,7 +136,7 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
 
     def client_for(token):
         return Client(
-            api.audited(
+            api.local(
                 User(
                     board_annotations.JOIN_USER,
                     ("system:masters",),
@@ -157,13 +157,14 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
         renew=board_renewer(authorities),
         admitted=lambda _node: asyncio.sleep(0),
     )
-    api = ApiServer(api_store, schemas, api_config)
+    auditor = Auditor(
+        DEFAULT_POLICY,
+        SimpleNamespace(put=audited.append, put_anonymous=audited.append, run=lambda: asyncio.sleep(0)),
+    )
+    api = ApiServer(api_store, schemas, replace(api_config, auditor=auditor))
     api.routes.add(
         Route("POST", membership.JOIN_PATH, handler=handler.route, allow=Audience.EVERYONE),
         Route("GET", membership.AUTHORITY_PATH, handler=authority, allow=Audience.EVERYONE),
-    )
-    api.handler._auditor = Auditor(
-        DEFAULT_POLICY, SimpleNamespace(put=audited.append, put_anonymous=audited.append)
     )
     tls = listen_context(
         paths.tls / "apiserver.crt", paths.tls / "apiserver.key", authority=paths.tls / "client-ca.crt"

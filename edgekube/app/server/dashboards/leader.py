@@ -50,7 +50,7 @@ class Dashboards:
                 boards=boards,
                 own=dashboard_broker_options(options),
                 commanding=lambda key: Client(
-                    api.audited(User(f"{MQTT_USER}:{key or 'users'}", (MASTERS,))),
+                    api.local(User(f"{MQTT_USER}:{key or 'users'}", (MASTERS,))),
                     field_manager="edgekube-mqtt",
                 ),
             ),

@@ -4,18 +4,11 @@ Proxied requests pass the same filters as local requests. Upgraded connections a
 """
 
 import asyncio
-import json
 
 import pytest
 from aiohttp import web
 
-from edgekube.api.errors import Timeout, TooManyRequests
-from edgekube.apiserver.audit.auditor import Auditor
-from edgekube.apiserver.audit.log_backend import LogBackend, LogFile
-from edgekube.apiserver.audit.policy import policy_of
 from edgekube.apiserver.base.authorization import AccessRequest
-from edgekube.apiserver.base.request import Request
-from edgekube.apiserver.endpoints import request_filters
 from tests.support.apiserver.api import JOE
 from tests.support.apiserver.extension_server import GROUP, http_request, register_api_service, until
 from tests.support.apiserver.prometheus import sample
@@ -23,7 +16,6 @@ from tests.support.apiserver.prometheus import sample
 FLOWS = "/apis/flowcontrol.apiserver.k8s.io/v1"
 ROLES = "/apis/rbac.authorization.k8s.io/v1"
 FLUNDERS = f"{GROUP}/namespaces/default/flunders"
-POLICY = {"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [{"level": "Metadata"}]}
 ADMIN = "Authorization: Bearer admin-token"
 
 
@@ -141,38 +133,6 @@ async def test_all_warning_headers_from_extension_server_are_forwarded(extended,
         f"{FLUNDERS}?warn=1", headers={"Authorization": "Bearer admin-token"}
     ) as response:
         assert response.headers.getall("Warning") == ['299 - "a"', '299 - "b"']
-
-
-@pytest.mark.parametrize(
-    ("raised", "code"), [(TooManyRequests("x"), 429), (TimeoutError(), 504), (ValueError(), 499)]
-)
-async def test_failed_request_to_extension_api_server_is_audited_once_with_its_status_code(
-    api, tmp_path, raised, code
-):
-    sink = LogBackend(LogFile(path=tmp_path / "log"))
-    auditor = Auditor(policy_of(POLICY), sink)
-    server_filters = api.server.handler.filters
-    filters = request_filters.RequestFilters(
-        server_filters.dispatcher,
-        server_filters.metrics,
-        server_filters.authorization,
-        auditor,
-        server_filters.failure,
-    )
-    request = Request(method="GET", path=FLUNDERS, user=JOE)
-    access = AccessRequest(verb="get", path="/healthz")
-    with pytest.raises(Timeout if code == 504 else type(raised)):
-        async with filters.of(request, access, upgrade=False):
-            raise raised
-    running = asyncio.create_task(sink.run())
-    async with asyncio.timeout(30):
-        while not (tmp_path / "log").exists() or not (tmp_path / "log").read_text():
-            await asyncio.sleep(0.02)
-    running.cancel()
-    events = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
-    assert [
-        (e["stage"], e["responseStatus"]["code"]) for e in events if e["stage"] == "ResponseComplete"
-    ] == [("ResponseComplete", code)]
 
 
 # ---- upgrades ----

@@ -6,7 +6,6 @@ import aiohttp
 import msgspec
 import pytest
 
-from edgekube.api.errors import Forbidden
 from edgekube.apiserver.audit import log_backend
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.log_backend import LogBackend, LogFile
@@ -14,7 +13,6 @@ from edgekube.apiserver.audit.policy import InvalidAuditPolicy, policy_of
 from edgekube.apiserver.base.authorization import AccessRequest
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.user import ANONYMOUS, User
-from edgekube.apiserver.kubelet.pod_streams import PodStreamHandler
 from edgekube.lib.metrics import exposition
 from tests.support.apiserver.prometheus import sample
 
@@ -172,20 +170,6 @@ async def test_server_audits_allowed_and_forbidden_requests(make_server, start, 
     assert refused["requestObject"]["metadata"]["name"] == "a"
 
 
-async def test_pod_exec_request_is_audited(make_server, start, tmp_path):
-    auditor = Auditor(policy({"level": "Metadata"}), LogBackend(LogFile(path=tmp_path / "log")))
-    server = make_server(auditor=auditor)
-    async with start(server):
-        streaming = PodStreamHandler(server.handler, None)
-        path = "/api/v1/namespaces/default/pods/p/exec"
-        with pytest.raises(Forbidden):
-            await streaming.serve(None, Request(method="POST", path=path, user=JOE))
-    events = lines(tmp_path / "log")
-    assert [event["stage"] for event in events] == ["RequestReceived", "ResponseComplete"]
-    assert events[1]["objectRef"]["subresource"] == "exec"
-    assert events[1]["responseStatus"]["code"] == 403
-
-
 async def test_service_proxy_request_is_audited_and_counted_in_metrics(make_server, start, tmp_path):
     auditor = Auditor(policy({"level": "Metadata"}), LogBackend(LogFile(path=tmp_path / "log")))
     server = make_server(auditor=auditor)
@@ -230,13 +214,14 @@ def test_unauthenticated_requests_cannot_push_other_entries_out_of_the_audit_log
     tmp_path, unauthenticated_user
 ):
     sink = LogBackend(LogFile(path=tmp_path / "log", size=50_000, max_backups=0))
-    auditor = Auditor(policy({"level": "Request"}), sink)
+    auditor = Auditor(policy({"level": "Request"}, omitStages=["RequestReceived"]), sink)
     long = "a" * 8000
     for user in (JOE, *[unauthenticated_user] * 100):
         request = Request(
             method="GET", path=f"/{long}", user=user, headers={"user-agent": long, "audit-id": long}
         )
-        auditor.begin(request, AccessRequest(verb="get", path=request.path))
+        audit_record = auditor.begin(request, AccessRequest(verb="get", path=request.path))
+        audit_record.stage("ResponseStarted", Response())
         sink._write()
     assert [event["user"] for event in lines(tmp_path / "log")] == [
         JOE.tree(),

@@ -1,0 +1,26 @@
+"""Tests that the filter chain audits each outcome of a request once."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from edgekube.api.errors import TooManyRequests
+from edgekube.apiserver.base.request import Request
+from tests.support.apiserver.api import JOE
+from tests.support.apiserver.audit import AuditEvents
+
+
+@pytest.mark.parametrize(
+    ("raised", "code"), [(TooManyRequests("x"), 429), (ValueError(), 500), (asyncio.CancelledError(), 499)]
+)
+async def test_failed_request_is_audited_once_with_its_status_code(api, raised, code):
+    async def serve(*_arguments):
+        raise raised
+
+    events = AuditEvents()
+    filters = replace(api.server.handler.filters, auditor=events.auditor())
+    with suppress(asyncio.CancelledError):
+        assert (await filters.run(Request(method="GET", path="/api", user=JOE), serve)).code == code
+    assert events.stages() == [("RequestReceived", None), ("ResponseComplete", code)]
