@@ -60,6 +60,11 @@ class PeerConnection:
             ) from error
 
     @property
+    def address(self) -> str:
+        """The IP address of the other server, or "" if the connection is closed."""
+        return str((self._writer.get_extra_info("peername") or ("",))[0])
+
+    @property
     def is_open(self) -> bool:
         """Whether the connection to the other server is open for sending."""
         return not self._writer.is_closing()

@@ -10,6 +10,8 @@ import time
 from collections.abc import Iterable
 from dataclasses import replace
 
+from edgekube.api.types import core_v1
+from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.node.identity import node_user
 from edgekube.apiserver.server import ApiServer
 from edgekube.app.server.config import component_client, controller_options, scheduler_profiles
@@ -36,6 +38,9 @@ from edgekube.transport.base import Transport
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import AUTHORITY_REQUEST, HISTORY_REQUEST
 
+RENEWAL_PATH = "/edgekube/mqtt/certificate"
+"""The URI in the audit event of a certificate renewal over MQTT. No HTTP route has this path."""
+
 
 def build_hub(
     options: ServerOptions,
@@ -58,6 +63,14 @@ def build_hub(
         transport: The MQTT connection on which the hub receives messages from nodes.
         downward: The MQTT connection on which the hub sends messages to nodes.
     """
+    renew = board_renewer(secret.authorities)
+
+    def sign_certificate(node: core_v1.Node, csr: bytes) -> bytes:
+        request = Request(
+            method="POST", path=RENEWAL_PATH, user=node_user(node.metadata.name), is_in_process=True
+        )
+        with api.handler.filters.recording(request):
+            return renew(node, csr)
 
     def clients(node: str) -> Client:
         return Client(api.local(node_user(node)), field_manager="kubelet")
@@ -69,7 +82,7 @@ def build_hub(
         Topics(options.cluster),
         epoch=secrets.token_hex(6),
         clients=clients,
-        sign_certificate=board_renewer(secret.authorities),
+        sign_certificate=sign_certificate,
         downlink_transport=downward,
         system_clock=LinuxClock(),
     )

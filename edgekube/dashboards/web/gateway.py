@@ -14,6 +14,7 @@ from typing import Protocol
 
 from aiohttp import web
 
+from edgekube.api.errors import Forbidden, StatusError, Unauthorized
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.dashboards.web.files import SECURITY_HEADERS, load_files
 from edgekube.dashboards.web.upstream import (
@@ -31,6 +32,9 @@ CODE_HEADER = "X-Edgekube-Code"
 SESSION_SECONDS = 12 * 3600
 MAX_WATCHES = 8
 MAX_REQUESTS_PER_SESSION = 32
+
+AuditCallback = Callable[[web.BaseRequest, ClientConfig | None, StatusError | None], None]
+"""Takes a request, its user (None if not signed in) and the reason for its refusal (None if it succeeded)."""
 
 
 class Sessions(Protocol):
@@ -59,6 +63,7 @@ class PageGateway:
         facts: Mapping[str, str],
         port: int,
         authenticated: Callable[[web.BaseRequest, ClientConfig], None] = lambda _request, _user: None,
+        audit: AuditCallback = lambda _request, _user, _error: None,
     ) -> None:
         """Create the HTTP handler that serves the web page and proxies its API requests.
 
@@ -68,11 +73,13 @@ class PageGateway:
             facts: Values that are sent to the browser after the user signs in.
             port: The port on which the page is served. The name of the session cookie contains it.
             authenticated: Called with the request and the user for each authenticated request.
+            audit: Records sign-ins and refused requests, which do not reach the API server.
         """
         self._upstream = upstream
         self._sessions = sessions
         self._facts = facts
         self._authenticated = authenticated
+        self._audit = audit
         self._cookie = f"edgekube-{port}"
         self._files = load_files()
         self._in_flight: Counter[str] = Counter()
@@ -96,7 +103,11 @@ class PageGateway:
         secret = f"{request.cookies.get(self._cookie)}.{request.headers.get(KEY_HEADER)}"
         user = await self._sessions.user_of(secret) if secret.isascii() else None
         if user is None:
-            return _error_response(401, "not signed in: run edgekube dashboard to get a sign-in link")
+            return self._refuse(
+                request,
+                None,
+                error=Unauthorized("not signed in: run edgekube dashboard to get a sign-in link"),
+            )
         self._authenticated(request, user)
         renew_allowance(request, UNLIMITED)
         if self._in_flight[secret] >= MAX_REQUESTS_PER_SESSION:
@@ -124,25 +135,31 @@ class PageGateway:
             ):
                 return await self._upstream.watch(request, user, targets=targets)
             if not is_allowed(request.method, request.raw_path):
-                return _error_response(403, "this request is not allowed through the dashboard")
+                return self._refuse(
+                    request, user, error=Forbidden("this request is not allowed through the dashboard")
+                )
             async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
                 body = await request.read()
             return await self._upstream.forward(request, user, body=body)
         except UNREACHABLE:
             return _bad_gateway(request)
 
+    def _refuse(
+        self, request: web.BaseRequest, user: ClientConfig | None, *, error: StatusError
+    ) -> web.Response:
+        self._audit(request, user, error)
+        return _error_response(error.code, error.message)
+
     async def _sign_in(self, request: web.BaseRequest) -> web.Response:
         code = request.headers.get(CODE_HEADER, "")
         cookie = secrets.token_hex(16)
         key = secrets.token_hex(16)
         if not (code.isascii() and await self._sessions.sign_in(code, f"{cookie}.{key}")):
-            return _error_response(
-                401,
-                (
-                    "the sign-in link was already used or has expired. Run edgekube dashboard to get a "
-                    "new link"
-                ),
+            message = (
+                "the sign-in link was already used or has expired. Run edgekube dashboard to get a new link"
             )
+            return self._refuse(request, None, error=Unauthorized(message))
+        self._audit(request, await self._sessions.user_of(f"{cookie}.{key}"), None)
         response = web.json_response({**self._facts, "key": key}, headers=SECURITY_HEADERS)
         lifetime = SESSION_SECONDS if request.secure else None
         response.set_cookie(

@@ -8,6 +8,7 @@ from typing import Self
 
 import aiohttp
 from aiohttp import web
+from multidict import CIMultiDict
 
 from edgekube.client.https import lines_of
 from edgekube.client.kubeconfig import ClientConfig
@@ -76,7 +77,7 @@ class ApiUpstream:
         """
         coding = "gzip" if "gzip" in request.headers.get("Accept-Encoding", "") else "identity"
         async with self._open(
-            user, request.raw_path, method=request.method, body=body, coding=coding
+            request, user, target=request.raw_path, method=request.method, body=body, coding=coding
         ) as api_response:
             content_headers = {
                 name: api_response.headers[name]
@@ -108,7 +109,7 @@ class ApiUpstream:
         await response.prepare(request)
 
         async def follow(number: int, target: str) -> None:
-            async with self._open(user, target) as api_response:
+            async with self._open(request, user, target=target) as api_response:
                 if api_response.status != 200:
                     await response.write(b'%d {"type":"ERROR"}\n' % number)
                     return
@@ -119,7 +120,7 @@ class ApiUpstream:
             while True:
                 async with (
                     asyncio.timeout(RESPONSE_TIMEOUT_SECONDS),
-                    self._open(user, "/livez") as api_response,
+                    self._open(request, user, target="/livez") as api_response,
                 ):
                     api_response.raise_for_status()
                     await api_response.read()
@@ -135,14 +136,20 @@ class ApiUpstream:
 
     def _open(
         self,
+        request: web.BaseRequest,
         user: ClientConfig,
-        target: str,
         *,
+        target: str,
         method: str = "GET",
         body: bytes = b"",
         coding: str = "identity",
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        headers = [*user.headers(), ("Content-Type", "application/json"), ("Accept-Encoding", coding)]
+        headers = CIMultiDict(user.headers())
+        headers.update({"Content-Type": "application/json", "Accept-Encoding": coding})
+        # The audit log records the browser as the source of the request.
+        headers["X-Forwarded-For"] = request.remote or ""
+        if (agent := request.headers.get("User-Agent")) and agent.isprintable():
+            headers["User-Agent"] = agent
         return self._session.request(
             method,
             user.server.rstrip("/") + target,

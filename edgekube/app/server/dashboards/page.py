@@ -9,6 +9,8 @@ import ssl
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 
+from aiohttp import web
+
 from edgekube.api.errors import ServiceUnavailable, StatusError
 from edgekube.api.kinds.edgekube_v1 import BOARDS
 from edgekube.apiserver.base.authorization import AccessRequest, forbidden_error
@@ -16,11 +18,12 @@ from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import (
     json_response,
 )
-from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.base.user import MASTERS, UNKNOWN_USER, User
 from edgekube.apiserver.server import ApiServer
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 from edgekube.apiserver.serving.listener import Listener
 from edgekube.apiserver.serving.reauthorization import origin_of
+from edgekube.apiserver.serving.server import head_of
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
 from edgekube.config.options import ServerOptions
@@ -37,6 +40,8 @@ from edgekube.security.credentials import Credentials
 POLL_SECONDS = 60.0
 OPEN_TIMEOUT_SECONDS = 5.0
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+PAGE_USER = User("system:edgekube-dashboard", (MASTERS,))
+"""The user that stores the sessions and impersonates the signed-in users."""
 LIST_BOARDS = AccessRequest(verb="list", group=BOARDS.group, plural=BOARDS.plural)
 
 
@@ -61,9 +66,9 @@ class DashboardPage:
             server=f"https://{url_host(host)}:{options.port}",
             server_name="localhost",
             authority=secret.authorities.server.certificate,
-            token=secret.admin_token,
+            token=api.loopback_token(PAGE_USER),
         )
-        client = Client(api.local(User("system:edgekube-dashboard", (MASTERS,))))
+        client = Client(api.local(PAGE_USER))
         self._sessions = StoredSessions(
             client, self._access, key=secret.service_account_key, is_valid=api.http.reauthorizer.is_valid
         )
@@ -145,6 +150,7 @@ class DashboardPage:
                     "title": options.cluster,
                     "server": f"https://{url_host(self._address())}:{options.port}",
                 },
+                audit=self._audit,
                 authenticated=lambda request, user: limits.authenticated(
                     request.transport, User(user.impersonate)
                 ),
@@ -161,6 +167,15 @@ class DashboardPage:
                 self._open.clear()
                 listener.cancel()
                 await gateway.protocols.shutdown(0.1)
+
+    def _audit(self, raw: web.BaseRequest, session: ClientConfig | None, error: StatusError | None) -> None:
+        user = User(session.impersonate, tuple(session.impersonate_groups)) if session else UNKNOWN_USER
+        request = head_of(raw).to_request(user)
+        if error is not None:
+            self._api.handler.filters.reject(request, error)
+        else:
+            with self._api.handler.filters.recording(request) as in_flight:
+                in_flight.complete(Response())
 
     async def _is_needed_after_delay(self) -> bool:
         await asyncio.sleep(POLL_SECONDS)

@@ -15,6 +15,8 @@ from functools import partial
 import msgspec
 
 from edgekube.api.errors import ServiceUnavailable, StatusError
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.registry.volatile_keys import volatile_keys
 from edgekube.apiserver.replication import ReplicationMiddleware, forwarding_methods
 from edgekube.app.server.addons import IngressProxy
@@ -29,7 +31,7 @@ from edgekube.ha import joining
 from edgekube.ha.health import ServerHealth, problems_of
 from edgekube.ha.member_manager import Roster
 from edgekube.ha.peer_service import KnownServers, PeerService
-from edgekube.ha.routes import server_routes
+from edgekube.ha.routes import SERVER_ANNOTATION, server_routes
 from edgekube.ha.server_tokens import ServerTokens
 from edgekube.ha.shared_keys import SharedSecretsEncryption
 from edgekube.ha.state import MembershipError, MemberState, Phase, has_etcd_data, save_state
@@ -65,6 +67,9 @@ NO_QUORUM_ADVICE = (
 RESET_ADVICE = (
     " If they are permanently lost, stop this server and run `edgekube server --cluster-reset` once."
 )
+REJOIN_PATH = "/edgekube/peer/join"
+"""The URI in the audit event of a server that joins again over the peer port. No HTTP route has this path."""
+PEER_USER = User("system:edgekube-server")
 
 
 class Replica:
@@ -125,7 +130,7 @@ class Replica:
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
             "health": (None, lambda _peer, _nothing: self._health()),
             "probe-store": (None, lambda _peer, _nothing: plane.health.store.probe()),
-            "join": (joining.ServerJoinRequest, lambda _peer, request: roster.admit(request)),
+            "join": (joining.ServerJoinRequest, partial(self._readmit, roster=roster)),
             "leave": (str, lambda _peer, name: roster.remove(name)),
             "summary": (str, lambda _peer, node: self._summary_of(node)),
         }
@@ -161,6 +166,15 @@ class Replica:
             group.create_task(self._brokers.run_gateway(), name="streams")
             group.create_task(self._end_stale_watches(), name="stale-watches")
             group.create_task(self._run_broker_while_connected(), name="broker")
+
+    async def _readmit(
+        self, peer: PeerConnection, joiner: joining.ServerJoinRequest, *, roster: Roster
+    ) -> joining.ServerJoinAnswer:
+        """Admit a server that has a peer certificate. This is audited, because it receives all keys."""
+        request = Request(method="POST", path=REJOIN_PATH, user=PEER_USER, peer=peer.address)
+        request.audit_annotations[SERVER_ANNOTATION] = joiner.name
+        with self._plane.api.handler.filters.recording(request):
+            return await roster.admit(joiner)
 
     async def _wait_for_quorum(self) -> None:
         now = asyncio.get_running_loop().time
