@@ -130,7 +130,7 @@ def test_ca_rotation_restarts_no_pod_and_fails_no_service_request(control_plane)
     control_plane.wait_healthy()
     before = connected_nodes()
     with service_responses(control_plane) as responses:
-        done = lab.run("server1", [*ROTATE, str(lab.paths_of("server1").root)], timeout=660)
+        done = control_plane.tools.run([*ROTATE, str(lab.paths_of("server1").root)], timeout=660)
         assert done.returncode == 0, done.stderr + control_plane.tools.logs()
         # The old kubeconfig's CA still verifies the servers, like that of a pod that has read it only once.
         with pytest.raises(FAILURES) as refused:
