@@ -1,16 +1,17 @@
 """The asyncio HTTPS transport, based on aiohttp. For blocking requests, see `client.rest`."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from types import TracebackType
 from typing import Any, Self
 
 import aiohttp
 import msgspec
 
-from edgekube.api.errors import from_tree
+from edgekube.api.errors import Unauthorized, from_tree
 from edgekube.client.base import ApiRequest, RawWatchEvent, Unreachable
-from edgekube.client.errors import error_of
+from edgekube.client.errors import KubeconfigError, error_of
 from edgekube.client.kubeconfig import ClientConfig
 
 METHODS = {
@@ -35,23 +36,48 @@ class _Line(msgspec.Struct):
 
 
 class HttpsTransport:
-    """An `ApiTransport` that connects to one cluster over HTTPS. Use it with `async with`."""
+    """An `ApiTransport` that connects to one cluster over HTTPS. Use it with `async with`.
 
-    def __init__(self, config: ClientConfig) -> None:
+    Args:
+        config: The server and the credentials.
+        reload: Reads `config` again. It is called after a request has failed to connect or to authenticate,
+            so that a long-running client uses the new kubeconfig after a renewal or a CA rotation.
+    """
+
+    def __init__(self, config: ClientConfig, *, reload: Callable[[], ClientConfig] | None = None) -> None:
         self.config = config
-        self.headers = [("Accept", "application/json"), *config.headers()]
-        self._tls_name = config.server_name or None
+        self._reload = reload
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
-        tls: Any = self.config.ssl_context() if self.config.server.startswith("https") else False
+        self._open(self.config)
+        return self
+
+    def _open(self, config: ClientConfig) -> None:
+        tls: Any = config.ssl_context() if config.server.startswith("https") else False
+        self.config = config
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=tls, limit=32),
-            headers=self.headers,
+            headers=[("Accept", "application/json"), *config.headers()],
             timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS),
             read_bufsize=1 << 20,
         )
-        return self
+
+    @asynccontextmanager
+    async def _reloading_after_failure(self) -> AsyncIterator[None]:
+        """Turn connection errors into Unreachable, and switch to a changed kubeconfig for later requests."""
+        try:
+            try:
+                yield
+            except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                raise Unreachable(f"{self.config.server}: {str(error) or type(error).__name__}") from error
+        except (Unreachable, Unauthorized):
+            with suppress(KubeconfigError, OSError, ValueError):
+                if self._reload and (config := await asyncio.to_thread(self._reload)) != self.config:
+                    previous = self.session
+                    self._open(config)
+                    await previous.close()
+            raise
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -102,20 +128,18 @@ class HttpsTransport:
         headers = {"Content-Type": content_type} if body else {}
         if accept:
             headers["Accept"] = accept
-        try:
+        async with self._reloading_after_failure():
             async with self.session.request(
                 method,
                 self.config.server + path,
                 params=query,
                 data=body or None,
                 headers=headers,
-                server_hostname=self._tls_name,
+                server_hostname=self.config.server_name or None,
             ) as response:
                 data = await response.read()
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise Unreachable(f"{self.config.server}: {str(error) or type(error).__name__}") from error
-        if response.status >= 400:
-            raise error_of(response.status, data)
+            if response.status >= 400:
+                raise error_of(response.status, data)
         return data
 
     async def watch(self, call: ApiRequest) -> AsyncIterator[RawWatchEvent]:
@@ -123,12 +147,15 @@ class HttpsTransport:
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_SECONDS)
         decoder = msgspec.json.Decoder(_Line)
         try:
-            async with self.session.get(
-                self.config.server + _path(call),
-                params=call.query,
-                timeout=timeout,
-                server_hostname=self._tls_name,
-            ) as response:
+            async with (
+                self._reloading_after_failure(),
+                self.session.get(
+                    self.config.server + _path(call),
+                    params=call.query,
+                    timeout=timeout,
+                    server_hostname=self.config.server_name or None,
+                ) as response,
+            ):
                 if response.status >= 400:
                     raise error_of(response.status, await response.read())
                 async for line in lines_of(response.content):
@@ -140,8 +167,6 @@ class HttpsTransport:
             raise Unreachable(
                 f"the API server {self.config.server} sent an invalid watch event: {error}"
             ) from error
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise Unreachable(f"{self.config.server}: {str(error) or type(error).__name__}") from error
 
 
 async def lines_of(content: aiohttp.StreamReader) -> AsyncIterator[bytes]:

@@ -12,6 +12,7 @@ import logging
 import socket
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER
@@ -34,8 +35,9 @@ def _sandbox_socket(family: int, kind: int) -> socket.socket:
     return netns.run_inside(Path(SANDBOX_NAMESPACE), lambda: socket.socket(family, kind))
 
 
-async def _serve(access: kubeconfig.ClientConfig, address: str, *, server_address: str) -> None:
-    async with HttpsTransport(access) as transport, asyncio.TaskGroup() as group:
+async def _serve(file: Path, address: str, *, server_address: str) -> None:
+    load = partial(kubeconfig.load, (file,))
+    async with HttpsTransport(load(), reload=load) as transport, asyncio.TaskGroup() as group:
         client = Client(transport)
         informers = Informers(client)
         events = EventBroadcaster(client, time.time)
@@ -71,7 +73,7 @@ def main() -> None:
     open_files.raise_limit()
     file = Path(kubeconfig_name)
     wait_for(lambda: _is_ready(file), "the API server is ready")
-    asyncio.run(_serve(kubeconfig.load((file,)), address, server_address=server_address))
+    asyncio.run(_serve(file, address, server_address=server_address))
 
 
 if __name__ == "__main__":

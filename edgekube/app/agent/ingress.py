@@ -24,7 +24,8 @@ from edgekube.lib import pki
 class IngressOptions:
     """The options of `edgekube ingress`."""
 
-    access: ClientConfig
+    load_access: Callable[[], ClientConfig]
+    """Reads the kubeconfig, which a CA rotation can replace."""
     addresses: tuple[str, ...]
     """The addresses to publish in the status of each Ingress."""
     proxy: ProxyOptions
@@ -47,7 +48,10 @@ async def serve(options: IngressOptions) -> None:
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     proxy = HaProxy(options.proxy)
-    async with HttpsTransport(options.access) as transport, asyncio.TaskGroup() as group:
+    async with (
+        HttpsTransport(options.load_access(), reload=options.load_access) as transport,
+        asyncio.TaskGroup() as group,
+    ):
         group.create_task(proxy.run(), name="haproxy")
         await control_proxy(
             Client(transport),

@@ -7,6 +7,7 @@ from pathlib import Path
 from edgekube.cli.machine.host import own_address
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import load_client_config
+from edgekube.client.kubeconfig import ClientConfig
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -71,10 +72,14 @@ def run(options: argparse.Namespace) -> int:
     for name in ("http", "https"):
         if not getattr(options, name).rpartition(":")[2].isdigit():
             raise UsageError(f"--{name} {getattr(options, name)}: must be ADDRESS:PORT, e.g. *:80")
-    access = load_client_config(options)
+
+    def load_access() -> ClientConfig:
+        access = load_client_config(options)
+        return access._replace(server=options.server or access.server)
+
     return ingress.run(
         ingress.IngressOptions(
-            access=access._replace(server=options.server or access.server),
+            load_access=load_access,
             addresses=tuple(options.address) or (own_address(),),
             proxy=ProxyOptions(
                 directory=options.run_dir, http=options.http, https=options.https, ipv6=has_ipv6()

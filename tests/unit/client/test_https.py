@@ -255,3 +255,17 @@ async def test_https_client_error_names_the_exception_type_if_a_timeout_has_no_m
         monkeypatch.setattr("aiohttp.ClientSession._request", time_out)
         with pytest.raises(Unreachable, match=r":1: TimeoutError$"):
             await Client(transport).get(core.PODS, Key("default", "web"))
+
+
+@pytest.mark.parametrize("error", [Unreachable, Unauthorized])
+async def test_transport_uses_a_replaced_kubeconfig_after_its_credentials_were_refused(access, error):
+    retired = pki.issue(pki.new_authority("retired", NOW), pki.Subject(name="admin"), NOW)
+    old = access._replace(certificate=retired.certificate, key=retired.key)
+    stored = old if error is Unreachable else access._replace(certificate=b"", token="retired")
+    async with HttpsTransport(stored, reload=lambda: stored) as transport:
+        with pytest.raises(error):
+            await Client(transport).list(core.NAMESPACES)
+        stored = access
+        with pytest.raises(error):
+            await Client(transport).list(core.NAMESPACES)
+        await Client(transport).list(core.NAMESPACES)
