@@ -470,6 +470,8 @@ async def test_only_the_node_on_the_servers_machine_replaces_its_key_without_app
     shutil.copytree(own.paths.root, thief.paths.root)
     assert await thief.try_join() is None
     authorities = fleet.rotate()
+    options = AgentOptions(token_file=fleet.paths.node_token)
+    assert ensure_member(options, own.paths).node_name == "own", "the agent should start with the new token"
     for board in (thief, own):
         Applicant.load(board.paths, "own", files=SystemFiles(board.root), replace_key=True)
     assert "was removed" in (await thief.try_join()).text
