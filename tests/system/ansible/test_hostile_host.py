@@ -1,7 +1,7 @@
 """Tests that a compromised host cannot choose what the playbooks do on the server or on the control node.
 
 The tests run the real `ansible-playbook` against simulated hosts (see `tests.support.ansible_hosts`).
-`inject_facts_as_vars` is enabled, because that is the setting with which a host can set variables.
+Facts are injected as variables, because that is the setting with which a host can override the inventory.
 """
 
 import hashlib
