@@ -144,5 +144,6 @@ def install(root: Path) -> None:
         remove_mirrored(root / server_files.ROTATION)
         return
     # The history must know a CA before that CA is installed.
-    for name in sorted(rotation.signing, key=lambda name: name not in server_files.HISTORY_FILES):
-        server_files.write_file(root, name, rotation.signing[name])
+    for name in (*server_files.HISTORY_FILES, *server_files.ROTATED_FILES):
+        if name in rotation.signing:
+            server_files.write_file(root, name, rotation.signing[name])

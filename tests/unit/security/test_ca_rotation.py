@@ -86,6 +86,13 @@ def test_installation_of_new_keys_is_completed_after_an_interruption(paths):
     assert server_files.read_files(paths.root, rotation.new) == rotation.new
 
 
+def test_rotation_from_another_server_can_write_only_the_rotated_files(paths):
+    rotation = new_rotation(paths)
+    enter(paths, replace(rotation, new={**rotation.new, "../other": b"data"}), Phase.OVERLAP)
+    assert paths.api_authority.read_bytes() == rotation.new[ca_rotation.SERVER_CA]
+    assert not (paths.root.parent / "other").exists()
+
+
 def test_rotation_of_another_cluster_is_discarded(paths, tmp_path):
     other = ServerPaths(tmp_path / "other")
     before = credentials.prepare(OPTIONS, other)
