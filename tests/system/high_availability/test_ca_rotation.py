@@ -32,7 +32,8 @@ def servers(tmp_path):
 
 
 def connect(servers, name, port):
-    namespace = Path(f"/proc/{servers.lab.machine('client1').handle.pid}/ns/net")
+    # etcd accepts a member's certificate only from that member's address, which a thief can take.
+    namespace = Path(f"/proc/{servers.lab.machine('server3').handle.pid}/ns/net")
     connection = netns.run_inside(namespace, socket.socket)
     connection.settimeout(30)
     connection.connect((servers.lab.address(name), port))
@@ -51,7 +52,7 @@ def outcomes(servers, disk, token):
             (PORTS.broker_port, "streams", MQTT_CONNECT),
             (PORTS.peer_port, "peer", PEER_CALL),
             (PORTS.etcd_port, "etcd", HTTP2_PREFACE),
-            (PORTS.etcd_port + 1, "etcd", b"GET /version HTTP/1.0\r\n\r\n"),
+            (PORTS.etcd_port + 1, "etcd", b"GET /version HTTP/1.1\r\nHost: etcd\r\n\r\n"),
         ):
             found[name, port] = disk.exchange(port, leaf, request) != REFUSED_BY_TLS
     return found

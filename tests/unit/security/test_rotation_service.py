@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import sys
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -26,6 +27,7 @@ from tests.support.stolen_disk import MQTT_CONNECT, REFUSED_BY_TLS, StolenDisk, 
 from tests.support.tasks import running
 from tests.support.waiting import eventually, until
 
+KUBECTL = Path(sys.executable).with_name("kubectl")
 SECRETS = "/api/v1/namespaces/default/secrets"
 
 
@@ -124,6 +126,9 @@ def rotate_and_attack(options, tmp_path):
     assert disk.api_status(options.port, token=paths.node_token.read_text().strip().split("::")[2]) == 200
     root_ca = call(mine, "GET", "/api/v1/namespaces/default/configmaps/kube-root-ca.crt")["data"]["ca.crt"]
     assert root_ca == paths.api_authority.read_text()
+    # A running pod verifies the server with the old CA, in Go.
+    kubectl = (KUBECTL, f"--kubeconfig={mine}", f"--certificate-authority={disk.paths.api_authority}")
+    assert subprocess.check_output((*kubectl, "get", "--raw=/healthz"), text=True) == "ok"
     (server,) = json.loads(certificate(paths, "check", "--output=json"))["servers"]
     assert server["phase"] == "complete"
     assert "kube-apiserver" in certificate(paths, "check")
