@@ -22,6 +22,7 @@ from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.podman.conmon import conmon_paths
 from edgekube.runtime.podman.connection import PodmanSocket
 from edgekube.runtime.podman.oci_runtime import oci_runtime_path, oci_runtime_program, write_oci_runtime
+from edgekube.runtime.podman.seccomp import write_default_profile
 from edgekube.runtime.podman.storage.image_store import ImageStore
 from edgekube.runtime.podman.storage.keeper import REPAIRED
 from edgekube.runtime.podman.storage.paths import StoragePaths
@@ -42,6 +43,7 @@ default_capabilities = [
   "NET_BIND_SERVICE", "SYS_CHROOT", "KILL", "AUDIT_WRITE",
 ]
 http_proxy = false
+seccomp_profile = {seccomp}
 [engine]
 cgroup_manager = "cgroupfs"
 events_logger = "file"
@@ -76,14 +78,16 @@ MAX_SILENT_FAILURES = 2
 MAX_ERROR_CHARACTERS = 400
 
 
-def configuration(conmon: Sequence[str]) -> str:
+def configuration(conmon: Sequence[str], seccomp: Path) -> str:
     """Return the contents of podman's containers.conf(5).
 
-    `conmon` lists the paths of the conmon program. If it is empty, podman uses its default.
+    `conmon` lists the paths of the conmon program. If it is empty, podman uses its default. `seccomp` is
+    the file with the default seccomp profile.
     """
     return _CONFIGURATION.format(
         files=_limit(resource.RLIMIT_NOFILE, OPEN_FILES),
         processes=_limit(resource.RLIMIT_NPROC, PROCESSES),
+        seccomp=json.dumps(str(seccomp.absolute()), ensure_ascii=False),
         monitors=f"conmon_path = {json.dumps(list(conmon))}" if conmon else "",
     )
 
@@ -253,7 +257,9 @@ class PodmanService:
         """
         paths = self.paths
         settings = paths.run / "containers.conf"
-        write_atomic(settings, configuration(self._write_scripts()).encode(), mode=0o644)
+        seccomp = paths.run / "seccomp.json"
+        write_default_profile(seccomp)
+        write_atomic(settings, configuration(self._write_scripts(), seccomp).encode(), mode=0o644)
         # Without this cached result, podman tests overlay mounts and then deletes the link to the layers.
         write_atomic(paths.run / "storage" / "overlay" / "overlay-true", b"")
         return settings

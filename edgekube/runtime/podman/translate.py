@@ -247,7 +247,8 @@ def _security(security: ContainerSecurityContext, defaults: NodeDefaults) -> Jso
         "no_new_privileges": security.no_new_privileges,
         "cap_add": list(security.cap_add),
         "cap_drop": list(security.cap_drop),
-        "seccomp_profile_path": security.seccomp,
+        # Podman would apply the default profile of containers.conf even to a privileged container.
+        "seccomp_profile_path": security.seccomp or ("unconfined" if security.privileged else ""),
         "apparmor_profile": security.apparmor,
         "sysctl": dict(security.sysctls),
         "mask": list(defaults.masked_paths) if security.mask_proc and not security.privileged else [],

@@ -200,7 +200,7 @@ async def test_restricted_container_has_the_configuration_of_kubernetes(node):
         "capabilities": {name: {"CAP_NET_BIND_SERVICE"} for name in ("bounding", "effective", "permitted")},
     }
     found = configuration(node, container)
-    # Difference: RuntimeDefault is podman's seccomp profile.
+    # Difference: RuntimeDefault is derived from podman's seccomp profile. See test_seccomp.py.
     assert found["linux"].pop("seccomp")["defaultAction"] == "SCMP_ACT_ERRNO"
     assert found == expected
     # Neither the main process nor an exec session has effective capabilities, and /etc/passwd is unchanged.
