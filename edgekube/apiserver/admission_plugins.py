@@ -62,6 +62,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
     webhooks: WebhookClient,
     meter: AdmissionMetrics,
     external_ips: tuple[IPv4Network | IPv6Network, ...],
+    pod_security: PodSecurity,
 ) -> AdmissionChain:
     """Build the admission chain that runs on every write.
 
@@ -69,6 +70,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
         addresses: The plugin that allocates cluster IPs and node ports.
         meter: The metrics that record admission latency and rejections.
         external_ips: The CIDRs that the externalIPs of a Service must be in.
+        pod_security: The plugin that enforces the Pod Security Standards.
     """
     webhook_dependencies = (scheme, caches, storage, webhooks)
     return AdmissionChain(
@@ -94,7 +96,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             ClaimResize(storage),
             ResourceClaimAccess(storage, authorization),
             LimitRanger(storage),
-            PodSecurity(storage),
+            pod_security,
             ServiceAddressAnnouncer(),
             MutatingAdmissionPolicies(
                 scheme,

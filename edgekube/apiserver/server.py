@@ -11,9 +11,11 @@ from ipaddress import IPv4Network, IPv6Network
 
 from edgekube.api.kinds.core_v1 import SERVICES
 from edgekube.api.kinds.edgekube_v1 import ServerProblem
+from edgekube.api.podsecurity.policy import Policy
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
 from edgekube.api.scheme import ALTERNATE_VERSIONS, Scheme
+from edgekube.apiserver.admission.podsecurity.plugin import Exemptions, PodSecurity
 from edgekube.apiserver.admission.service_addresses import (
     ServiceAddressAllocation,
 )
@@ -81,6 +83,10 @@ class ApiServerConfig:
     """The CIDRs that the externalIPs of a Service must be in."""
     reserved_ports: frozenset[int] = frozenset()
     """The ports that servers listen on, which are never allocated as node ports."""
+    pod_security_default: str = "privileged"
+    """The Pod Security level for enforce, audit and warn in namespaces that have no label for that mode."""
+    pod_security_exempt: frozenset[str] = frozenset()
+    """The namespaces in which Pod Security does not apply."""
     version: str = "v1.37.0+edgekube"
     tokens: Mapping[str, User] = field(default_factory=dict)
     """The users by static bearer token."""
@@ -312,6 +318,11 @@ class ApiServer:
             webhooks=self._webhooks,
             meter=self._admission_metrics,
             external_ips=config.external_ips,
+            pod_security=PodSecurity(
+                storage,
+                Policy.of_level(config.pod_security_default),
+                Exemptions(namespaces=config.pod_security_exempt),
+            ),
         )
         return ApiServices(
             scheme=self.scheme,

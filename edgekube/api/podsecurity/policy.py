@@ -73,6 +73,11 @@ class Policy:
     audit: Standard = Standard()
     warn: Standard = Standard()
 
+    @classmethod
+    def of_level(cls, level: str) -> "Policy":
+        """Return the policy that uses the latest version of one level in all modes."""
+        return cls(Standard(level), Standard(level), Standard(level))
+
     @property
     def idle(self) -> bool:
         """Whether enforce, audit and warn all use the privileged level, so that no check applies."""
@@ -82,22 +87,31 @@ class Policy:
 def policy_of(labels: Mapping[str, str], default: Policy = Policy()) -> Policy:
     """Return the Pod Security policy that the labels of a Namespace define.
 
-    An invalid level is treated as `restricted`, and an invalid version as `latest`. If the Namespace has no
-    labels for a mode (enforce, audit or warn), that mode gets its level and version from `default`.
+    Each level and each version that has no label is taken from `default`. As in Kubernetes, an invalid level
+    is `restricted` for enforce, and `privileged` for audit and warn. An invalid version is `latest`. Without
+    a label for warn, a stricter enforce label also causes warnings.
     """
     if PREFIX not in "".join(labels):
         return default
 
-    def read(mode: str, fallback: Standard) -> Standard:
-        level = labels.get(PREFIX + mode)
-        version = labels.get(f"{PREFIX}{mode}-version")
-        if level is None and version is None:
-            return fallback
-        chosen = fallback.level if level is None else level if level in LEVELS else LEVELS[-1]
-        is_valid = version is not None and (version == LATEST or _VERSION.fullmatch(version))
-        return Standard(chosen, version if version and is_valid else LATEST)
+    def read(mode: str, fallback: Standard, *, if_invalid: str) -> Standard:
+        level = labels.get(PREFIX + mode, fallback.level)
+        version = labels.get(f"{PREFIX}{mode}-version", fallback.version)
+        return Standard(
+            level if level in LEVELS else if_invalid, version if _VERSION.fullmatch(version) else LATEST
+        )
 
-    return Policy(read("enforce", default.enforce), read("audit", default.audit), read("warn", default.warn))
+    enforce = read("enforce", default.enforce, if_invalid="restricted")
+    follows_enforce = (
+        f"{PREFIX}warn" not in labels
+        and labels.get(f"{PREFIX}enforce") in LEVELS
+        and LEVELS.index(enforce.level) > LEVELS.index(default.warn.level)
+    )
+    return Policy(
+        enforce,
+        read("audit", default.audit, if_invalid="privileged"),
+        read("warn", enforce if follows_enforce else default.warn, if_invalid="privileged"),
+    )
 
 
 def label_errors(labels: Mapping[str, str]) -> list[tuple[str, str, str]]:

@@ -1,8 +1,8 @@
 """The PodSecurity admission plugin, which enforces the Pod Security Standards.
 
-A Namespace's labels select the standard. A pod that violates it is rejected or causes a warning. A workload
-such as a Deployment only causes a warning. Making a Namespace stricter causes warnings about its existing
-pods.
+A Namespace's labels select the standard, and the server's default applies without them. A pod that violates
+the standard is rejected or causes a warning. A workload such as a Deployment only causes a warning. Making a
+Namespace stricter causes warnings about its existing pods.
 """
 
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -14,6 +14,7 @@ from edgekube.api.kinds.core_v1 import NAMESPACES, PODS
 from edgekube.api.podsecurity.inline_volumes import ANNOTATION, inline_volume_refusal
 from edgekube.api.podsecurity.policy import (
     LEVELS,
+    PREFIX,
     Policy,
     Standard,
     label_errors,
@@ -96,16 +97,18 @@ class PodSecurity:
         The second value of the result holds the Namespace's annotations.
         """
         namespace = attributes.target.namespace
-        if namespace in self._exempt.namespaces or attributes.user.name in self._exempt.users:
-            return Policy(), {}
         found = await self._storage.find_shared(NAMESPACES, Key("", namespace))
         metadata = found["metadata"] if found else {}
-        return policy_of(metadata.get("labels") or {}, self._default), metadata.get("annotations") or {}
+        is_exempt = namespace in self._exempt.namespaces or attributes.user.name in self._exempt.users
+        policy = Policy() if is_exempt else policy_of(metadata.get("labels") or {}, self._default)
+        return policy, metadata.get("annotations") or {}
 
     def _check_pod(self, attributes: Attributes, policy: Policy) -> None:
         obj = attributes.obj
         if obj["spec"].get("runtimeClassName") in self._exempt.runtime_classes:
             return
+        attributes.audit_annotations[f"{PREFIX}enforce-policy"] = str(policy.enforce)
+        _audit(attributes, policy.audit, obj["metadata"], obj["spec"])
         if violated := violations(policy.enforce, obj["metadata"], obj["spec"]):
             raise attributes.forbid(
                 violation_message(policy.enforce, violated).replace("violate", "violates", 1)
@@ -118,6 +121,7 @@ class PodSecurity:
         spec = template.get("spec") or {}
         if not spec or template == old or spec.get("runtimeClassName") in self._exempt.runtime_classes:
             return
+        _audit(attributes, policy.audit, template.get("metadata") or {}, spec)
         _warn(attributes, policy.warn, template.get("metadata") or {}, spec)
 
     async def _check_namespace(self, attributes: Attributes) -> None:
@@ -172,6 +176,13 @@ async def _existing_pod_warnings(
         lines.append(f"{min(names)}{more}: {summary}")
     head = f'existing pods in namespace "{namespace}" violate the new PodSecurity enforce level "{standard}"'
     return [head, *sorted(lines)]
+
+
+def _audit(attributes: Attributes, standard: Standard, metadata: JsonObject, spec: JsonObject) -> None:
+    if violated := violations(standard, metadata, spec):
+        attributes.audit_annotations[f"{PREFIX}audit-violations"] = (
+            f"would {violation_message(standard, violated)}"
+        )
 
 
 def _warn(attributes: Attributes, standard: Standard, metadata: JsonObject, spec: JsonObject) -> None:
