@@ -122,6 +122,11 @@ class TestInstalled:
         yield installation[0]
         print(installation[0].journal(lines=25))
 
+    def test_broker_runs_as_its_own_user_and_the_server_can_still_configure_its_sockets(self, machine):
+        assert machine.run("ps -o uid= -C mosquitto").split() == ["65520"]
+        assert "keepalive" in machine.run("ss -Htno state established sport 8883")
+        assert "cannot enable TCP keep-alive" not in machine.journal(lines=500)
+
     def test_edgekube_status_and_doctor_commands_work_on_fresh_install(self, machine):
         print(
             machine.run(

@@ -48,7 +48,7 @@ from tests.support.helper_processes import (
 from tests.support.waiting import until
 
 pytestmark = [
-    pytest.mark.skipif(os.geteuid() != 0, reason="switching users needs root"),
+    pytest.mark.root,
     pytest.mark.attack("LAN host", "takes over a helper program, and then tries to read the CA keys"),
 ]
 ADDRESS = "127.0.0.1"
