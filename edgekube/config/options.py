@@ -81,6 +81,12 @@ class ServerOptions:
     """Whether requests without credentials are treated as anonymous instead of being rejected."""
     discovery: bool = True
     """Whether nodes on the LAN can discover this server over CoAP and request approval without a token."""
+    profile: str = ""
+    """The name of a set of defaults in `edgekube.config.profiles`, or "" if the user chose none."""
+    pod_security_default: str = ""
+    """The Pod Security level of namespaces without a label, or "" if the user chose none."""
+    pod_security_exempt_namespaces: str | None = None
+    """The comma-separated namespaces that are exempt from Pod Security. See `pod_security_exempt`."""
     audit_policy_file: Path | None = None
     """A file that contains an audit.k8s.io/v1 Policy."""
     audit_log_path: Path | None = None
@@ -136,6 +142,19 @@ class ServerOptions:
         if self.published_address and self.cloud == "edge://":
             return f"{self.cloud}?published-address={self.published_address}"
         return self.cloud
+
+    @property
+    def pod_security_exempt(self) -> frozenset[str]:
+        """The namespaces that are exempt from Pod Security.
+
+        With a default level, this is kube-system unless the user lists others. The pods that represent the
+        agent's own components use the host's network.
+        """
+        if self.pod_security_exempt_namespaces is None:
+            return (
+                frozenset() if self.pod_security_default in {"", "privileged"} else frozenset({"kube-system"})
+            )
+        return frozenset(filter(None, self.pod_security_exempt_namespaces.split(",")))
 
     @property
     def peer_port(self) -> int:
@@ -257,6 +276,8 @@ class AgentOptions:
     run_dir: Path = NODE_RUN
     """The directory for files that do not survive a reboot, such as sockets."""
     cgroup_root: str = "/edgekube"
+    profile: str = ""
+    """The name of a set of defaults in `edgekube.config.profiles`, or "" if the user chose none."""
     node: NodeOptions = field(default_factory=NodeOptions)
 
 

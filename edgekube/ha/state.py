@@ -37,6 +37,9 @@ SETTINGS = (
     "cloud",
     "discovery",
     "anonymous_auth",
+    "profile",
+    "pod_security_default",
+    "pod_security_exempt_namespaces",
 )
 """The options that a joining server inherits from the cluster, unless its own flags set them."""
 

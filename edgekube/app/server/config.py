@@ -68,6 +68,8 @@ def api_config(options: ServerOptions, secret: Credentials, paths: ServerPaths) 
         front_proxy=FrontProxy(certificate=stem.with_suffix(".crt"), key=stem.with_suffix(".key")),
         service_cidr=options.service_cidr,
         external_ips=options.external_ip_cidrs,
+        pod_security_default=options.pod_security_default or "privileged",
+        pod_security_exempt=options.pod_security_exempt,
         reserved_ports=options.server_ports,
         tokens={secret.admin_token: User("kubernetes-admin", (MASTERS,))},
         account_tokens=ServiceAccountTokenConfig(

@@ -53,6 +53,7 @@ from edgekube.config.paths import (
     AgentPaths,
     ServerPaths,
 )
+from edgekube.config.profiles import with_server_profile
 from edgekube.control.informer import Informers
 from edgekube.controllers.certificates.signers import JOIN_TOKEN
 from edgekube.controllers.nodes.health import is_node_ready
@@ -111,7 +112,7 @@ class ControlPlane:
         ingress: IngressProxy,
         replica: ReplicaHooks | None = None,
     ) -> None:
-        self.options = options
+        self.options = options = with_server_profile(options)
         self.secret = secret
         self.problems = problems
         self._encryption = encryption

@@ -5,9 +5,10 @@ import socket
 from pathlib import Path
 
 from edgekube.cli.machine import node_flags
-from edgekube.cli.machine.host import NETWORKS, need_root, start_logging
+from edgekube.cli.machine.host import NETWORKS, add_profile, need_root, start_logging
 from edgekube.cli.parsing import NODE_NAME, UsageError, node_name
 from edgekube.config.options import AUTO, AgentOptions
+from edgekube.config.profiles import HARDENED, with_agent_profile
 from edgekube.network.netlink.lean_pyroute2 import load_lean_pyroute2
 
 
@@ -86,6 +87,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=default.cgroup_root,
         help="the parent cgroup of all pods (default: %(default)s)",
     )
+    add_profile(parser)
     node_flags.add(parser)
     parser.add_argument("-v", "--verbose", action="store_true", help="log debug messages")
 
@@ -114,5 +116,7 @@ def options_of(options: argparse.Namespace) -> AgentOptions:
         )
     if options.server not in {"", AUTO} and not options.server.startswith("https://"):
         raise UsageError(f"--server {options.server}: the value must be https://HOST:6443 or {AUTO}")
+    if options.insecure_join and options.profile == HARDENED:
+        raise UsageError("--insecure-join cannot be used with --profile hardened. Join with --token-file")
     node = node_flags.pop_node_options(values)
-    return AgentOptions(node=node, **values)
+    return with_agent_profile(AgentOptions(node=node, **values))

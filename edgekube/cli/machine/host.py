@@ -11,6 +11,7 @@ import sys
 from edgekube.cli.hints import repeat_with_sudo
 from edgekube.cli.parsing import UsageError
 from edgekube.config.options import FAMILIES
+from edgekube.config.profiles import PROFILES
 
 NETWORKS = ("auto", "routes", "vxlan")
 
@@ -72,6 +73,19 @@ def need_root(*words: str) -> None:
     """Raise UsageError with the matching sudo command if this process does not run as root."""
     if os.geteuid() != 0:
         raise UsageError(f"{' '.join(words)} needs root: {repeat_with_sudo()}")
+
+
+def add_profile(parser: argparse.ArgumentParser) -> None:
+    """Add the flag `--profile`, which the server and the agent share."""
+    parser.add_argument(
+        "--profile",
+        choices=PROFILES,
+        default="",
+        help=(
+            "'hardened' makes a server enforce the restricted Pod Security level by default, write an audit "
+            "log and require join tokens. It makes an agent apply seccomp and a process limit to pods"
+        ),
+    )
 
 
 def start_logging(*, verbose: bool) -> None:

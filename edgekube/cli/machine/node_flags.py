@@ -257,6 +257,11 @@ def add(parser: argparse.ArgumentParser) -> None:
             *names.split(), type=argument_type(parse), action=action, metavar=metavar, help=text
         )
     group.add_argument(
+        "--seccomp-default",
+        action=argparse.BooleanOptionalAction,
+        help="apply the seccomp profile RuntimeDefault to containers that specify no profile",
+    )
+    group.add_argument(
         "--pin-image",
         action="append",
         default=[],
@@ -333,4 +338,6 @@ def _kubelet_fields(values: dict[str, Any]) -> dict[str, Any]:
             value = tuple(item for each in value for item in each)
         if value is not None:
             found[field] = value
+    if (seccomp_default := values.pop("seccomp_default")) is not None:
+        found["seccomp_default"] = seccomp_default
     return found

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER
 from edgekube.cli.machine import server_ha_flags
-from edgekube.cli.machine.host import NETWORKS, own_address, start_logging
+from edgekube.cli.machine.host import NETWORKS, add_profile, own_address, start_logging
 from edgekube.cli.parsing import UsageError, dns_label, ip_address_text, port_number
 from edgekube.config.options import BROKER_PORT, ServerOptions
 from edgekube.config.paths import ServerPaths
@@ -130,6 +130,8 @@ def add(parser: argparse.ArgumentParser) -> None:
             "do not answer CoAP discovery requests on the LAN, and reject new boards that have no join token"
         ),
     )
+    add_profile(parser)
+    _add_pod_security(parser)
     _add_audit(parser, default)
     parser.add_argument(
         "--cluster-cidr",
@@ -176,6 +178,24 @@ def add(parser: argparse.ArgumentParser) -> None:
         help='the cloud provider, such as libcloud://ec2?region=eu-west-1, or "" for none',
     )
     parser.add_argument("-v", "--verbose", action="store_true", help="log debug messages")
+
+
+def _add_pod_security(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--pod-security-default",
+        choices=("privileged", "baseline", "restricted"),
+        default="",
+        help="the Pod Security level of namespaces that have no label for it (default: privileged)",
+    )
+    parser.add_argument(
+        "--pod-security-exempt-namespaces",
+        type=lambda text: ",".join(dns_label(name.strip()) for name in text.split(",")),
+        metavar="NAME[,NAME]",
+        help=(
+            "the namespaces in which Pod Security does not apply, even if they have labels (default: "
+            "kube-system if the default level is baseline or restricted)"
+        ),
+    )
 
 
 def _add_audit(parser: argparse.ArgumentParser, default: ServerOptions) -> None:

@@ -62,6 +62,8 @@ class KubeletConfig:
     max_pods: int = 110
     pod_max_pids: int = -1
     """The maximum number of processes and threads in each pod. Zero or less means no limit."""
+    seccomp_default: bool = False
+    """Whether containers without a seccomp profile get RuntimeDefault instead of running unconfined."""
     kube_reserved: Mapping[str, str] = field(default_factory=dict)
     """The cpu, memory and ephemeral-storage to subtract from the capacity to get the allocatable resources.
     """

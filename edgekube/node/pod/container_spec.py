@@ -113,7 +113,9 @@ class ContainerSpecBuilder:
             raise ConfigError(str(error)) from error
         allocated, dra_devices = await self._devices.allocate(pod, container)
         devices = (*devices, *dra_devices)
-        security = security_of(pod, container, image, profiles=config.seccomp_dir)
+        security = security_of(
+            pod, container, image, profiles=config.seccomp_dir, seccomp_default=config.seccomp_default
+        )
         folder = PodFolder.of(config.pods_dir, pod)
         log_path = folder.log(container.name, attempt)
         make_log_folder(config.pod_logs_dir, folder, container.name)

@@ -83,13 +83,19 @@ def _burstable_oom_score(container: core_v1.Container, node_memory: int, *, spar
 
 
 def security_of(
-    pod: core_v1.Pod, container: core_v1.Container, image: ImageInfo, *, profiles: Path
+    pod: core_v1.Pod,
+    container: core_v1.Container,
+    image: ImageInfo,
+    *,
+    profiles: Path,
+    seccomp_default: bool = False,
 ) -> ContainerSecurityContext:
     """Return the user, groups and privileges that a container runs with.
 
     Args:
         image: The container's image, which provides the default user.
         profiles: The directory of seccomp profiles of type Localhost.
+        seccomp_default: Whether a container without a seccomp profile gets RuntimeDefault.
 
     Raises:
         ConfigError: The node does not support a setting, or the container would run as root despite
@@ -112,6 +118,8 @@ def security_of(
         _check_non_root(container.name, image, user)
     cap_add, cap_drop = _capabilities(container_context.capabilities or core_v1.Capabilities())
     seccomp = container_context.seccomp_profile or pod_context.seccomp_profile
+    if seccomp is None and seccomp_default:
+        seccomp = core_v1.SeccompProfile(type="RuntimeDefault")
     groups = (
         *pod_context.supplemental_groups,
         *((pod_context.fs_group,) if pod_context.fs_group is not None else ()),

@@ -29,6 +29,7 @@ def configz(config: KubeletConfig) -> bytes:
         "cgroupRoot": config.cgroup_root,
         "maxPods": config.max_pods,
         "podPidsLimit": config.pod_max_pids,
+        "seccompDefault": config.seccomp_default,
         "kubeReserved": config.kube_reserved,
         "systemReserved": config.system_reserved,
         "evictionHard": eviction.hard,

@@ -43,6 +43,12 @@ argument_specs:
         description: Settings for C(/etc/edgekube/config.yaml). They take precedence over the other variables.
         type: dict
         default: {}
+      edgekube_profile:
+        description: >-
+          The security profile of servers and agents. V(hardened) enforces the restricted Pod Security level by default,
+          applies seccomp to pods, writes an audit log and requires join tokens.
+        type: str
+        choices: [default, hardened]
       registries_config_yaml:
         description: The contents of C(/etc/edgekube/registries.yaml), which configures registry mirrors and credentials.
         type: str

@@ -25,6 +25,7 @@ edgekube_context: "{{ cluster_context | default('edgekube') }}"
 
 edgekube_present_settings: "{{ ansible_facts.edgekube.config | from_yaml or {} }}"
 edgekube_sources:
+  - "{{ {'profile': edgekube_profile} if edgekube_profile is defined else {} }}"
   - "{{ (server_config_yaml if edgekube_is_server else agent_config_yaml) | default('{}', true) | from_yaml }}"
   - "{{ (extra_server_args if edgekube_is_server else extra_agent_args) | default('') }}"
   - "{{ edgekube_settings }}"

@@ -35,7 +35,7 @@ def test_container_resources_are_converted_to_runtime_limits(pod_factory, resour
     assert (found.memory, found.cpu_shares, found.cpu_quota, found.oom_score_adj) == expected
 
 
-def security(pod_factory, container_context=None, pod_context=None, image_user=""):
+def security(pod_factory, container_context=None, pod_context=None, image_user="", **options):
     pod = pod_factory(
         {
             "securityContext": pod_context or {},
@@ -43,7 +43,11 @@ def security(pod_factory, container_context=None, pod_context=None, image_user="
         }
     )
     return security_of(
-        pod, pod.spec.containers[0], ImageInfo(id="i", names=(), user=image_user), profiles=PROFILES
+        pod,
+        pod.spec.containers[0],
+        ImageInfo(id="i", names=(), user=image_user),
+        profiles=PROFILES,
+        **options,
     )
 
 
@@ -175,6 +179,19 @@ def test_capability_that_is_both_added_and_dropped_is_dropped(pod_factory):
     capabilities = {"add": ["ALL", "net_raw", "NET_ADMIN"], "drop": ["NET_RAW", "ALL"]}
     found = security(pod_factory, {"capabilities": capabilities})
     assert (found.cap_add, found.cap_drop) == (("NET_ADMIN",), ("NET_RAW", "ALL"))
+
+
+@pytest.mark.parametrize(
+    ("context", "expected"),
+    [
+        ({}, ""),
+        ({"seccompProfile": {"type": "Unconfined"}}, "unconfined"),
+        ({"seccompProfile": {"type": "Localhost", "localhostProfile": "strict"}}, f"{PROFILES}/strict"),
+        ({"privileged": True}, "unconfined"),
+    ],
+)
+def test_seccomp_default_applies_only_to_containers_without_a_profile(pod_factory, context, expected):
+    assert security(pod_factory, context, seccomp_default=True).seccomp == expected
 
 
 @pytest.mark.parametrize(("privileged", "expected"), [(True, "unconfined"), (False, f"{PROFILES}/strict")])
