@@ -30,6 +30,11 @@ class CelType:
         """The fields of an object type, or None if the type is not an object."""
         return None if self.read is None else self.read()
 
+    @cached_property
+    def size(self) -> int:
+        """The number of type names that it takes to write this type."""
+        return 1 + sum(part.size for part in self.of)
+
     @property
     def open(self) -> bool:
         """Whether the type is `dyn` or unknown, so that a value can have any type at run time."""

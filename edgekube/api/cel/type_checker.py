@@ -13,6 +13,10 @@ from edgekube.api.cel.parser import LOOP_MACROS, CelSyntaxError, Node, format_er
 from edgekube.api.cel.undeclared_variables import TYPES
 
 Scope = Mapping[str, CelType]
+MAX_ERRORS = 20
+"""The number of errors to report. Each of them repeats a line of the expression."""
+MAX_TYPE_SIZE = 32
+"""Larger types count as unknown, because each `{a: a}` doubles the work to compare and print a type."""
 
 
 def check(text: str, scope: Scope) -> tuple[CelType, str]:
@@ -28,7 +32,7 @@ def check(text: str, scope: Scope) -> tuple[CelType, str]:
     except (CelSyntaxError, RecursionError):
         return UNKNOWN, ""
     return kind, "\n".join(
-        format_error(text, at, message=message) for at, message in sorted(set(checker.errors))
+        format_error(text, at, message=message) for at, message in sorted(set(checker.errors))[:MAX_ERRORS]
     )
 
 
@@ -63,7 +67,8 @@ class _Checker:
         """Infer the type of a syntax tree node, and record any type errors in the node."""
         if node.kind == "constant":
             return CelType(node.name)
-        return _HANDLERS[node.kind](self, node, scope)
+        kind = _HANDLERS[node.kind](self, node, scope)
+        return kind if kind.size <= MAX_TYPE_SIZE else UNKNOWN
 
     def _infer_all(self, nodes: Sequence[Node], scope: Scope) -> list[CelType]:
         return [self.infer(node, scope) for node in nodes]

@@ -131,3 +131,16 @@ def test_each_cel_type_error_reports_its_own_line_and_column():
 )
 def test_cel_type_checker_leaves_syntax_errors_to_the_compiler(rule):
     assert check(rule, SCOPE) == (check("", {})[0], "")
+
+
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+def test_type_checker_does_not_expand_types_that_double_in_each_macro():
+    doubling = ".map(a, {a: a})"
+    assert "applied to '(list(map(int, int)), int)'" in check(f"[1]{doubling} + 1", {})[1]
+    assert len(check(f"[1]{doubling * 16} + 1", {})[1]) < 2000
+
+
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+def test_type_checker_limits_the_errors_that_each_repeat_the_expression():
+    assert check("[!1, !1]", {})[1].count("ERROR") == 2
+    assert check(f"[{'!1, ' * 500}]", {})[1].count("ERROR") == 20
