@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.base.request import truthy
 from edgekube.apiserver.endpoints.request_context import RequestContext
+from edgekube.lib.formats.integers import parse_unsigned
 from edgekube.lib.json_types import JsonObject
 
 OPTION_KINDS: Mapping[tuple[str, str], str] = {
@@ -63,5 +64,5 @@ def options_of(kind: str, pairs: Iterable[tuple[str, str]]) -> JsonObject:
         elif name == "command":
             tree.setdefault("command", []).append(value)
         elif name == "ports":
-            tree.setdefault("ports", []).extend(int(port) for port in value.split(",") if port.isdecimal())
+            tree.setdefault("ports", []).extend(filter(None, map(parse_unsigned, value.split(","))))
     return tree
