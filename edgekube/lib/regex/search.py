@@ -16,6 +16,8 @@ MAX_WEIGHT = 40_000
 SMALL_WEIGHT = 1_000
 """Many patterns up to this weight are cached, but only a few heavier ones."""
 UNICODE_CLASS_WEIGHT = 400
+MAX_TOTAL_REPETITIONS = 5_000
+"""RE2 merges adjacent repetitions, and compiling the result takes quadratic time."""
 INSTRUCTIONS_PER_STEP = 32
 """The number of RE2 instructions that take as long as one step of a work budget."""
 _REPETITION = re.compile(r"([0-9]{1,4}),?\}")
@@ -58,13 +60,17 @@ def load_re2() -> Any:
         return None
 
 
+def _repetitions(pattern: str) -> int:
+    return sum(map(int, _REPETITION.findall(pattern)))
+
+
 def _weight(pattern: str) -> int:
     """Return an upper bound for the size of a pattern's syntax tree, to which RE2 applies no memory limit.
 
     Everything that looks like a repetition or a Unicode class counts, so the bound needs no parser.
     """
     unicode_classes = pattern.lower().count("\\p")
-    return len(pattern) + sum(map(int, _REPETITION.findall(pattern))) + UNICODE_CLASS_WEIGHT * unicode_classes
+    return len(pattern) + _repetitions(pattern) + UNICODE_CLASS_WEIGHT * unicode_classes
 
 
 @lru_cache(maxsize=128)
@@ -77,7 +83,7 @@ def _compile_small(pattern: str) -> Search | None:
 
 @lru_cache(maxsize=4)
 def _compile_large(pattern: str) -> Search:
-    if _weight(pattern) > MAX_WEIGHT:
+    if _weight(pattern) > MAX_WEIGHT or _repetitions(pattern) > MAX_TOTAL_REPETITIONS:
         raise ValueError("pattern too large. Use fewer repetitions and Unicode classes")
     return _compile(pattern, max_bytes=4 << 20)
 

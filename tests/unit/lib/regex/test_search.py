@@ -69,7 +69,7 @@ def test_regex_search_is_charged_to_the_budget(find):
 
 @attack
 @pytest.mark.parametrize(
-    "pattern", ["(((a{999}){999}){999}){999}", "a{0,1000}" * 1000, r"(?i)\pL" * 1000], ids=len
+    "pattern", ["(((a{999}){999}){999}){999}", "a{0,1000}" * 8, r"(?i)\pL" * 1000], ids=len
 )
 def test_regex_that_expands_when_it_is_compiled_is_rejected(find, pattern):
     assert find("aaaa", "(a{2}){2}") == ["aaaa"]
