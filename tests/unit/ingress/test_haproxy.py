@@ -12,7 +12,8 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import ResponseReceived
 
-from edgekube.api.types import core_v1
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, networking_v1
 from edgekube.ingress.annotations import BackendSettings
 from edgekube.ingress.controller import IngressFailed
 from edgekube.ingress.haproxy import ProxyOptions
@@ -20,7 +21,8 @@ from edgekube.ingress.haproxy_process import HaProxy
 from edgekube.ingress.plan import Route, RoutingTable, VirtualHost, plan
 from edgekube.lib import pki
 from edgekube.lib.aio import abort
-from tests.support.ingress.objects import WEB, ingress, ingress_inputs, rule, to
+from tests.support.ingress.certificates import openssl
+from tests.support.ingress.objects import WEB, encoded, ingress, ingress_inputs, rule, to
 from tests.support.ports import free_port
 
 # The sample handshake from RFC 6455, section 1.3.
@@ -197,6 +199,35 @@ async def test_haproxy_selects_certificate_by_host_and_redirects_to_https(proxy)
             assert "x-forwarded-proto: https\r" in body.lower()
         assert (await get(proxy, "a.example.com"))[0] == "308"
         assert (await get(proxy, "b.example.com"))[0] == "200"
+
+
+@pytest.mark.attack("user", "takes over the Ingress host of another namespace")
+async def test_haproxy_serves_the_rsa_certificate_of_a_host_despite_a_foreign_ecdsa_wildcard(proxy):
+    shop = "shop.example.com"
+    request = ("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", "-", "-subj", f"/CN={shop}")
+    key, marker, rest = openssl(*request).decode().partition("-----BEGIN CERTIFICATE")
+    wildcard, wildcard_trust = certificate("*.example.com")
+    chain, end, wildcard_key = wildcard.decode().partition("END CERTIFICATE-----")
+    pems = {"shop": (marker + rest, key), "attic": (chain + end, wildcard_key)}
+    secrets = {
+        Key(namespace, "tls"): core_v1.Secret(data={"tls.crt": encoded(chain), "tls.key": encoded(key)})
+        for namespace, (chain, key) in pems.items()
+    }
+    hosts = {"shop": (shop,), "attic": [f"a{number}.example.com" for number in range(150)]}
+    ingresses = [
+        ingress(
+            *map(rule, hosts[namespace]),
+            namespace=namespace,
+            tls=(networking_v1.IngressTLS(hosts=(name,), secret_name="tls"),),
+        )
+        for namespace, name in (("shop", shop), ("attic", "*.example.com"))
+    ]
+    await proxy.serve(plan(ingress_inputs(*ingresses, secrets=secrets)))
+    for host, trust in (
+        (shop, ssl.create_default_context(cadata=marker + rest)),
+        ("a99.example.com", wildcard_trust),
+    ):
+        assert (await get(proxy, host, tls=trust))[0] == "404"
 
 
 async def test_haproxy_reload_keeps_websockets_open_and_loses_no_requests(proxy):
