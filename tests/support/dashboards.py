@@ -12,6 +12,7 @@ import pytest
 
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.user import AUTHENTICATED, MASTERS, User
 from edgekube.apiserver.server import ApiServerConfig
@@ -44,6 +45,14 @@ def summary(*, cpu=1.0, memory=1 << 29, disk=40, received=0, **sensors):
     return json.dumps({"node": node}).encode()
 
 
+async def grant_view(client, user, *, namespace):
+    """Let a user view one namespace, with the rules that the ClusterRole `view` aggregates."""
+    role = {"kind": "ClusterRole", "name": "system:aggregate-to-view"}
+    binding = {"metadata": {"name": user}, "roleRef": role, "subjects": [{"kind": "User", "name": user}]}
+    await client.post(ROLE_BINDINGS, Key(namespace, ""), "", binding)
+    await client.list(ROLE_BINDINGS)
+
+
 class Fleet:
     """A running dashboard backend, with helpers that create Nodes and report their metrics."""
 
@@ -61,12 +70,12 @@ class Fleet:
     async def report(self, name, **state):
         await self.client.patch(NODES, Key("", name), {"status": self._status(**state)}, subresource="status")
 
-    async def deploy(self, name, *, image="x", replicas=1):
+    async def deploy(self, name, *, image="x", replicas=1, namespace="default"):
         labels = {"app": name}
         template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": image}]}}
         spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
         await self.client.post(
-            DEPLOYMENTS, Key("default", ""), "", {"metadata": {"name": name}, "spec": spec}
+            DEPLOYMENTS, Key(namespace, ""), "", {"metadata": {"name": name}, "spec": spec}
         )
 
     def measure(self, name, **metrics):

@@ -1,7 +1,7 @@
 """Implement `edgekube dashboard`, which opens the cluster's web dashboard.
 
 The dashboard is served on this computer. With `--phone`, the command prints the URL of the dashboard on the
-server instead.
+server instead. A user who may not view the whole cluster gets the page of the kubeconfig's namespace.
 """
 
 import argparse
@@ -17,6 +17,7 @@ from edgekube.config.paths import DASHBOARD_LINK_PATH
 from edgekube.lib.net.hosts import is_loopback
 
 PORT = 8446
+ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -48,20 +49,40 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Serve the web dashboard locally until interrupted, or print its URL on the server."""
     with open_server_session(options) as session:
+        # This also tests the connection, so that a kubeconfig error appears here and not in the browser.
+        is_whole_cluster = not options.namespace and _may_list(
+            session, group="edgekube.io", resource="boards"
+        )
+        namespace = "" if is_whole_cluster else session.namespace
         if options.phone:
-            _print_link(session)
+            _print_link(session, namespace)
             return 0
-        # Test the connection now, so that a kubeconfig error appears here and not in the browser.
-        session.get("/apis/edgekube.io/v1")
-    _serve(session, options)
+        if namespace and not _may_list(session, resource="pods", namespace=namespace):
+            raise UsageError(
+                f"you do not have permission to list the pods in the namespace {namespace}. Select a "
+                "namespace that you may view with --namespace, or ask an administrator for access"
+            )
+    _serve(session, options, namespace=namespace)
     return 0
 
 
-def _print_link(session: Session) -> None:
-    link = session.client.send("POST", DASHBOARD_LINK_PATH, {})
+def _may_list(session: Session, **attributes: str) -> bool:
+    review = {"spec": {"resourceAttributes": {"verb": "list", **attributes}}}
+    return bool(session.client.send("POST", ACCESS_REVIEWS, review)["status"]["allowed"])
+
+
+def _fragment(code: str, namespace: str) -> str:
+    """Return the end of a sign-in link. With a namespace, the page shows only that namespace."""
+    return f"#code={code}&namespace={namespace}" if namespace else f"#code={code}"
+
+
+def _print_link(session: Session, namespace: str) -> None:
+    link = session.client.send("POST", DASHBOARD_LINK_PATH, {"namespace": namespace})
     host = urlsplit(session.client.config.server).hostname or ""
     host = link["address"] if is_loopback(host) else host
-    url = f"https://{f'[{host}]' if ':' in host else host}:{link['port']}/#code={link['code']}"
+    url = (
+        f"https://{f'[{host}]' if ':' in host else host}:{link['port']}/{_fragment(link['code'], namespace)}"
+    )
     if is_loopback(host):
         print(
             "This link works only on this computer, because the server has only a loopback address. If "
@@ -82,7 +103,7 @@ def _print_link(session: Session) -> None:
     )
 
 
-def _serve(session: Session, options: argparse.Namespace) -> None:
+def _serve(session: Session, options: argparse.Namespace, *, namespace: str) -> None:
     import asyncio  # noqa: PLC0415 - not needed for help and completion
     import threading  # noqa: PLC0415
     import webbrowser  # noqa: PLC0415
@@ -97,7 +118,7 @@ def _serve(session: Session, options: argparse.Namespace) -> None:
 
     def show(code: str) -> None:
         nonlocal is_first
-        url = f"http://127.0.0.1:{sock.getsockname()[1]}/#code={code}"
+        url = f"http://127.0.0.1:{sock.getsockname()[1]}/{_fragment(code, namespace)}"
         print(
             f"Open {url}" if is_first else f"A browser signed in. To sign in another browser, open {url}",
             flush=True,

@@ -37,7 +37,7 @@ LINK_SECONDS = 600
 CLOCK_SLACK_SECONDS = 300
 NONCE_BYTES = 12
 MAX_PER_USER = 10
-"""The maximum number of links and sessions per user. A further link revokes the oldest one."""
+"""The maximum number of links and sessions per user or namespace. A further link revokes the oldest one."""
 
 
 class _Grant(msgspec.Struct, frozen=True):
@@ -47,6 +47,8 @@ class _Grant(msgspec.Struct, frozen=True):
     seconds: int
     origin: bytes
     """The credential that created the link, in the form that `is_valid` accepts."""
+    namespace: str = ""
+    """The namespace whose limit the link counts against, or "" if it counts against that of its user."""
 
 
 class StoredSessions:
@@ -73,11 +75,15 @@ class StoredSessions:
         self._linking = asyncio.Lock()
         self.informer = Informer(client, SECRETS, fields=f"metadata.namespace={NAMESPACE},type={TYPE}")
 
-    async def create_link(self, user: str, groups: tuple[str, ...], *, origin: bytes) -> str:
+    async def create_link(
+        self, user: str, groups: tuple[str, ...], *, origin: bytes, namespace: str = ""
+    ) -> str:
         """Create a link that signs a user in to the web page, and return its one-time code.
 
         Args:
             origin: The credential with which the user requested the link.
+            namespace: The namespace that the link is for, if the user may not view the whole cluster. Such
+                links share one limit, because the user may be able to create any number of ServiceAccounts.
 
         Raises:
             StatusError: The API server rejected the request.
@@ -86,12 +92,15 @@ class StoredSessions:
             own = [
                 (grant.begin, each)
                 for each in self.informer
-                if (grant := self._read(each)) and grant.user == user
+                if (grant := self._read(each))
+                and grant.namespace == namespace
+                and (namespace or grant.user == user)
             ]
             for _, each in sorted(own, key=lambda pair: pair[0])[: 1 - MAX_PER_USER]:
                 await self._delete(each)
             code = secrets.token_hex(16)
-            await self._create(_key_of(LINK, code), _Grant(user, groups, self._clock(), LINK_SECONDS, origin))
+            link = _Grant(user, groups, self._clock(), LINK_SECONDS, origin, namespace)
+            await self._create(_key_of(LINK, code), link)
         return code
 
     async def sign_in(self, code: str, secret: str) -> bool:

@@ -16,12 +16,14 @@ from edgekube.dashboards.web.files import SECURITY_HEADERS
 from edgekube.lib.aio import cancel_and_wait
 
 _NAME = r"[a-z0-9][a-z0-9.-]*"
+_SCOPE = rf"(/namespaces/{_NAME})?"
 _REQUESTS = r"/apis/certificates\.k8s\.io/v1/certificatesigningrequests"
 _QUERY = r"(\?[\w%=&.,+*~-]*)?"
 ALLOWED: Mapping[str, str] = {
-    "GET": rf"(/apis/edgekube\.io/v1/(boards|interruptions|(server|workload)problems|boards/{_NAME}/history)"
+    "GET": rf"(/apis/edgekube\.io/v1/(boards|interruptions|serverproblems|boards/{_NAME}/history)"
+    rf"|/apis/edgekube\.io/v1{_SCOPE}/workloadproblems"
     rf"|{_REQUESTS}"
-    r"|/apis/apps/v1/(deployments|statefulsets|daemonsets)"
+    rf"|/apis/apps/v1{_SCOPE}/(deployments|statefulsets|daemonsets)"
     rf"|/api/v1/pods|/api/v1/namespaces/{_NAME}/(events|pods|pods/{_NAME}/log)){_QUERY}",
     "POST": r"/apis/authorization\.k8s\.io/v1/selfsubjectaccessreviews",
     "PUT": rf"{_REQUESTS}/{_NAME}/approval",

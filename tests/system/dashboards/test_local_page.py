@@ -12,10 +12,22 @@ import pytest
 from msgspec.structs import replace
 
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
-from edgekube.api.kinds.core_v1 import PODS, SERVICE_ACCOUNTS
+from edgekube.api.kinds.core_v1 import NAMESPACES, PODS, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key
+from edgekube.apiserver.base.routes import Audience, Route
+from edgekube.app.server.dashboards.page import DashboardPage
+from edgekube.config.paths import DASHBOARD_LINK_PATH
 from edgekube.lib.aio import cancel_and_wait
-from tests.support.dashboards import api_config, background, fleet, isolated, options, served, until
+from tests.support.dashboards import (
+    api_config,
+    background,
+    fleet,
+    grant_view,
+    isolated,
+    options,
+    served,
+    until,
+)
 from tests.support.e2e.harness import BIN
 from tests.system.dashboards.browser import check_accessibility, chromium, expect, navigate, visit
 
@@ -217,3 +229,51 @@ async def test_dashboard_with_1000_nodes_redraws_only_changed_zones_at_most_once
         await expect(page.locator("#readout")).to_contain_text("-oven: ")
         await page.keyboard.type("/leer-7-scr\n")
         await expect(page.locator("h1")).to_have_text("leer-7-screen")
+
+
+@pytest.mark.attack("user", "reads other namespaces through the dashboard")
+@pytest.mark.parametrize("on_server", [False, True])
+async def test_user_with_one_namespace_sees_its_workloads_and_nothing_else(
+    on_server, api_server, fleet, served, options, background, browser
+):
+    await fleet.client.post(NAMESPACES, Key("", ""), "", {"metadata": {"name": "secret-plans"}})
+    await fleet.client.post(SERVICE_ACCOUNTS, Key("default", ""), "", {"metadata": {"name": "default"}})
+    await grant_view(fleet.client, "joe", namespace="default")
+    await fleet.deploy("hidden", namespace="secret-plans")
+    for name in ("barn", "vault"):
+        await fleet.add(name, place="Farm")
+    await add_workload(fleet, "barn", "weather")
+    await add_workload(fleet, "barn", "frigate", waiting="CrashLoopBackOff")
+    server_page = DashboardPage(api_server, options, secret=served.secret, address=lambda: "127.0.0.1")
+    api_server.routes.add(
+        Route(
+            "POST", DASHBOARD_LINK_PATH, handler=server_page.handle_link_request, allow=Audience.AUTHENTICATED
+        )
+    )
+    background(server_page.run())
+    mode = "--phone" if on_server else "--no-browser"
+    args = ("dashboard", mode, "--token=joe-token", "--kubeconfig", served.paths.kubeconfig)
+    process = await asyncio.create_subprocess_exec(BIN / "edgekube", *args, stdout=subprocess.PIPE)
+    try:
+        # `visit` also fails if the server refuses any request of the page.
+        async with visit(browser, (await process.stdout.readline()).decode().split()[-1]) as page:
+            await expect(page.locator("h1")).to_have_text("frigate keeps restarting.")
+            await expect(page.locator(".workloads li", has_text="weather")).to_contain_text("Running")
+            await check_accessibility(page, "namespace")
+            await page.locator(".workloads a", has_text="weather").click()
+            await expect(page.locator(".plain")).to_contain_text("weather-5d-x7k2p")
+            await expect(page.get_by_text("No recent events.")).to_be_visible()
+            assert await page.locator("a[href*='/board/']").count() == 0
+            await fleet.deploy("added")
+            for path in ("/", "/board/vault", "/history", "/joining", "/workloads"):
+                await navigate(page, path, "frigate")
+                await expect(page.locator(".workloads")).to_contain_text("added")
+                assert not re.search(
+                    "hidden|secret-plans|vault|Farm", await page.locator("body").inner_text()
+                )
+            await page.reload()
+            await expect(page.locator("h1")).to_have_text("frigate keeps restarting.")
+    finally:
+        if not on_server:
+            process.send_signal(2)
+        await process.communicate()

@@ -8,7 +8,9 @@ import socket
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
+from typing import Annotated
 
+import msgspec
 from aiohttp import web
 
 from edgekube.api.errors import ServiceUnavailable, StatusError
@@ -16,6 +18,7 @@ from edgekube.api.kinds.edgekube_v1 import BOARDS
 from edgekube.apiserver.base.authorization import AccessRequest, forbidden_error
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import (
+    json_body,
     json_response,
 )
 from edgekube.apiserver.base.user import MASTERS, UNKNOWN_USER, User
@@ -43,6 +46,10 @@ LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 PAGE_USER = User("system:edgekube-dashboard", (MASTERS,))
 """The user that stores the sessions and impersonates the signed-in users."""
 LIST_BOARDS = AccessRequest(verb="list", group=BOARDS.group, plural=BOARDS.plural)
+
+
+class _LinkRequest(msgspec.Struct, frozen=True):
+    namespace: Annotated[str, msgspec.Meta(max_length=63)] = ""
 
 
 class DashboardPage:
@@ -86,13 +93,15 @@ class DashboardPage:
         # HTTP strips whitespace around header values, so " admin" would be impersonated as "admin".
         if any(text != text.strip() or not text.isprintable() for text in (user.name, *user.groups)):
             raise forbidden_error(user, LIST_BOARDS)
-        self._api.services.authorization.require(user, LIST_BOARDS)
+        namespace = self._authorize(request)
         port = self._options.dashboard_port
         if not port:
             raise ServiceUnavailable(
                 "the dashboard is disabled because the server runs with --dashboard-port 0"
             )
-        code = await self._sessions.create_link(user.name, user.groups, origin=origin_of(request))
+        code = await self._sessions.create_link(
+            user.name, user.groups, origin=origin_of(request), namespace=namespace
+        )
         if not await _is_set_within(self._open, OPEN_TIMEOUT_SECONDS):
             raise ServiceUnavailable(
                 "cannot create a dashboard login URL because the server does not listen on "
@@ -100,6 +109,23 @@ class DashboardPage:
             )
         fingerprint = pki.fingerprint((self._paths.tls / "apiserver.crt").read_bytes())
         return {"code": code, "address": self._address(), "port": port, "fingerprint": fingerprint}
+
+    def _authorize(self, request: Request) -> str:
+        """Check that the user may view the whole cluster, or the namespace that the request names.
+
+        Returns:
+            The namespace, or "" if the user may view the whole cluster.
+
+        Raises:
+            Forbidden: The user may view neither.
+        """
+        authorization = self._api.services.authorization
+        namespace = json_body(request, _LinkRequest).namespace if request.body else ""
+        if authorization.allows(request.user, LIST_BOARDS):
+            return ""
+        list_pods = AccessRequest(verb="list", plural="pods", namespace=namespace)
+        authorization.require(request.user, list_pods if namespace else LIST_BOARDS)
+        return namespace
 
     async def run(self) -> None:
         """Keep the web dashboard's port open while a sign-in URL or a user session exists.

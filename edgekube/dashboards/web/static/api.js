@@ -2,17 +2,18 @@
 
 const IDLE_TIMEOUT_MS = 10000, RETRY_MS = 10000;
 
-/* Return the stored session: `key` (half of the session's secret), `title` and `server`. */
+/* Return the stored session: `key` (half of the session's secret), `title`, `server`, and `namespace` if the page shows only one.
+   The namespace only selects what the page requests. RBAC decides what the user may read. */
 export const session = () => JSON.parse(localStorage.getItem("session") || "{}");
 
 /* Exchange the one-time code in the URL fragment for a session, and remove the code from the URL. */
 export async function signIn() {
-  const code = location.hash.match(/^#code=(\w+)$/)?.[1];
+  const [, code, namespace] = location.hash.match(/^#code=(\w+)(?:&namespace=([a-z0-9-]+))?$/) || [];
   if (!code) return;
   history.replaceState(null, "", localStorage.getItem("back") || "#/");
   localStorage.removeItem("back");
   const response = await fetch("/session", { method: "POST", headers: { "X-Edgekube-Code": code } }).catch(() => null);
-  if (response?.ok) localStorage.setItem("session", await response.text());
+  if (response?.ok) localStorage.setItem("session", JSON.stringify({ ...(await response.json()), namespace }));
 }
 
 /* Send a request and return the response. On failure, throw an Error, with `status` if the server responded. */

@@ -3,7 +3,7 @@
 import { recentInterruptions } from "./history.js";
 import { Joining } from "./joining.js";
 import { ORDER } from "./model.js";
-import { Command, Icon, StatusLight, NotFound, Picture, Memo, html } from "./parts.js";
+import { Command, Denied, Icon, StatusLight, NotFound, Picture, Memo, html } from "./parts.js";
 import { set, sources, state } from "./state.js";
 import { LEVELS, worst } from "./tasks.js";
 import { Tray } from "./tray.js";
@@ -32,13 +32,31 @@ export function Fleet() {
       <div><h1 tabindex="-1" aria-live="polite">${verdict(tasks)}</h1><${Summary} tasks=${tasks} /></div>
     </section>
     <div class=${tasks.length ? "overview" : ""}>
-      ${tasks.length > 0 && html`<div key="tasks"><${Tasks} title="Urgent" list=${tasks.filter((t) => t.level === "critical")} />
-        <${Tasks} title="Not urgent" list=${tasks.filter((t) => t.level !== "critical")} brief /></div>`}
+      ${tasks.length > 0 && html`<${AllTasks} key="tasks" tasks=${tasks} />`}
       ${isLarge ? html`<div key="tray"><${Tray} boards=${boards} />${workloads.length > 0 && html`<h2>Workloads</h2><${Workloads} list=${workloads.slice(0, MAX_SHOWN)} />`}</div>`
         : html`<section><h2>${plural(boards.length, "board")}</h2><${Cards} boards=${boards}>${waiting > 0 &&
           html`<li><a class="card empty" href="#/joining"><${Icon} name="joining" />${plural(waiting, "board is waiting", "boards are waiting")} to join</a></li>`}<//></section>`}
     </div>`;
 }
+
+/* The overview for a user who views only one namespace. It shows nothing about the rest of the cluster. */
+export function Namespace() {
+  const { workloads, tasks } = state.fleet, { namespace } = state, ready = workloads.filter((w) => w.have >= w.want).length;
+  if (sources.pods.isDenied) return html`<h1 tabindex="-1">You do not have permission to view the namespace ${namespace}.</h1>`;
+  return html`<section class="verdict">
+      <${StatusLight} level=${LEVELS[worst(tasks)]} />
+      <div><h1 tabindex="-1" aria-live="polite">${workloads.length ? verdict(tasks) : "No workloads yet."}</h1>
+        <p>Namespace ${namespace}${workloads.length > 0 && `: ${count(ready)} of ${plural(workloads.length, "workload is", "workloads are")} ready`}.</p></div>
+    </section>
+    ${sources.workloadProblems.isDenied && html`<${Denied} what="the causes of problems" />`}
+    <div class=${tasks.length ? "overview" : ""}>
+      ${tasks.length > 0 && html`<${AllTasks} key="tasks" tasks=${tasks} />`}
+      ${workloads.length > 0 && html`<section><h2>Workloads</h2><${Workloads} list=${workloads} /></section>`}
+    </div>`;
+}
+
+const AllTasks = ({ tasks }) => html`<div><${Tasks} title="Urgent" list=${tasks.filter((t) => t.level === "critical")} />
+  <${Tasks} title="Not urgent" list=${tasks.filter((t) => t.level !== "critical")} brief /></div>`;
 
 /* Show how many nodes are working. If there are no problems, also show which SD card will wear out next. */
 function Summary({ tasks }) {

@@ -2,7 +2,7 @@
 
 import { session, signIn } from "./api.js";
 import { Board } from "./board.js";
-import { Fleet, Place, Problem } from "./fleet.js";
+import { Fleet, Namespace, Place, Problem } from "./fleet.js";
 import { History } from "./history.js";
 import { Joining } from "./joining.js";
 import { Command, Component, Icon, StatusLight, Picture, html } from "./parts.js";
@@ -36,7 +36,7 @@ class Find extends Component {
     this.setState({ found });
   };
   render(_, { found = [] }) {
-    return html`<label class="find"><${Icon} name="search" /><input id="find" type="search" list="items" autocomplete="off" aria-label="Find a board or workload" placeholder="Find a board"
+    return html`<label class="find"><${Icon} name="search" /><input id="find" type="search" list="items" autocomplete="off" aria-label=${state.namespace ? "Find a workload" : "Find a board or workload"} placeholder="Find a ${state.namespace ? "workload" : "board"}"
       onInput=${this.typed} onKeyDown=${(event) => event.key === "Enter" && this.typed(event)} /><kbd aria-hidden="true">/</kbd>
       <datalist id="items">${found.map(([name, path]) => html`<option value=${name}>${path.split("/")[0]}</option>`)}</datalist></label>`;
   }
@@ -49,12 +49,13 @@ function route() {
 const focusHeading = () => document.querySelector("h1")?.focus({ preventScroll: true });
 
 function Page({ level, title }) {
-  const { fleet, connection, now, hasData } = state, [page = "", ...path] = route(), isStale = hasData && connection !== "live";
+  const { fleet, connection, now, hasData, namespace } = state, [page = "", ...path] = route(), isStale = hasData && connection !== "live";
   if (connection === "signedOut") return html`<${SignIn} />`;
-  const Content = hasData ? PAGES.get(page) || Fleet : Loading, here = { board: "", place: "", problem: "", workload: "workloads" }[page] ?? page;
+  const Content = !hasData ? Loading : namespace && page !== "workload" ? Namespace : PAGES.get(page) || Fleet;
+  const here = namespace ? "" : { board: "", place: "", problem: "", workload: "workloads" }[page] ?? page;
   return html`<div class=${fleet.isLarge ? "wide" : ""}><a class="skip" href="#page" onClick=${(e) => { e.preventDefault(); focusHeading(); }}>Skip to the content</a>
     <header><a class="home" href="#/"><${StatusLight} level=${level} />${title}</a>
-      <nav aria-label="Pages">${NAV.map(([target, icon, label]) => html`<a href="#/${target}" aria-current=${target === here ? "page" : null}><${Icon} name=${icon} />${label}
+      <nav aria-label="Pages">${(namespace ? [["", "workloads", namespace]] : NAV).map(([target, icon, label]) => html`<a href="#/${target}" aria-current=${target === here ? "page" : null}><${Icon} name=${icon} />${label}
         ${target === "joining" && fleet.waiting > 0 && html`<span class="badge">${fleet.waiting}<span class="hidden"> waiting</span></span>`}</a>`)}</nav>
       <${Find} /><span class="live">${connection === "live" ? `Live, ${clockTime(now)}` : hasData && "Not live"}</span></header>
     ${connection === "gone" && html`<${ServerUnreachable} at=${now} />`}
@@ -65,7 +66,7 @@ function Page({ level, title }) {
 const TAB = { healthy: ["2c8461", "M10 17l4 4 8-9"], warning: ["a86200", "M16 10v7M16 21.5v.1"], critical: ["c02a1c", "M12 12l8 8M20 12l-8 8"], gone: ["7f8c85", "M12 16h8"] };
 
 function draw() {
-  const { connection, fleet, now } = state, { title = "edgekube" } = session(), level = connection === "live" && !sources.boards.isDenied ? LEVELS[worst(fleet.tasks)] : "gone";
+  const { connection, fleet, now } = state, { title = "edgekube" } = session(), level = connection === "live" && !sources[state.namespace ? "pods" : "boards"].isDenied ? LEVELS[worst(fleet.tasks)] : "gone";
   preact.render(html`<${Page} level=${level} title=${title} />`, document.getElementById("page"));
   const heading = document.querySelector("h1")?.textContent.replace(/\.$/, ""), [color, sign] = TAB[level], icon = document.querySelector("link[rel=icon]");
   const tab = [{ gone: "No response from the server", paused: `At ${clockTime(now)}: ${heading}` }[connection] || heading, title].filter(Boolean).join(" | ");

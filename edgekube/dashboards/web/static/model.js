@@ -1,6 +1,6 @@
 // Functions that convert API objects into the data that the pages display.
 
-import { tasksOf } from "./tasks.js";
+import { groupBy, tasksOf } from "./tasks.js";
 
 const LEVEL_OF = { Critical: "critical", Warning: "warning", Autonomous: "autonomous", Healthy: "healthy" };
 export const ORDER = new Intl.Collator("en", { numeric: true });
@@ -52,9 +52,23 @@ export function ownerOf({ metadata: { name, namespace, labels = {}, ownerReferen
   return { namespace, kind: owner?.kind || "Pod", name: owner?.name || name };
 }
 
+/* Describe the nodes of a namespace's pods for a user who may not read Boards. Only their names and these pods are known. */
+function boardsOfPods(pods, problems) {
+  const active = pods.filter(({ metadata, spec, status }) => spec.nodeName && !metadata.deletionTimestamp && !["Succeeded", "Failed"].includes(status.phase));
+  const readyOf = (pod) => pod.status.conditions?.find(({ type }) => type === "Ready") || {};
+  const runOf = ([id, own]) => {
+    const unready = own.find((pod) => readyOf(pod).status !== "True"), containers = own.flatMap(({ status }) => status.containerStatuses || []);
+    return { ...ownerOf(own[0]), id, restarts: containers.reduce((sum, { restartCount = 0 }) => sum + restartCount, 0), reason: unready && "Unready", pod: unready?.metadata.name };
+  };
+  return [...groupBy(active, ({ spec }) => spec.nodeName)].map(([name, own]) => ({
+    name, problems: [], isOffline: own.some((pod) => readyOf(pod).reason === "NodeNotReady"), workloads: [...groupBy(own, (pod) => idOf(ownerOf(pod)))].map(runOf),
+    level: problems.find(({ type, nodes }) => type === "NodeNotReady" && nodes.includes(name))?.level,
+  }));
+}
+
 /* Return every workload with `runs` (the nodes that run it) and `pending` (its unscheduled pods).
    Jobs and standalone pods are not watched, so they are derived from their pods. */
-function workloadsOf(sources, boards) {
+function workloadsOf(sources, boards, problems) {
   const declared = [sources.deployments, sources.statefulSets, sources.daemonSets].flatMap((source) => source.all);
   const found = new Map(declared.map((w) => [w.id, { ...w, runs: [], pending: [] }]));
   const count = ({ namespace, kind, name, id = idOf({ namespace, kind, name }) }, isReady) => {
@@ -64,15 +78,17 @@ function workloadsOf(sources, boards) {
     return w;
   };
   for (const board of boards) for (const run of board.workloads) count(run, !run.reason && !board.isOffline).runs.push({ board, run });
-  for (const pod of sources.unscheduled.all) count(ownerOf(pod), false).pending.push(pod);
-  // A node that is not ready has a task of its own, so its workloads get none.
-  for (const problem of sources.workloadProblems.all.filter(({ type }) => type !== "NodeNotReady")) (found.get(problem.id) || count(problem, false)).problem = problem;
+  for (const pod of sources.pods.all.filter(({ spec }) => !spec.nodeName)) count(ownerOf(pod), false).pending.push(pod);
+  for (const problem of problems) (found.get(problem.id) || count(problem, false)).problem = problem;
   for (const w of found.values()) for (const { run } of w.runs) run.problem = w.problem;
   return [...found.values()].sort((a, b) => !a.problem - !b.problem || (a.have >= a.want) - (b.have >= b.want) || ORDER.compare(a.name, b.name));
 }
 
-export function fleetOf(sources) {
-  const boards = sources.boards.all, workloads = workloadsOf(sources, boards), joinRequests = sources.joinRequests.all.filter(Boolean);
+export function fleetOf(sources, namespace) {
+  const problems = sources.workloadProblems.all, joinRequests = sources.joinRequests.all.filter(Boolean), boards = sources.boards.all;
+  // A node that is not ready has a task of its own, so its workloads get none. The page of a namespace has no tasks for nodes.
+  const shown = problems.filter(({ type, level }) => type !== "NodeNotReady" || (namespace && level !== "autonomous"));
+  const workloads = workloadsOf(sources, namespace ? boardsOfPods(sources.pods.all, problems) : boards, shown);
   return {
     boards, workloads, joinRequests, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads, sources.serverProblems.all),
     waiting: joinRequests.filter((a) => !a.decision).length, isLarge: boards.length > 24, board: (name) => boards.find((b) => b.name === name),

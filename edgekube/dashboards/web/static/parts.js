@@ -69,4 +69,4 @@ export const Choice = ({ label, options, value, choose }) => html`<div class="ch
 
 export const Denied = ({ what }) => html`<p class="nothing">You do not have permission to view ${what}.</p>`;
 
-export const NotFound = ({ name }) => html`<h1 tabindex="-1">${name} was not found.</h1><p>It may have been removed or renamed. <a href="#/">See all boards</a></p>`;
+export const NotFound = ({ name }) => html`<h1 tabindex="-1">${name} was not found.</h1><p>It may have been removed or renamed. <a href="#/">Go to the overview</a></p>`;

@@ -1,28 +1,35 @@
 // The state of the page. Changes are batched and rendered once per animation frame.
 
-import { Source, Watch } from "./api.js";
+import { Source, Watch, session } from "./api.js";
 import { joinRequestOf, boardOf, fleetOf, interruptionOf, serverProblemOf, workloadProblemOf, workloadOf } from "./model.js";
 
 export const REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests", SIGNER = "edgekube.io/board";
 const HEARTBEATS_PER_POLL = 3;
-const workloads = (kind) => new Source(`/apis/apps/v1/${kind.toLowerCase()}s`, {}, (object) => workloadOf(kind, object));
 
-export const sources = {
-  boards: new Source("/apis/edgekube.io/v1/boards", {}, boardOf),
-  interruptions: new Source("/apis/edgekube.io/v1/interruptions", {}, interruptionOf),
-  workloadProblems: new Source("/apis/edgekube.io/v1/workloadproblems", {}, workloadProblemOf),
-  serverProblems: Object.assign(new Source("/apis/edgekube.io/v1/serverproblems", {}, serverProblemOf), { isWatchable: false }),
-  deployments: workloads("Deployment"),
-  statefulSets: workloads("StatefulSet"),
-  daemonSets: workloads("DaemonSet"),
-  unscheduled: new Source("/api/v1/pods", { fieldSelector: "spec.nodeName=" }),
-  joinRequests: new Source(REQUESTS, { fieldSelector: `spec.signerName=${SIGNER}` }, joinRequestOf),
-};
+/* Return the collections that the page watches. With a namespace, those of the whole cluster have no path and stay empty. */
+function sourcesOf(namespace) {
+  const scope = namespace ? `/namespaces/${namespace}` : "", ofCluster = (path, query, convert) => new Source(namespace ? "" : path, query, convert);
+  const workloads = (kind) => new Source(`/apis/apps/v1${scope}/${kind.toLowerCase()}s`, {}, (object) => workloadOf(kind, object));
+  return {
+    boards: ofCluster("/apis/edgekube.io/v1/boards", {}, boardOf),
+    interruptions: ofCluster("/apis/edgekube.io/v1/interruptions", {}, interruptionOf),
+    workloadProblems: new Source(`/apis/edgekube.io/v1${scope}/workloadproblems`, {}, workloadProblemOf),
+    serverProblems: Object.assign(ofCluster("/apis/edgekube.io/v1/serverproblems", {}, serverProblemOf), { isWatchable: false }),
+    deployments: workloads("Deployment"),
+    statefulSets: workloads("StatefulSet"),
+    daemonSets: workloads("DaemonSet"),
+    // For the whole cluster, the Boards already describe the pods that have a node.
+    pods: new Source(`/api/v1${scope}/pods`, namespace ? {} : { fieldSelector: "spec.nodeName=" }),
+    joinRequests: ofCluster(REQUESTS, { fieldSelector: `spec.signerName=${SIGNER}` }, joinRequestOf),
+  };
+}
+
+export const sources = sourcesOf();
 
 /* `connection` is loading, live, paused (the tab is hidden), gone (the server is unreachable) or signedOut.
    `now` is the time of the server's last response. */
 export const state = { connection: "loading", now: new Date(), hasData: false, fleet: fleetOf(sources), colorMode: "state", only: null, period: 1 };
-let draw, frame, watch, hasChanges = false;
+let draw, frame, watch, sessionKey, hasChanges = false;
 
 export function onChange(handler) { draw = handler; }
 
@@ -31,7 +38,7 @@ export function set(change = {}) {
   frame ||= requestAnimationFrame(() => {
     frame = 0;
     const start = performance.now();
-    if (hasChanges && state.connection === "live") { state.fleet = fleetOf(sources); hasChanges = false; }
+    if (hasChanges && state.connection === "live") { state.fleet = fleetOf(sources, state.namespace); hasChanges = false; }
     draw();
     performance.clearMeasures("draw");
     performance.measure("draw", { start });
@@ -41,18 +48,24 @@ export function set(change = {}) {
 /* Restart the watches. While the tab is hidden, only stop them. */
 export function connect() {
   watch?.stop();
+  const { key, namespace } = session();
+  if (key !== sessionKey) { // The new session may belong to another user, so discard the data of the previous one.
+    sessionKey = key;
+    Object.assign(sources, sourcesOf(namespace));
+    set({ connection: "loading", hasData: false, namespace, fleet: fleetOf(sources, namespace) });
+  }
   if (document.hidden) {
     if (state.connection === "live") state.connection = "paused";
     return draw(); // Browsers do not run animation frames in a hidden tab.
   }
   let heartbeats = 0;
-  watch = new Watch(Object.values(sources), {
+  watch = new Watch(Object.values(sources).filter(({ path }) => path), {
     changed() { hasChanges = true; set(); },
     alive() {
       // A server that has just restarted needs a moment to rebuild its Board objects. Wait for the next heartbeat.
       if (!heartbeats++ && sources.boards.items.size < state.fleet.boards.length) return;
       // ServerProblems cannot be watched. A failed request is ignored, because the heartbeat detects a lost server.
-      if (heartbeats % HEARTBEATS_PER_POLL === 0) sources.serverProblems.list(AbortSignal.timeout(8000), () => {}).then(this.changed, () => {});
+      if (!namespace && heartbeats % HEARTBEATS_PER_POLL === 0) sources.serverProblems.list(AbortSignal.timeout(8000), () => {}).then(this.changed, () => {});
       hasChanges = true;
       set({ connection: "live", now: new Date(), hasData: true });
     },

@@ -11,6 +11,8 @@ const LEGEND = { critical: "not running", gone: "not ready yet", autonomous: "ru
 const byLevel = (w) => groupBy(w.runs, (place) => runState(place)[0]);
 const isOff = (w) => w.want > 0 && (sources.boards.isDenied ? !w.have : !["healthy", "autonomous"].some((level) => byLevel(w).has(level)));
 
+const BoardLink = ({ board: { name } }) => (state.namespace ? name : html`<a href="#/board/${name}">${name}</a>`);
+
 function WorkloadName({ workload: w }) {
   const restarts = w.runs.reduce((sum, { run }) => sum + run.restarts, 0);
   return html`<a href="#/workload/${w.id}"><b>${w.name}</b><small>${w.namespace}, ${w.image}${restarts > 2 && `, ${count(restarts)} restarts`}</small></a>`;
@@ -20,7 +22,7 @@ function Running({ workload: w, levels }) {
   const missing = levels.get("critical") || [], autonomous = levels.get("autonomous")?.length;
   if (w.want < 2) return !w.want ? "No pods are requested" : levels.has("healthy") ? "Running" : autonomous ? "Running on an offline node" : levels.has("gone") ? "Not ready yet" : "Not running";
   return html`${count(w.have)} of ${count(w.want)} are ready${missing.slice(0, 3).map(({ board }, i) =>
-    html`${i ? ", " : ", not running on "}<a href="#/board/${board.name}">${board.name}</a>`)}${missing.length > 3 && ` and ${missing.length - 3} more`}${autonomous && `, ${autonomous} on offline nodes`}`;
+    html`${i ? ", " : ", not running on "}<${BoardLink} board=${board} />`)}${missing.length > 3 && ` and ${missing.length - 3} more`}${autonomous && `, ${autonomous} on offline nodes`}`;
 }
 
 /* The view for large fleets. Each workload has a bar with one segment per status, starting with the failed pods. */
@@ -72,7 +74,7 @@ function Pod({ workload: w, board, pods, podName, containerName }) {
       ${board && pod ? html`<${Log} key=${uid + container.name} pod=${pod} container=${container.name} isReachable=${!board.isOffline && state.connection === "live"} />
         <${Command} text="kubectl -n ${w.namespace} logs -f ${name} -c ${container.name}" />` : html`<p class="nothing">No pod of this workload is on a node.</p>`}</section>
     <div>${uid && html`<h2>Events</h2><${Events} namespace=${w.namespace} uid=${uid} />`}
-      <h2>Details</h2><${Details} of=${{ Board: board && html`<a href="#/board/${board.name}">${board.name}</a>`, Pod: name, Image: container?.image, Kind: w.kind, Namespace: w.namespace }} /></div></div>`;
+      <h2>Details</h2><${Details} of=${{ Board: board && html`<${BoardLink} board=${board} />`, Pod: name, Image: container?.image, Kind: w.kind, Namespace: w.namespace }} /></div></div>`;
 }
 
 export function Workload({ path: [namespace, kind, name, on, podName, containerName] }) {
