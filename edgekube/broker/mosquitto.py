@@ -58,6 +58,19 @@ indication, because Mosquitto does not expose which client owns a socket.
 """
 START_POLL_SECONDS = 0.05
 """The interval between checks whether the starting broker accepts connections."""
+OPENSSL_CONFIG = b"""\
+openssl_conf = init
+[init]
+ssl_conf = ssl
+[ssl]
+system_default = defaults
+[defaults]
+NumTickets = 0
+"""
+"""Disables TLS session tickets, for which Mosquitto has no setting (see SSL_CONF_cmd(3)).
+
+OpenSSL does not verify the certificate of a resumed session, so an expired certificate would keep working.
+"""
 
 
 class BrokerFailed(EdgekubeError):
@@ -109,7 +122,7 @@ def configuration(options: BrokerOptions) -> str:
         "per_listener_settings": "false",
         **common_settings(options),
         "cafile": "ca.crt",
-        "tls_version": "tlsv1.2",  # The minimum. Clients can also use TLS 1.3.
+        "tls_version": "tlsv1.3",  # TLS 1.2 could resume a session without a ticket. See OPENSSL_CONFIG.
         "require_certificate": "true",
         "use_identity_as_username": "true",
         # Otherwise, a client could take over another client's session by using its ID.
@@ -337,6 +350,7 @@ class Broker:
         """
         loop = asyncio.get_running_loop()
         self.write()
+        self._share("openssl.cnf", OPENSSL_CONFIG)
         while True:
             started = loop.time()
             await self._run_process()
@@ -384,7 +398,7 @@ class Broker:
                 stdout=DEVNULL,
                 stderr=output,
                 cwd=options.directory,
-                env=helper_environment(),
+                env=helper_environment(OPENSSL_CONF="openssl.cnf"),
                 preexec_fn=die_with_parent(os.getpid()),
                 start_new_session=True,
             )
