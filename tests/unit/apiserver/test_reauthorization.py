@@ -8,6 +8,7 @@ import aiohttp
 import pytest
 
 from edgekube.control.recorded_times import RecordedTimes
+from tests.support.apiserver.api import JOE
 
 pytestmark = pytest.mark.attack("stolen board", "keeps a watch open after losing the permission")
 
@@ -107,6 +108,29 @@ async def test_deleted_object_ends_access_at_once_even_if_a_finalizer_keeps_it(a
             await watch.read()
     async with session.get(path, headers=as_pod) as refused:
         assert refused.status == (401 if "serviceaccounts" in deleted else 403)
+
+
+@pytest.mark.parametrize("deleted", ["clusterroles/part", "clusterroles/whole", "clusterrolebindings/joe"])
+async def test_deleted_cluster_role_or_binding_grants_nothing_while_a_finalizer_keeps_it(api, deleted):
+    root = "/apis/rbac.authorization.k8s.io/v1"
+    rules = [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["list"]}]
+    aggregation = {"clusterRoleSelectors": [{"matchLabels": {"part": "yes"}}]}
+    binding = {
+        "roleRef": {"kind": "ClusterRole", "name": "whole"},
+        "subjects": [{"kind": "User", "name": "joe"}],
+    }
+    await api.post(
+        f"{root}/clusterroles", {"metadata": {"name": "part", "labels": {"part": "yes"}}, "rules": rules}
+    )
+    await api.post(f"{root}/clusterroles", {"metadata": {"name": "whole"}, "aggregationRule": aggregation})
+    await api.post(f"{root}/clusterrolebindings", {"metadata": {"name": "joe"}, **binding})
+    await api.patch(f"{root}/{deleted}", {"metadata": {"finalizers": ["example.com/stay"]}})
+    for plural in ("clusterroles", "clusterrolebindings"):
+        await api.get(f"{root}/{plural}")
+    await api.get("/api/v1/nodes", user=JOE)
+    await api.delete(f"{root}/{deleted}")
+    assert (await api.get(f"{root}/{deleted}"))["metadata"]["deletionTimestamp"]
+    assert "cannot list" in (await api.get("/api/v1/nodes", code=403, user=JOE))["message"]
 
 
 async def test_open_watch_is_closed_when_the_clock_has_passed_the_expiry_of_its_token(

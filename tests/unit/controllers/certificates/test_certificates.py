@@ -112,6 +112,19 @@ async def test_approved_csr_is_signed_with_the_requested_subject_usage_and_lifet
     assert not certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
 
 
+async def test_deleted_csr_is_not_signed_while_a_finalizer_keeps_it(harness):
+    for name in ("deleted", "kept"):
+        csr = request(name, pki.Subject(name="bob"), signers.API_CLIENT, CLIENT)
+        await harness.client.create(CERTIFICATE_SIGNING_REQUESTS, csr)
+    finalizer = {"metadata": {"finalizers": ["example.com/stay"]}}
+    await harness.client.patch(CERTIFICATE_SIGNING_REQUESTS, Key("", "deleted"), finalizer)
+    await harness.client.delete(CERTIFICATE_SIGNING_REQUESTS, Key("", "deleted"))
+    for name in ("deleted", "kept"):
+        await harness.approve(name)
+    await harness.until("kept", "Issued")
+    await harness.until("deleted", "Approved")
+
+
 async def test_approved_csr_that_violates_the_signer_rules_is_marked_failed(harness):
     wrong = request("wrong", NODE, signers.KUBELET_SERVING, SERVER)
     await harness.client.create(CERTIFICATE_SIGNING_REQUESTS, wrong)
