@@ -47,14 +47,17 @@ def allocatable_resources(
 def capacity_of(facts: BoardFacts, usage: BoardStats, config: KubeletConfig) -> dict[str, str]:
     """Return the node's CPU, memory, ephemeral storage and pod capacity as quantities.
 
+    They are in the canonical form that the API server stores. Otherwise, the hub would find a difference and
+    patch the Node each time it compares the two.
+
     Args:
         facts: The hardware description, which provides the CPU count and the memory size in bytes.
         usage: The board's current metrics. Only the disk capacity is used.
     """
     return {
         "cpu": str(facts.cpus),
-        "memory": f"{facts.memory // 1024}Ki",
-        "ephemeral-storage": f"{usage.disk_capacity // 1024}Ki",
+        "memory": quantity.canonical(f"{facts.memory // 1024}Ki"),
+        "ephemeral-storage": quantity.canonical(f"{usage.disk_capacity // 1024}Ki"),
         "pods": str(config.max_pods),
     }
 

@@ -759,8 +759,8 @@ async def test_kubelet_reports_pod_stats_and_does_not_repeat_node_status(harness
     node = harness.reporter.nodes[-1]
     assert node.status.capacity == {
         "cpu": "4",
-        "memory": "4194304Ki",
-        "ephemeral-storage": "33554432Ki",
+        "memory": "4Gi",
+        "ephemeral-storage": "32Gi",
         "pods": "110",
     }
     assert node.metadata.labels["kubernetes.io/hostname"] == "pi"
