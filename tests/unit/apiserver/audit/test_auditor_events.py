@@ -71,7 +71,7 @@ async def send(http, method, path, **options):
         return response
 
 
-@pytest.mark.attack("namespace user", "hides behind an impersonated user in the audit log")
+@pytest.mark.attack("user", "hides behind an impersonated user in the audit log")
 async def test_impersonated_request_is_logged_with_the_real_user(http, events):
     response = await send(http, "GET", "/api", headers=AS_ADMIN | {"Impersonate-User": "ann"})
     received, completed = events
@@ -81,7 +81,7 @@ async def test_impersonated_request_is_logged_with_the_real_user(http, events):
     assert completed["auditID"] == response.headers["Audit-Id"]
 
 
-@pytest.mark.attack("namespace user", "hides behind an impersonated user in the audit log")
+@pytest.mark.attack("user", "hides behind an impersonated user in the audit log")
 async def test_policy_applies_to_the_real_user(make_server, start, store, events):
     auditor = events.auditor({"level": "None", "users": ["ann"]}, {"level": "Metadata"})
     async with start(make_server(store, auditor=auditor)) as api:
@@ -93,7 +93,7 @@ async def test_policy_applies_to_the_real_user(make_server, start, store, events
     assert events.stages() == [("RequestReceived", None), ("ResponseComplete", 200)]
 
 
-@pytest.mark.attack("namespace user", "tries to impersonate an administrator without an audit event")
+@pytest.mark.attack("user", "tries to impersonate an administrator without an audit event")
 async def test_refused_impersonation_is_logged(http, events):
     await send(http, "GET", MAPS, headers=AS_JOE | {"Impersonate-User": "admin"})
     assert events.stages() == [("RequestReceived", None), ("ResponseComplete", 403)]
@@ -160,7 +160,28 @@ async def test_created_object_is_named_whatever_the_format_of_the_body(http, eve
     assert events[-1]["objectRef"]["name"] == events[-1]["requestObject"]["metadata"]["name"] == "settings"
 
 
-@pytest.mark.attack("namespace user", "reads credentials from the audit log")
+@pytest.mark.attack("user", "sends a body that an audit event cannot represent")
+@pytest.mark.parametrize(
+    ("content_type", "body"),
+    [
+        ("yaml", rb'metadata: {name: a, uid: "\ud800"}'),
+        ("yaml", b"{metadata: {name: a}, x: [.nan, 1e999, !!binary aGk=, 2001-01-01], ? null : 1}"),
+        ("json", rb'{"metadata": {"name": "a", "uid": "\ud800"}}'),
+        ("json", b'{"metadata": {"name": "a", "uid": "\xff"}, "x": 1%b}' % (b"0" * 40)),
+        (
+            "vnd.kubernetes.protobuf",
+            b"k8s\0\n\x0f\n\x02v1\x12\tConfigMap\x12\x0a\n\x08\n\x01a*\x03\xed\xa0\x80",
+        ),
+    ],
+    ids=range(5),
+)
+async def test_request_with_unusual_values_is_logged(http, events, content_type, body):
+    headers = AS_ADMIN | {"Content-Type": f"application/{content_type}"}
+    response = await send(http, "POST", MAPS, headers=headers, data=body)
+    assert events.stages() == [("RequestReceived", None), ("ResponseComplete", response.status)]
+
+
+@pytest.mark.attack("user", "reads credentials from the audit log")
 async def test_events_contain_no_credentials_at_the_highest_level(api, http, events, account):
     secret = "hunter2-hunter2"
     encoded = base64.b64encode(secret.encode()).decode()

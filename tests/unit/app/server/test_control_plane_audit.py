@@ -18,10 +18,14 @@ from edgekube.apiserver.base.request import Response
 from edgekube.app.server import config, main
 from edgekube.app.server.control_plane import ControlPlane
 from edgekube.config.options import ServerOptions
+from edgekube.ha.joining import ServerJoinRequest
+from edgekube.ha.state import peer_tls
 from edgekube.joining.server.discovery import handle_coap_request
 from edgekube.lib import pki
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.problems import Problems
+from edgekube.store.base import StoreUnavailable
+from edgekube.store.peers import call_peer
 from edgekube.transport.wire import CERTIFICATE_REQUEST
 from edgekube.transport.wire import Request as NodeRequest
 from tests.support.apiserver.audit import AuditEvents
@@ -155,13 +159,13 @@ async def walk_routes(server):
     return set(names)
 
 
-@pytest.mark.attack("namespace user", "uses a route that bypasses authorization or the audit log")
+@pytest.mark.attack("user", "uses a route that bypasses authorization or the audit log")
 async def test_every_route_of_a_single_server_passes_the_filter_chain(start):
     server = await start()
     assert await walk_routes(server) > {f"GET {PREFIX}/snapshot", f"POST {PREFIX}/dashboard-link"}
 
 
-@pytest.mark.attack("namespace user", "uses a route that bypasses authorization or the audit log")
+@pytest.mark.attack("user", "uses a route that bypasses authorization or the audit log")
 async def test_every_route_of_servers_with_etcd_passes_the_filter_chain(etcd, start, tmp_path):
     await etcd.ready()
     first = await start(store=etcd.url)
@@ -186,6 +190,16 @@ async def test_every_route_of_servers_with_etcd_passes_the_filter_chain(etcd, st
     assert (event["responseStatus"]["code"], event["objectRef"]["name"]) == (201, "web")
     assert (event["user"]["username"], event["impersonatedUser"]["username"]) == ("kubernetes-admin", "ann")
     assert first.find(auditID=event["auditID"]) == []
+
+    # A server can also request the cluster's keys with its peer certificate.
+    address = second.plane.options.advertise
+    rejoin = ServerJoinRequest(name="server2", address=address, settings={}, is_external=True)
+    endpoint = (options.advertise, options.peer_port)
+    context = peer_tls(second.plane.paths).context()
+    with pytest.raises(StoreUnavailable, match="is running"):
+        await call_peer(endpoint, context, method="join", argument=rejoin, returns=object, seconds=30)
+    event = first.find(requestURI="/edgekube/peer/join")[-1]
+    assert (event["annotations"]["edgekube.io/server"], event["responseStatus"]["code"]) == ("server2", 503)
 
 
 async def test_snapshots_the_web_page_and_nodes_leave_events_without_credentials(start):

@@ -19,6 +19,7 @@ from edgekube.lib.aio import cancel_and_wait
 from edgekube.transport.base import Message
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
+from tests.support.apiserver.audit import AuditEvents
 from tests.support.dashboards import until
 from tests.support.ports import free_port
 
@@ -149,8 +150,10 @@ async def test_dashboard_mqtt_topics_are_republished_after_the_broker_or_home_as
 
 
 async def test_mqtt_dashboard_command_runs_only_if_it_is_allowed_and_its_message_is_not_retained(
-    subscriber, external_broker, fleet, served
+    subscriber, external_broker, fleet, served, api_server
 ):
+    events = AuditEvents()
+    api_server.handler.filters = replace(api_server.handler.filters, auditor=events.auditor())
     for name in ("web", "db"):
         await fleet.deploy(name)
     await subscriber.send(f"{PI}/cordon", stamped("true"), retain=True)
@@ -168,6 +171,8 @@ async def test_mqtt_dashboard_command_runs_only_if_it_is_allowed_and_its_message
         ("cordon", False),
         ("reboot", True),
     ]
+    commanded = [each for each in events if each["user"]["username"].startswith("system:edgekube-mqtt:")]
+    assert {each["objectRef"]["name"] for each in commanded} == {"web", NODE.name}
     node = await fleet.client.get(NODES, NODE)
     deployments = await fleet.client.list(DEPLOYMENTS)
     assert node.metadata.annotations["edgekube.io/reboot"] == "first" and not node.spec.unschedulable
