@@ -217,7 +217,7 @@ def observing_response(
 ) -> Iterator[None]:
     """Call `observer` just before the headers of a response are sent within the `with` block.
 
-    This is the `on_response_prepare` signal of aiohttp's applications, which its low-level server lacks.
+    This is the on_response_prepare signal of aiohttp's applications, which its low-level server lacks.
     `request` must belong to a `MeteredServer`.
     """
     observed = cast("_ObservedRequest", request)
