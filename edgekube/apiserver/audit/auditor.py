@@ -31,8 +31,10 @@ AUDIT_ID = re.compile(r"[ -~]{1,64}")
 MAX_TEXT_LENGTH = 1024
 """The maximum length of a user agent, as in Kubernetes.
 
-It also limits the strings in the events of unauthenticated requests.
+It also limits names and error messages, and all strings in the events of unauthenticated requests.
 """
+MAX_URI_LENGTH = 16 * 1024
+"""The maximum length of a logged URL. It is higher because the URL of an exec request holds the command."""
 MAX_FORWARDED_ADDRESSES = 8
 """The number of addresses that are logged from the end of an X-Forwarded-For header."""
 IN_PROCESS_ADDRESS = "127.0.0.1"
@@ -54,7 +56,7 @@ class AuditContext:
         if request.user != UNKNOWN_USER:
             self.stage("RequestReceived")
         if request.impersonator is not None:
-            self._event["impersonatedUser"] = request.user.tree()
+            self._event["impersonatedUser"] = _truncate_strings(request.user.tree())
 
     @property
     def id(self) -> str:
@@ -73,7 +75,7 @@ class AuditContext:
             event["annotations"] = request.audit_annotations
         is_anonymous = (request.impersonator or request.user).name in {UNKNOWN_USER.name, ANONYMOUS.name}
         if response is not None:
-            event["responseStatus"] = self._status(response)
+            event["responseStatus"] = _truncate_strings(self._status(response))
             if not (is_anonymous or self._is_confidential):
                 event.update(_objects(self._rule, request, response))
         line = msgspec.json.encode(_truncate_strings(event) if is_anonymous else event)
@@ -110,6 +112,8 @@ class Auditor:
 
 def _base_event(rule: Rule, request: Request, access: AccessRequest) -> JsonObject:
     target = request.target or f"{quote(request.path, safe='/:')}?{urlencode(request.query)}".rstrip("?")
+    if len(target) > MAX_URI_LENGTH:
+        target = f"{target[:MAX_URI_LENGTH]}...TRUNCATED"
     client_id = request.headers.get("audit-id", "")
     event: JsonObject = {
         "kind": "Event",
@@ -134,7 +138,7 @@ def _base_event(rule: Rule, request: Request, access: AccessRequest) -> JsonObje
             "apiVersion": address.version,
             "subresource": access.subresource,
         }
-        event["objectRef"] = {name: value for name, value in reference.items() if value}
+        event["objectRef"] = {name: value[:MAX_TEXT_LENGTH] for name, value in reference.items() if value}
     return event
 
 
@@ -196,4 +200,6 @@ def _remove_managed_fields(tree: JsonObject) -> None:
 def _truncate_strings(value: Any) -> Any:
     if isinstance(value, dict):
         return {name: _truncate_strings(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_truncate_strings(item) for item in value]
     return value[:MAX_TEXT_LENGTH] if isinstance(value, str) else value

@@ -16,6 +16,8 @@ log = logging.getLogger(__name__)
 
 MAX_QUEUED_EVENTS = 10_000
 """The maximum number of events that wait to be written. Further events are dropped and counted."""
+MAX_QUEUED_BYTES = 16 << 20
+"""The maximum size of the waiting events. Clients can cause events faster than an SD card stores them."""
 BATCH_SECONDS = 0.2
 """The time during which events are collected into one batch."""
 ANONYMOUS_SHARE = 10
@@ -72,6 +74,9 @@ class LogBackend:
     def __init__(self, file: LogFile) -> None:
         self._file = file
         self._lines: deque[bytes] = deque()
+        # Only the event loop changes the first total, and only the writer the second, which avoids a lock.
+        self._queued_bytes = 0
+        self._dequeued_bytes = 0
         self._overflow_file = replace(
             file, path=Path(f"{file.path}.anonymous"), size=file.size // ANONYMOUS_SHARE, max_backups=1
         )
@@ -102,9 +107,11 @@ class LogBackend:
             self._has_events.set()
 
     def _queue(self, line: bytes) -> None:
-        if len(self._lines) >= MAX_QUEUED_EVENTS:
+        waiting_bytes = self._queued_bytes - self._dequeued_bytes
+        if len(self._lines) >= MAX_QUEUED_EVENTS or waiting_bytes >= MAX_QUEUED_BYTES:
             self.lost += 1
             return
+        self._queued_bytes += len(line)
         self._lines.append(line)
         self._has_events.set()
 
@@ -124,13 +131,12 @@ class LogBackend:
         If the disk is full, the events are dropped, but API requests still succeed.
         """
         self._has_events.clear()
-        self._flush(self._lines, self._file)
-        self._flush(self._overflow, self._overflow_file)
+        lines = _take_all(self._lines)
+        self._dequeued_bytes += sum(map(len, lines))
+        self._flush(lines, self._file)
+        self._flush(_take_all(self._overflow), self._overflow_file)
 
-    def _flush(self, queue: deque[bytes], file: LogFile) -> None:
-        lines = []
-        while queue:
-            lines.append(queue.popleft())
+    def _flush(self, lines: list[bytes], file: LogFile) -> None:
         if not lines:
             return
         try:
@@ -140,3 +146,10 @@ class LogBackend:
             log.warning(
                 "cannot write to the audit log, so %d audit events were dropped: %s", len(lines), error
             )
+
+
+def _take_all(queue: deque[bytes]) -> list[bytes]:
+    lines = []
+    while queue:
+        lines.append(queue.popleft())
+    return lines

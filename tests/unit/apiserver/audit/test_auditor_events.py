@@ -229,3 +229,17 @@ async def test_flood_of_anonymous_requests_cannot_hide_the_use_of_a_join_token(m
             await server.handler.answer(Request(method="POST", path=path, user=ANONYMOUS))
     assert sink.lost > 0
     assert "abcdef" in (tmp_path / "log").read_text()
+
+
+@pytest.mark.attack("user", "sends long URLs to push older events out of the audit log")
+async def test_long_request_of_an_authenticated_user_causes_short_events(http, events):
+    await send(http, "GET", f"{MAPS}/{'%01' * 80_000}", headers=AS_JOE)
+    assert events.stages() == [("RequestReceived", None), ("ResponseComplete", 403)]
+    del events[-1]["responseObject"]  # The default policy does not log bodies.
+    assert len(json.dumps(list(events))) < 64_000
+    assert events[-1]["requestURI"].endswith("...TRUNCATED")
+    assert (events[-1]["user"]["username"], events[-1]["objectRef"]["resource"]) == ("joe", "configmaps")
+
+    path = f"{MAPS}?labelSelector={'a' * 10_000}"
+    await send(http, "GET", path, headers=AS_JOE)
+    assert events[-1]["requestURI"] == path
