@@ -7,7 +7,9 @@ import random
 import ssl
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import replace
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,7 @@ from edgekube.app.server import main
 from edgekube.client import kubeconfig
 from edgekube.client.rest import RestClient
 from edgekube.config.options import ServerOptions
-from edgekube.config.paths import ServerPaths
+from edgekube.config.paths import DASHBOARD_LINK_PATH, ServerPaths
 from edgekube.lib.problems import Problems
 from edgekube.machine import user_kubeconfig
 from edgekube.security import rotation_service
@@ -134,17 +136,46 @@ def rotate_and_attack(options, tmp_path):
     assert "kube-apiserver" in certificate(paths, "check")
 
 
-@pytest.mark.attack("stolen server", "uses its credentials after a CA rotation")
-async def test_credentials_of_a_copied_disk_work_during_the_overlap_and_are_refused_after_it(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setattr(rotation_service, "POLL_SECONDS", 0.2)
+def page_request(port, method, path, headers):
+    """Send a request to the web page, and return its status and the headers of the session that it starts."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    with closing(HTTPSConnection("127.0.0.1", port, context=context, timeout=10)) as connection:
+        connection.request(method, path, headers=headers)
+        response = connection.getresponse()
+        cookie = response.getheader("Set-Cookie", "").partition(";")[0]
+        return response.status, {"Cookie": cookie, "X-Edgekube-Key": json.load(response).get("key", "")}
+
+
+def sign_in(file):
+    link = call(file, "POST", DASHBOARD_LINK_PATH, {})
+    return page_request(link["port"], "POST", "/session", {"X-Edgekube-Code": link["code"]})[1]
+
+
+def sign_in_during_the_overlap(options, tmp_path):
+    paths = ServerPaths(options.data_dir)
+    stolen = tmp_path / "stolen"
+    stolen.write_bytes(paths.kubeconfig.read_bytes())
+
+    def list_pods(session):
+        return page_request(options.dashboard_port, "GET", "/api/v1/pods", session)[0]
+
+    assert "accept the old credentials for 24h" in certificate(paths, "rotate-ca")
+    thief = sign_in(stolen)
+    assert list_pods(thief) == 200
+    assert "The rotation is complete" in certificate(paths, "rotate-ca", "--finish")
+    assert list_pods(sign_in(paths.kubeconfig)) == 200
+    assert list_pods(thief) == 401
+
+
+async def attack_server(attack, tmp_path, *, dashboard_port=0):
     port = free_port()
     options = ServerOptions(
         data_dir=tmp_path / "server",
         advertise="127.0.0.1",
         bind=("127.0.0.1",),
-        dashboard_port=0,
+        dashboard_port=dashboard_port,
         port=port,
         external_port=port,
         broker_port=free_port(),
@@ -152,5 +183,19 @@ async def test_credentials_of_a_copied_disk_work_during_the_overlap_and_are_refu
     problems = Problems()
     async with running(main.serve(options, problems)) as (task,):
         await until(lambda: problems.is_started or task.done(), seconds=30)
-        await asyncio.to_thread(rotate_and_attack, options, tmp_path)
+        await asyncio.to_thread(attack, options, tmp_path)
         assert not task.done()
+
+
+@pytest.mark.attack("stolen server", "uses its credentials after a CA rotation")
+async def test_credentials_of_a_copied_disk_work_during_the_overlap_and_are_refused_after_it(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(rotation_service, "POLL_SECONDS", 0.2)
+    await attack_server(rotate_and_attack, tmp_path)
+
+
+@pytest.mark.attack("stolen server", "keeps a dashboard session after a CA rotation")
+async def test_dashboard_session_that_an_old_certificate_creates_ends_with_the_overlap(tmp_path, monkeypatch):
+    monkeypatch.setattr(rotation_service, "POLL_SECONDS", 0.2)
+    await attack_server(sign_in_during_the_overlap, tmp_path, dashboard_port=free_port())

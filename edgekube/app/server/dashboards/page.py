@@ -76,8 +76,11 @@ class DashboardPage:
             token=api.loopback_token(PAGE_USER),
         )
         client = Client(api.local(PAGE_USER))
+        # A session does not record which CA issued its certificate. Its key therefore depends on all
+        # accepted CAs, so that a session from the overlap of a CA rotation ends together with the old CA.
+        key = secret.service_account_key + secret.trusted("client")
         self._sessions = StoredSessions(
-            client, self._access, key=secret.service_account_key, is_valid=api.http.reauthorizer.is_valid
+            client, self._access, key=key, is_valid=api.http.reauthorizer.is_valid
         )
         self._changed = asyncio.Event()
         self._open = asyncio.Event()
