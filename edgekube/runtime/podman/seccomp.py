@@ -33,6 +33,8 @@ NAMESPACE_FLAGS = (1 << 17, 1 << 25, 1 << 26, 1 << 27, 1 << 28, 1 << 29, 1 << 30
 """The flags of clone(2) for a new mount, cgroup, UTS, IPC, user, PID and network namespace."""
 BLOCKED_SOCKET_FAMILIES = (38, 40)
 """AF_ALG and AF_VSOCK."""
+SOCKET_FAMILY_COUNT = 46
+"""AF_MAX of Linux 6. Higher values get the profile's default error."""
 
 Rule = dict[str, Any]
 
@@ -81,12 +83,13 @@ def _rules() -> Iterator[Rule]:
         yield _deny("clone", excludes=with_admin, args=_first_argument("MASKED_EQ", flag, masked=flag))
     # A filter cannot read the flags of clone3. The default error ENOSYS makes the C library use clone.
     yield _allow("clone3", includes=with_admin)
-    # A rule can compare an argument only once, so the allowed families are listed as ranges.
-    first, last = BLOCKED_SOCKET_FAMILIES
+    # The allowed families need an upper bound. A filter compares all 64 bits of the argument, but the kernel
+    # uses only the lower 32. A rule can compare an argument only once, so the last families are listed.
+    first = min(BLOCKED_SOCKET_FAMILIES)
     yield _allow("socket", args=_first_argument("LT", first))
-    yield from (_allow("socket", args=_first_argument("EQ", each)) for each in range(first + 1, last))
-    yield _allow("socket", args=_first_argument("GT", last))
-    yield from (_deny("socket", args=_first_argument("EQ", each)) for each in BLOCKED_SOCKET_FAMILIES)
+    for family in range(first, SOCKET_FAMILY_COUNT):
+        rule = _deny if family in BLOCKED_SOCKET_FAMILIES else _allow
+        yield rule("socket", args=_first_argument("EQ", family))
 
 
 def _allow(name: str, **conditions: object) -> Rule:

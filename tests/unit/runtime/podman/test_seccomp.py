@@ -13,12 +13,12 @@ __all__ = ["node"]
 
 pytestmark = pytest.mark.root
 
-SYSTEM_CALLS = {"x86_64": (56, 250), "aarch64": (220, 219)}
-"""The numbers of clone and keyctl."""
+SYSTEM_CALLS = {"x86_64": (56, 250, 41), "aarch64": (220, 219, 198)}
+"""The numbers of clone, keyctl and socket."""
 PROBE = """
 import ctypes, os, signal, socket, sys
 libc = ctypes.CDLL(None, use_errno=True)
-CLONE, KEYCTL = map(int, sys.argv[1:])
+CLONE, KEYCTL, SOCKET = map(int, sys.argv[1:])
 CLONE3, CLONE_NEWUSER = 435, 0x10000000
 
 def show(name, result):
@@ -33,6 +33,9 @@ show("clone", clone(CLONE_NEWUSER))
 show("clone3", libc.syscall(CLONE3, 0, 0))
 show("keyctl", libc.syscall(KEYCTL, -1, 0, 0, 0, 0))
 show("vsock", libc.socket(socket.AF_VSOCK, socket.SOCK_STREAM, 0))
+# The kernel ignores the upper 32 bits of the family.
+show("wide-inet", libc.syscall(SOCKET, ctypes.c_ulong(1 << 32 | socket.AF_INET), socket.SOCK_STREAM, 0))
+show("wide-vsock", libc.syscall(SOCKET, ctypes.c_ulong(1 << 32 | socket.AF_VSOCK), socket.SOCK_STREAM, 0))
 show("unshare", libc.unshare(CLONE_NEWUSER))
 """
 
@@ -51,6 +54,7 @@ async def test_runtime_default_profile_blocks_new_namespaces_without_cap_sys_adm
         return {name: int(code) for name, code in map(str.split, log.splitlines())}
 
     blocked = dict.fromkeys(("clone", "keyctl", "vsock", "unshare"), errno.EPERM)
+    blocked |= dict.fromkeys(("wide-inet", "wide-vsock"), errno.ENOSYS)
     assert await errors() == {"fork": 0, "inet": 0, "clone3": errno.ENOSYS, **blocked}
     allowed = {"clone": 0, "unshare": 0, "clone3": errno.EINVAL}
     assert await errors(cap_add=("SYS_ADMIN",)) == {"fork": 0, "inet": 0, **blocked, **allowed}
