@@ -35,6 +35,8 @@ PROGRAM = "haproxy"
 CONFIG = "haproxy.cfg"
 NOT_INSTALLED = f"haproxy is not installed. Run: {install_command('haproxy')}"
 RELOAD_TIMEOUT_SECONDS = 30.0
+MAX_RESPONSE_BYTES = 64 << 10
+"""The limit for a response from the admin socket, so that a compromised HAProxy cannot exhaust memory."""
 MAX_WORKERS = 8
 """The maximum number of workers to keep during a reload.
 
@@ -175,7 +177,10 @@ class HaProxy:
                 )
                 with contextlib.closing(writer):
                     writer.write(f"{command}\n".encode())
-                    return (await reader.read()).decode(errors="replace").strip()
+                    await reader.readexactly(MAX_RESPONSE_BYTES + 1)
+                    return "the response from HAProxy's admin socket is too large"
+        except asyncio.IncompleteReadError as end:  # HAProxy closes the connection after its response.
+            return end.partial.decode(errors="replace").strip()
         except OSError as error:
             return f"no response from HAProxy's admin socket: {error}"
 
