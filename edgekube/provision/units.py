@@ -69,6 +69,8 @@ _BODY = {
     SERVER: """\
 KillMode=mixed
 OOMScoreAdjust=-900
+# This limit counts all processes of a user ID, and a pod that runs as root can switch to a helper's ID.
+LimitNPROC=infinity
 ExecStartPre=+/bin/mkdir -p {writable}
 ProtectSystem=strict
 ReadWritePaths={optional}

@@ -120,6 +120,8 @@ ETCD_USER = HelperUser(65522)
 RELAY_USER = HelperUser(65523)
 INGRESS_USER = HelperUser(65524)
 WIREGUARD_USER = HelperUser(65525)
+HELPER_IDS = range(NODE_BROKER_USER.id, WIREGUARD_USER.id + 1)
+"""The IDs of all helper users."""
 
 
 def port_capabilities(*ports: int) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from edgekube.api import quantity
 from edgekube.api.types import core_v1
+from edgekube.lib.process.helper_users import HELPER_IDS
 from edgekube.node.common.pod_spec import is_sidecar, qos_class
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.pod.allocation import effective_resources, requests_of
@@ -98,8 +99,8 @@ def security_of(
         seccomp_default: Whether a container without a seccomp profile gets RuntimeDefault.
 
     Raises:
-        ConfigError: The node does not support a setting, or the container would run as root despite
-            runAsNonRoot.
+        ConfigError: The node does not support a setting, or the container would run as a reserved user,
+            or as root despite runAsNonRoot.
     """
     if pod.spec.host_users is False:
         raise ConfigError("the runtime does not support user namespaces (spec.hostUsers is false)")
@@ -116,6 +117,7 @@ def security_of(
     )
     if non_root:
         _check_non_root(container.name, image, user)
+    _check_not_reserved(container.name, image, user)
     cap_add, cap_drop = _capabilities(container_context.capabilities or core_v1.Capabilities())
     seccomp = container_context.seccomp_profile or pod_context.seccomp_profile
     if seccomp is None and seccomp_default:
@@ -193,6 +195,20 @@ def _seccomp(profile: core_v1.SeccompProfile | None, profiles: Path) -> str:
     if profile is None or profile.type == "Unconfined":
         return "unconfined"
     return str(profiles / profile.localhost_profile) if profile.type == "Localhost" else ""
+
+
+def _check_not_reserved(name: str, image: ImageInfo, user: int | None) -> None:
+    """Reject the user IDs of helper programs such as etcd.
+
+    The kernel counts processes, epoll watches and inotify instances per user ID, across all containers. A
+    container with the ID of a helper could use up the helper's share, which would stop the helper.
+    """
+    text = image.user.partition(":")[0] if user is None else str(user)
+    if re.fullmatch(r"[0-9]{1,10}", text) and int(text) in HELPER_IDS:
+        raise ConfigError(
+            f"user ID {text} is reserved for edgekube's helper programs. Set runAsUser to an ID outside "
+            f'{HELPER_IDS[0]} to {HELPER_IDS[-1]} (container: "{name}")'
+        )
 
 
 def _check_non_root(name: str, image: ImageInfo, user: int | None) -> None:

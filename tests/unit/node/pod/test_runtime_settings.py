@@ -87,6 +87,24 @@ def test_run_as_non_root_rejects_root_and_unverifiable_users(
     assert message in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    ("container_context", "pod_context", "image_user"),
+    [
+        ({"runAsUser": 65520}, {}, ""),
+        ({}, {"runAsUser": 65525}, "1000"),
+        ({"runAsNonRoot": True}, {}, "065522:1"),
+    ],
+)
+def test_container_cannot_run_as_the_user_of_a_helper_program(
+    pod_factory, container_context, pod_context, image_user
+):
+    with pytest.raises(ConfigError, match="is reserved"):
+        security(pod_factory, container_context, pod_context, image_user)
+    for allowed in (65519, 65526, 65532):
+        context = container_context | {"runAsUser": allowed}
+        assert security(pod_factory, context, pod_context, image_user).user == str(allowed)
+
+
 def test_localhost_apparmor_profile_named_unconfined_is_rejected(pod_factory):
     with pytest.raises(ConfigError):
         security(pod_factory, {"appArmorProfile": {"type": "Localhost", "localhostProfile": "unconfined"}})
