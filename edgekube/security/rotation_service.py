@@ -353,7 +353,8 @@ class RotationService:
         if any(each.phase is not Phase.COMPLETE for each in await self._ready_servers()):
             raise Conflict(
                 "a CA rotation is already in progress. To complete it now, run: "
-                "sudo edgekube certificate rotate-ca --finish"
+                "sudo edgekube certificate rotate-ca --finish. After a theft, use --overlap 0 instead, "
+                "which also replaces the keys of that rotation"
             )
         now = datetime.now(UTC)
         return self._respond(ca_rotation.new_rotation(self._paths.root, overlap_seconds=seconds, now=now))

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, KEY_ANNOTATION
+from edgekube.api.errors import Conflict
 from edgekube.cli.hints import repeat_with_sudo
 from edgekube.cli.machine.snapshot import server_directory
 from edgekube.cli.output import print_table
@@ -23,6 +24,11 @@ from edgekube.lib.formats.duration import format_age, format_duration
 POLL_SECONDS = 1.0
 EXPIRY_WARNING = timedelta(days=120)
 """A certificate with less time left is marked, as in k3s. Servers renew their certificates much earlier."""
+FOLLOW_ADVICE = (
+    "The rotation continues when all of them are running. Follow it with "
+    "`sudo edgekube certificate check`, and then run `sudo edgekube kubeconfig --merge`"
+)
+REPEAT_ADVICE = "The keys of the earlier rotation are still valid. Start all servers and repeat this command"
 Server = Mapping[str, Any]
 
 
@@ -144,9 +150,16 @@ def _rotate_authorities(options: argparse.Namespace) -> int:
 
     paths = _local_server(options)
     options = argparse.Namespace(**vars(options) | {"kubeconfig": str(paths.kubeconfig)})
-    with open_server_session(options) as session:
-        path = f"{CERTIFICATES_PATH}/{'finish' if options.finish else 'rotate-ca'}"
-        rotation = session.client.send("POST", path, {"overlapSeconds": options.overlap})["rotation"]
+    try:
+        rotation = _request(options, "finish" if options.finish else "rotate-ca")
+    except Conflict:
+        if options.finish or options.overlap:
+            raise
+        # A server that was stolen during a rotation has the new keys of that rotation too.
+        print("Another rotation is in progress. It is completed first, and its keys are replaced too.")
+        print("If you interrupt this command, run it again.", flush=True)
+        _wait(options, _request(options, "finish"), phases=("complete",), advice=REPEAT_ADVICE)
+        rotation = _request(options, "rotate-ca")
     print("The servers now restart one at a time. They continue if you interrupt this command.", flush=True)
     has_overlap = options.overlap and not options.finish
     status = _wait(options, rotation, phases=("overlap", "complete") if has_overlap else ("complete",))
@@ -164,6 +177,13 @@ def _rotate_authorities(options: argparse.Namespace) -> int:
     return 0
 
 
+def _request(options: argparse.Namespace, action: str) -> str:
+    """Request that the servers start or finish a rotation, and return the ID of that rotation."""
+    with open_server_session(options) as session:
+        body = {"overlapSeconds": options.overlap}
+        return str(session.client.send("POST", f"{CERTIFICATES_PATH}/{action}", body)["rotation"])
+
+
 def _local_server(options: argparse.Namespace) -> ServerPaths:
     """Return the paths of the server on this machine, whose kubeconfig stays valid during a rotation."""
     advice = "rotate-ca must run on a server, because it invalidates every copy of the kubeconfig"
@@ -177,7 +197,9 @@ def _local_server(options: argparse.Namespace) -> ServerPaths:
     return paths
 
 
-def _wait(options: argparse.Namespace, rotation: str, *, phases: Sequence[str]) -> dict[str, Any]:
+def _wait(
+    options: argparse.Namespace, rotation: str, *, phases: Sequence[str], advice: str = FOLLOW_ADVICE
+) -> dict[str, Any]:
     """Print the servers' progress until all are in one of `phases`, and return the last status."""
     deadline = time.monotonic() + options.timeout
     shown = ""
@@ -193,7 +215,4 @@ def _wait(options: argparse.Namespace, rotation: str, *, phases: Sequence[str]) 
                 for each in servers
             ):
                 return status
-    raise UsageError(
-        "timed out waiting for the servers. The rotation continues when all of them are running. Follow it "
-        "with `sudo edgekube certificate check`, and then run `sudo edgekube kubeconfig --merge`"
-    )
+    raise UsageError(f"timed out waiting for the servers. {advice}")

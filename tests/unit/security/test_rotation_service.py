@@ -199,3 +199,21 @@ async def test_credentials_of_a_copied_disk_work_during_the_overlap_and_are_refu
 async def test_dashboard_session_that_an_old_certificate_creates_ends_with_the_overlap(tmp_path, monkeypatch):
     monkeypatch.setattr(rotation_service, "POLL_SECONDS", 0.2)
     await attack_server(sign_in_during_the_overlap, tmp_path, dashboard_port=free_port())
+
+
+def steal_during_the_overlap(options, tmp_path):
+    paths = ServerPaths(options.data_dir)
+    assert "accept the old credentials for 24h" in certificate(paths, "rotate-ca")
+    disk = StolenDisk(paths, tmp_path / "stolen", connect_locally)
+    assert disk.api_statuses(options.port) == {"admin-token": 200, "node-token": 200, "admin.crt": 200}
+    assert "The rotation is complete" in certificate(paths, "rotate-ca", "--overlap=0")
+    refused = {"admin-token": 401, "node-token": 401, "admin.crt": REFUSED_BY_TLS}
+    assert disk.api_statuses(options.port) == refused
+
+
+@pytest.mark.attack("stolen server", "uses the new keys of the rotation during which it was stolen")
+async def test_rotation_without_overlap_also_replaces_the_keys_of_a_rotation_in_progress(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(rotation_service, "POLL_SECONDS", 0.2)
+    await attack_server(steal_during_the_overlap, tmp_path)
