@@ -47,6 +47,7 @@ from edgekube.apiserver.base.routes import (
     json_response,
 )
 from edgekube.client.typed import Client
+from edgekube.config import membership
 from edgekube.config.membership import ClusterFacts
 from edgekube.config.paths import AgentPaths
 from edgekube.controllers.certificates import signers
@@ -169,7 +170,7 @@ class JoinHandler:
             if end > self.clock() and pki.is_intact_certificate(shown, self.broker_authorities[0]):
                 return self._answer(attempt.name, b"")
             # A node that has lost its broker certificate can show a valid certificate for the API instead.
-            if user_name == signers.NODE + attempt.name or self._may_switch(attempt, is_local=is_local):
+            if user_name == signers.NODE + attempt.name or await self._may_switch(attempt, is_local=is_local):
                 node = await client.get(NODES, Key("", attempt.name))
                 issued = await asyncio.to_thread(self.renew, node, attempt.message.csr.encode())
                 await self._wait_admitted(attempt.name)
@@ -201,11 +202,15 @@ class JoinHandler:
         is_former = any(pki.is_intact_certificate(shown, each) for each in self.broker_authorities[1:])
         return pki.common_name(shown) if is_former else ""
 
-    def _may_switch(self, attempt: _ValidatedRequest, *, is_local: bool) -> bool:
+    async def _may_switch(self, attempt: _ValidatedRequest, *, is_local: bool) -> bool:
         """Return whether a member has shown its own unexpired certificate from before a CA rotation.
 
         The certificate of the node on this machine may be for the key that the node has just replaced.
+        That node can switch only with a key that is on this machine. Restoring an old snapshot binds its Node
+        to the replaced key again, which is in every earlier copy of the server's disk.
         """
+        if not is_local and attempt.name == await asyncio.to_thread(_joined_name, self.local_agent):
+            return False
         identity = self._former_identity(attempt.message)
         own = board_annotations.board_identity({board_annotations.KEY_ANNOTATION: attempt.csr_info.key})
         return (
@@ -372,6 +377,14 @@ class JoinHandler:
                 "yet. Try again in a moment",
                 retry_after=1,
             ) from error
+
+
+def _joined_name(paths: AgentPaths) -> str:
+    """Return the name with which an agent has joined, or "" if it is unknown."""
+    try:
+        return membership.load(paths.membership).node_name
+    except (membership.NotJoined, OSError):
+        return ""
 
 
 def _key_fingerprints(paths: AgentPaths) -> list[str]:

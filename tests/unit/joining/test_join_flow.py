@@ -482,6 +482,25 @@ async def test_only_the_node_on_the_servers_machine_replaces_its_key_without_app
     assert "was removed" in (await thief.try_join()).text
 
 
+@pytest.mark.attack("stolen server", "uses the old key of the server's own node after a snapshot is restored")
+async def test_restored_old_key_of_the_servers_own_node_gets_no_certificates_without_approval(fleet):
+    own = Board(fleet.folder, fleet.url, "own", "aa")
+    assert await own.try_join(await fleet.token()) is None
+    other = await fleet.joined_board("other", "bb")
+    thief = fleet.board("own", "aa")
+    shutil.copytree(own.paths.root, thief.paths.root)
+    restored = {"metadata": {"annotations": {board_annotations.KEY_ANNOTATION: (await fleet.keys())["own"]}}}
+    authorities = fleet.rotate()
+    Applicant.load(own.paths, "own", files=SystemFiles(own.root), replace_key=True)
+    assert await own.try_join() is None
+    await fleet.client.patch(NODES, Key("", "own"), restored)
+    waiting = await thief.try_join()
+    assert waiting is not None
+    assert "has the key of node own" in waiting.text
+    assert await other.try_join() is None
+    assert_switched(other, authorities)
+
+
 async def test_switch_to_new_cas_and_a_new_key_is_completed_after_a_crash_at_any_step(fleet, monkeypatch):
     board = Board(fleet.folder, fleet.url, "own", "aa")
     assert await board.try_join(await fleet.token()) is None
