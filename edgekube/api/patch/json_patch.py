@@ -27,7 +27,7 @@ MAX_COPIED_BYTES = 3 * 1024 * 1024
 This is AccumulatedCopySizeLimit in evanphx/json-patch.
 """
 CONTAINER_BYTES = 32
-"""What each copied list or object counts in addition to its JSON text, because it needs much more memory."""
+"""The extra size of each copied list or object, which needs much more memory than its JSON text."""
 _INDEX = re.compile(r"[-+]?[0-9]{1,9}")
 COPIED = "copied"
 """The key under which the internal root object counts the copied bytes."""

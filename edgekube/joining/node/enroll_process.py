@@ -285,7 +285,7 @@ class ServerSearch:
         if _is_on_server(self._options, self._paths) and _has_token_server_rotated(
             self._options, self._paths
         ):
-            # Whoever has a copy of the server's disk also has this node's key.
+            # A copy of the server's disk also contains this node's key.
             command.append("--replace-key")
         return command
 

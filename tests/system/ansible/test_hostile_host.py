@@ -23,7 +23,9 @@ pytestmark = [
 ]
 
 CLUSTER = "c" * 64
-SERVER, HOSTILE, VICTIM = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+SERVER = "10.0.0.1"
+HOSTILE = "10.0.0.2"
+VICTIM = "10.0.0.3"
 CODE = "7AYU-7XXK"
 INVENTORY = f"""
 [server]
