@@ -82,7 +82,7 @@ def call_metered(name: str, function: Callable[..., Any], *, arguments: list[Any
             peak_bytes += _ADDED_BYTES[name](*arguments)
         budget.require(memory_bytes=peak_bytes)
         result = function(*arguments)
-    except (TypeError, AttributeError) as error:
+    except (TypeError, AttributeError, StopIteration) as error:
         raise CelError(f"no such overload: {name} does not accept these arguments") from error
     except (ValueError, ArithmeticError, LookupError) as error:
         raise CelError(f"{name}: {str(error)[:MAX_ERROR_LENGTH]}") from error

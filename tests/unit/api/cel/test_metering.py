@@ -68,7 +68,7 @@ def test_reading_a_cel_value_with_shared_parts_is_charged_for_every_occurrence(u
         evaluate(repeated("1", "[v, v]", 60, f"{use} || true"))
 
 
-@pytest.mark.parametrize("name", FUNCTIONS)
+@pytest.mark.parametrize("name", sorted(FUNCTIONS))
 def test_every_cel_function_stays_within_its_budget_for_arguments_of_any_type(name):
     values = {"s": "/?" + "a&" * 2000, "n": 10**7, "l": ["a"] * 1000, "q": {"quantity": "1"}}
     for arguments in ("s", "n", "l", "s, s", "s, n", "l, s", "s, l", "l, n", "q, s", "s, '', s"):
@@ -80,7 +80,7 @@ def test_every_cel_function_stays_within_its_budget_for_arguments_of_any_type(na
 
 def test_quantity_functions_do_not_multiply_strings_or_lists():
     assert evaluate("quantity('1').add(1).sign()") == 1
-    for text in ("'a'.sign()", "quantity('1').add([1])"):
+    for text in ("'a'.sign()", "dyn({}).sign()", "quantity('1').add([1])"):
         with pytest.raises(CelError, match="no such overload"):
             evaluate(text)
 
