@@ -1,8 +1,8 @@
-"""Record deleted Nodes and revoked join tokens, so that restoring a snapshot does not bring them back.
+"""Record revoked Nodes, join tokens and users, so that restoring a snapshot does not bring them back.
 
-An old snapshot can contain the Node of a stolen board, or a join token that has since been deleted or used
-up. The records are therefore kept in files outside the store, and the server deletes such objects again when
-it starts.
+An old snapshot can contain the Node of a stolen board, a removed user, or a join token that has since been
+deleted or used up. The records are therefore kept in files outside the store, and the server deletes such
+objects again when it starts.
 
 The UID of a quarantined object cannot be read from the store. A second file therefore lists the UIDs of the
 existing objects, so that deleting a quarantined object is recorded too.
@@ -17,10 +17,10 @@ from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from edgekube.api.edge import join_tokens
+from edgekube.api.edge import join_tokens, users
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.errors import NotFound, StatusError
-from edgekube.api.kinds.core_v1 import NODES, SECRETS
+from edgekube.api.kinds.core_v1 import NODES, SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T", bound=Object)
 TOKEN_FIELDS = f"metadata.namespace={join_tokens.NAMESPACE},type={join_tokens.SECRET_TYPE}"
+USER_FIELDS = f"metadata.namespace={users.NAMESPACE}"
 
 
 class _Grant(NamedTuple):
@@ -89,7 +90,7 @@ class Revocations(Generic[T]):
             remove_mirrored(self._pending_file)
 
     async def delete_restored(self, client: Client) -> list[T]:
-        """Delete the revoked Nodes or join tokens that restoring a snapshot brought back.
+        """Delete the revoked objects that restoring a snapshot brought back.
 
         Return the objects that remain. Call this before the server handles any request from a node.
         """
@@ -111,9 +112,9 @@ class Revocations(Generic[T]):
         return remaining
 
     def update(self, objects: Iterable[T], quarantined: Collection[Key] = ()) -> None:
-        """Mark the credentials of Nodes or join tokens deleted since the last call as revoked.
+        """Mark the credentials of the objects deleted since the last call as revoked.
 
-        `objects` are all Nodes or join token Secrets that exist now. If one of them grants a revoked
+        `objects` are all tracked objects that exist now. If one of them grants a revoked
         credential again, that credential no longer counts as revoked. The objects with the keys in
         `quarantined` still exist, although they may be missing from `objects`.
 
@@ -173,6 +174,19 @@ def spent_tokens(folder: Path) -> Revocations[core_v1.Secret]:
     It covers the join tokens of both nodes and servers.
     """
     return Revocations(folder / "spent-tokens.json", SECRETS, credential=_usable_token, fields=TOKEN_FIELDS)
+
+
+def removed_users(folder: Path) -> Revocations[core_v1.ServiceAccount]:
+    """Return the persistent list of removed and replaced users, which is kept in `folder`.
+
+    A user's token is valid only for the UID of the user's ServiceAccount.
+    """
+    return Revocations(
+        folder / "removed-users.json",
+        SERVICE_ACCOUNTS,
+        credential=lambda account: account.metadata.uid,
+        fields=USER_FIELDS,
+    )
 
 
 def _board_key(node: core_v1.Node) -> str:

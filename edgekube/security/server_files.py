@@ -61,6 +61,7 @@ REVOCATION_FILES: Mapping[str, Validator] = {
     "mosquitto/boards.json": json.loads,
     "mosquitto/deleted-nodes.json": lambda data: isinstance(json.loads(data), dict),
     "mosquitto/spent-tokens.json": lambda data: isinstance(json.loads(data), dict),
+    "mosquitto/removed-users.json": lambda data: isinstance(json.loads(data), dict),
     "mosquitto/deleted-nodes.next": bytes.decode,
     "mosquitto/spent-tokens.next": bytes.decode,
 }

@@ -32,7 +32,7 @@ REPLACEABLE_FILES = {
     ),
     **dict.fromkeys(
         server_files.REVOCATION_FILES,
-        "Restoring an older snapshot can now bring back nodes and join tokens that were removed",
+        "Restoring an older snapshot can now bring back nodes, users and join tokens that were removed",
     ),
 }
 """The files without which the server can start, with the consequence of losing each one."""

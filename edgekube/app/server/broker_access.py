@@ -2,6 +2,8 @@
 
 When a Node object is deleted, that node's MQTT session is closed immediately. The broker rejects the node's
 certificate from then on.
+
+The same controller records the credentials that must stay revoked after a snapshot is restored.
 """
 
 import asyncio
@@ -21,7 +23,13 @@ from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.lib import pki
-from edgekube.security.revocations import TOKEN_FIELDS, removed_boards, spent_tokens
+from edgekube.security.revocations import (
+    TOKEN_FIELDS,
+    USER_FIELDS,
+    removed_boards,
+    removed_users,
+    spent_tokens,
+)
 from edgekube.transport.base import ConnectionState
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
@@ -32,6 +40,8 @@ RELOAD_SECONDS = 0.2
 """The time to wait for Mosquitto to reload its files. It checks for a reload signal ten times per second."""
 TOKENS_KEY = "tokens"
 """The work queue key that triggers an update of the record of revoked join tokens."""
+USERS_KEY = "users"
+"""The work queue key that triggers an update of the record of removed users."""
 ADMISSION_TIMEOUT_SECONDS = 10.0
 END_SESSION_TIMEOUT_SECONDS = 10.0
 """The time allowed for closing the session of a removed node."""
@@ -42,7 +52,7 @@ class BoardAccess:
 
     Args:
         broker: The Mosquitto process.
-        informers: The informers for Nodes and join token Secrets.
+        informers: The informers for Nodes, join token Secrets and the ServiceAccounts of users.
         authorities: The CAs whose client certificates the MQTT brokers accept. The first one signs.
         end_connections: A function that closes the API connections of a user whose certificate is no longer
             valid.
@@ -66,21 +76,26 @@ class BoardAccess:
         self._deleted = removed_boards(broker.options.directory)
         self._tokens = informers.of(core.SECRETS, fields=TOKEN_FIELDS)
         self._spent = spent_tokens(broker.options.directory)
+        self._users = informers.of(core.SERVICE_ACCOUNTS, fields=USER_FIELDS)
+        self._removed_users = removed_users(broker.options.directory)
         self._changed = asyncio.Event()
         self.controller: Controller[str] = Controller("board-access", self)
         self.controller.watch(self._nodes, lambda _node: [""], size=lambda _key: len(self._nodes))
         self.controller.watch(self._tokens, lambda _secret: [TOKENS_KEY])
+        self.controller.watch(self._users, lambda _account: [USERS_KEY])
         self._nodes.on_quarantine_end(lambda: self.controller.queue.add(""))
         self._tokens.on_quarantine_end(lambda: self.controller.queue.add(TOKENS_KEY))
+        self._users.on_quarantine_end(lambda: self.controller.queue.add(USERS_KEY))
         self.controller.queue.add("")
 
     async def load(self, client: Client) -> None:
         """Write the MQTT broker's initial access list. Call this before the broker starts.
 
-        Restoring a snapshot can bring back Nodes and join tokens that were revoked. This method deletes them
-        first.
+        Restoring a snapshot can bring back Nodes, join tokens and users that were revoked. This method
+        deletes them first.
         """
         await self._spent.delete_restored(client)
+        await self._removed_users.delete_restored(client)
         nodes = await self._deleted.delete_restored(client)
         self._quarantined = (await client.list(core.NODES, limit=1)).quarantined
         self._admitted = self._allowed(nodes, self._quarantined)
@@ -90,10 +105,13 @@ class BoardAccess:
         """Update the MQTT broker's access list to match the current Nodes.
 
         The work queue key TOKENS_KEY means that a join token Secret has changed. For that key, record the
-        revoked join tokens instead.
+        revoked join tokens instead. For USERS_KEY, record the removed users.
         """
         if key == TOKENS_KEY:
             await asyncio.to_thread(self._spent.update, tuple(self._tokens), self._tokens.quarantined)
+            return None
+        if key == USERS_KEY:
+            await asyncio.to_thread(self._removed_users.update, tuple(self._users), self._users.quarantined)
             return None
         quarantined = self._nodes.quarantined
         boards = self._allowed(nodes := tuple(self._nodes), quarantined)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from edgekube.api.edge.users import NAMESPACE
 from edgekube.api.errors import AlreadyExists, Forbidden, NotFound
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, argument_type
@@ -25,7 +26,6 @@ from edgekube.lib.clock import parse_time
 from edgekube.lib.formats.duration import MINUTE, parse_openapi_duration
 from edgekube.lib.net.hosts import is_loopback, url_host
 
-NAMESPACE = "edgekube-users"
 ACCOUNTS = f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts"
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
 MERGE_PATCH = "application/merge-patch+json"

@@ -1,0 +1,56 @@
+"""Tests that the server keeps removed users and replaced node keys revoked after a snapshot is restored."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from edgekube.api.kinds.core_v1 import NAMESPACES, SERVICE_ACCOUNTS
+from edgekube.api.resource import key_of
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.app.server import broker_access
+from edgekube.control.informer import Informers
+
+USERS = "edgekube-users"
+
+
+async def start(client, folder):
+    """Load the access rules like a starting server. Return the controller, informers and broker."""
+
+    def set_boards(boards, *_authorities):
+        broker.boards = boards
+        return {}
+
+    broker = SimpleNamespace(
+        options=SimpleNamespace(directory=folder),
+        boards={},
+        set_boards=set_boards,
+        write_boards=set_boards,
+        reload=lambda: None,
+    )
+    informers = Informers(client)
+    access = broker_access.BoardAccess(broker, informers, (), lambda _user: None)
+    await access.load(client)
+    return access, informers, broker
+
+
+@pytest.mark.attack("user", "keeps access after being removed")
+async def test_snapshot_restore_does_not_bring_back_removed_or_replaced_users(api_client, tmp_path):
+    for name in (USERS, "shop"):
+        await api_client.create(NAMESPACES, core_v1.Namespace(metadata=meta_v1.ObjectMeta(name=name)))
+    kept, replaced, _removed, other = [
+        await api_client.create(
+            SERVICE_ACCOUNTS,
+            core_v1.ServiceAccount(metadata=meta_v1.ObjectMeta(namespace=namespace, name=name)),
+        )
+        for namespace, name in ((USERS, "kept"), (USERS, "replaced"), (USERS, "removed"), ("shop", "app"))
+    ]
+    access, informers, _ = await start(api_client, tmp_path)
+    users = informers.of(SERVICE_ACCOUNTS, fields=f"metadata.namespace={USERS}")
+    users.set(kept)
+    users.set(replace(replaced, metadata=replace(replaced.metadata, uid="new")))
+    await access.reconcile("users")
+    # The store still has all four, as after a restore.
+    await start(api_client, tmp_path)
+    left = (await api_client.list(SERVICE_ACCOUNTS)).items
+    assert {key_of(each) for each in left} == {key_of(kept), key_of(other)}
