@@ -4,6 +4,8 @@ An old snapshot can contain the Node of a stolen board, a removed user, or a joi
 deleted or used up. The records are therefore kept in files outside the store, and the server deletes such
 objects again when it starts.
 
+A Node can also outlive its key. `ReplacedKeys` records such keys, and gives a restored Node its latest key.
+
 The UID of a quarantined object cannot be read from the store. A second file therefore lists the UIDs of the
 existing objects, so that deleting a quarantined object is recorded too.
 """
@@ -161,6 +163,68 @@ class Revocations(Generic[T]):
             # An admission webhook can reject the deletion. The server must start anyway, because the webhook
             # cannot be fixed without it.
             log.warning("could not delete %s (%s). Delete it with kubectl", description, error)
+
+
+class ReplacedKeys:
+    """A persistent map from each replaced key of a Node to that Node's latest key.
+
+    A Node gets a new key when a CA rotation replaces the key of a server's own agent, and when an
+    administrator approves a new SD card for it. The Node keeps its UID, so `Revocations` records nothing.
+
+    Args:
+        folder: The directory in which the map is kept.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._file = folder / "replaced-keys.json"
+        self._keys: dict[str, str] = {}
+        """The last known key of each Node, by UID."""
+        self._successors: dict[str, str] = {}
+        with suppress(FileNotFoundError, ValueError):
+            self._successors = json.loads(self._file.read_bytes())
+
+    async def replace_restored(self, client: Client, nodes: Iterable[core_v1.Node]) -> list[core_v1.Node]:
+        """Replace the old keys that restoring a snapshot brought back, and return all Nodes.
+
+        Call this before the server handles any request from a node.
+        """
+        current = [await self._with_latest_key(client, node) for node in nodes]
+        self._keys = {node.metadata.uid: _board_key(node) for node in current}
+        return current
+
+    def update(self, nodes: Iterable[core_v1.Node]) -> None:
+        """Record the keys that were replaced since the last call, given all Nodes that exist now.
+
+        A key that an administrator has approved again no longer counts as replaced.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
+        keys = {
+            node.metadata.uid: _board_key(node) or self._keys.get(node.metadata.uid, "") for node in nodes
+        }
+        changes = {old: keys[uid] for uid, old in self._keys.items() if old and keys.get(uid, old) != old}
+        in_use = set(keys.values())
+        known = self._successors | changes
+        successors = {old: changes.get(new, new) for old, new in known.items() if old not in in_use}
+        if successors != self._successors:
+            write_mirrored(self._file, json.dumps(successors).encode())
+        self._successors = successors
+        self._keys = keys
+
+    async def _with_latest_key(self, client: Client, node: core_v1.Node) -> core_v1.Node:
+        latest = self._successors.get(_board_key(node))
+        if latest is None:
+            return node
+        name = node.metadata.name
+        log.warning("giving node %s the key that it received after the restored snapshot was taken", name)
+        patch = {"metadata": {"uid": node.metadata.uid, "annotations": {KEY_ANNOTATION: latest}}}
+        try:
+            return await client.patch(NODES, key_of(node), patch)
+        except StatusError as error:
+            # As with a deletion, an admission webhook must not keep the server from starting.
+            log.warning("could not replace the key (%s). Run `edgekube board remove %s`", error, name)
+            return node
 
 
 def removed_boards(folder: Path) -> Revocations[core_v1.Node]:

@@ -62,6 +62,7 @@ REVOCATION_FILES: Mapping[str, Validator] = {
     "mosquitto/deleted-nodes.json": lambda data: isinstance(json.loads(data), dict),
     "mosquitto/spent-tokens.json": lambda data: isinstance(json.loads(data), dict),
     "mosquitto/removed-users.json": lambda data: isinstance(json.loads(data), dict),
+    "mosquitto/replaced-keys.json": lambda data: isinstance(json.loads(data), dict),
     "mosquitto/deleted-nodes.next": bytes.decode,
     "mosquitto/spent-tokens.next": bytes.decode,
 }

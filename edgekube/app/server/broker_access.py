@@ -26,6 +26,7 @@ from edgekube.lib import pki
 from edgekube.security.revocations import (
     TOKEN_FIELDS,
     USER_FIELDS,
+    ReplacedKeys,
     removed_boards,
     removed_users,
     spent_tokens,
@@ -74,6 +75,7 @@ class BoardAccess:
         self._quarantined: frozenset[Key] = frozenset()
         """The Nodes that were quarantined when the access list was last written."""
         self._deleted = removed_boards(broker.options.directory)
+        self._replaced = ReplacedKeys(broker.options.directory)
         self._tokens = informers.of(core.SECRETS, fields=TOKEN_FIELDS)
         self._spent = spent_tokens(broker.options.directory)
         self._users = informers.of(core.SERVICE_ACCOUNTS, fields=USER_FIELDS)
@@ -92,11 +94,12 @@ class BoardAccess:
         """Write the MQTT broker's initial access list. Call this before the broker starts.
 
         Restoring a snapshot can bring back Nodes, join tokens and users that were revoked. This method
-        deletes them first.
+        deletes them first. It also gives a restored Node its latest key.
         """
         await self._spent.delete_restored(client)
         await self._removed_users.delete_restored(client)
         nodes = await self._deleted.delete_restored(client)
+        nodes = await self._replaced.replace_restored(client, nodes)
         self._quarantined = (await client.list(core.NODES, limit=1)).quarantined
         self._admitted = self._allowed(nodes, self._quarantined)
         self._broker.set_boards(self._admitted, *self._authorities)
@@ -120,6 +123,7 @@ class BoardAccess:
             return None
         # Use a thread, because syncing each file to an SD card is slow.
         await asyncio.to_thread(self._deleted.update, nodes, quarantined)
+        await asyncio.to_thread(self._replaced.update, nodes)
         removed = await asyncio.to_thread(self._broker.write_boards, boards, *self._authorities)
         self._broker.reload()
         for name in removed.values():

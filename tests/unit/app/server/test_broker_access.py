@@ -5,8 +5,9 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.kinds.core_v1 import NAMESPACES, SERVICE_ACCOUNTS
-from edgekube.api.resource import key_of
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
+from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SERVICE_ACCOUNTS
+from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.app.server import broker_access
 from edgekube.control.informer import Informers
@@ -54,3 +55,25 @@ async def test_snapshot_restore_does_not_bring_back_removed_or_replaced_users(ap
     await start(api_client, tmp_path)
     left = (await api_client.list(SERVICE_ACCOUNTS)).items
     assert {key_of(each) for each in left} == {key_of(kept), key_of(other)}
+
+
+@pytest.mark.attack("stolen board", "regains access after its node is removed")
+@pytest.mark.parametrize("later_keys", [(), ("new",), ("second", "third"), ("", "new"), ("new", "old")])
+async def test_snapshot_restore_keeps_the_latest_key_of_a_node(api_client, tmp_path, monkeypatch, later_keys):
+    monkeypatch.setattr(broker_access, "RELOAD_SECONDS", 0)
+    meta = meta_v1.ObjectMeta(name="pi", annotations={KEY_ANNOTATION: "old"})
+    node = await api_client.create(NODES, core_v1.Node(metadata=meta))
+    access, informers, _ = await start(api_client, tmp_path)
+    for version, key in enumerate(later_keys, start=1000):
+        meta = replace(node.metadata, resource_version=str(version), annotations={KEY_ANNOTATION: key})
+        informers.of(NODES).set(replace(node, metadata=meta))
+        await access.reconcile("")
+    # The store still has the old key, as after a restore.
+    _, _, broker = await start(api_client, tmp_path)
+    latest = ("old", *later_keys)[-1]
+    assert broker.boards == {latest: "pi"}
+    restored = await api_client.get(NODES, Key("", "pi"))
+    assert (restored.metadata.uid, restored.metadata.annotations[KEY_ANNOTATION]) == (
+        node.metadata.uid,
+        latest,
+    )
