@@ -40,14 +40,15 @@ ansible_facts:
     has_etcd: {description: Whether etcd is installed., type: bool}
     config: {description: The contents of the configuration file., type: str}
     data_dir: {description: The data directory., type: str}
-    server_of: {description: The CA fingerprint of the cluster that this host is a server of., type: str}
+    server_of: {description: The hash of the first CA of the cluster that this host serves., type: str}
     server_is_running: {description: Whether the server's systemd unit is active., type: bool}
-    node_of: {description: The CA fingerprint of the cluster that the agent has joined., type: str}
+    node_of: {description: The hash of the first CA of the cluster that the agent has joined., type: str}
     node_name: {description: The name with which the host claims to have joined., type: str}
     join_code: {description: The code that the agent shows while it waits for approval., type: str}
     join_status: {description: The reason why the agent has not joined., type: str}
     images: {description: Checksums of the image archives that the collection has imported., type: list}
 """
+CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
 
 def read(path):
@@ -65,9 +66,17 @@ def search(pattern, text):
 
 
 def fingerprint(path):
-    """Return the hash of a CA certificate as a join token contains it, or "" if the file is missing."""
-    text = read(path).partition("# crc32:")[0].strip()
-    return text and hashlib.sha256(ssl.PEM_cert_to_DER_cert(text)).hexdigest()
+    """Return the hash of the first CA of the cluster whose CA is in `path`, or "" if the file is missing.
+
+    Unlike the current CA, the first one is the same on hosts that have and have not followed a CA rotation.
+    The history file lists the newest CA first (see `edgekube.security.authority_history`).
+    """
+    current = read(path).partition("# crc32:")[0].strip()
+    if not current:
+        return ""
+    history = CERTIFICATE.findall(read(path.with_name(f"{path.stem}-history.crt")))
+    first = history[-1] if current in history else current
+    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(first)).hexdigest()
 
 
 def main():

@@ -3,14 +3,19 @@
 `make system-test SUITE=ansible` runs its playbooks.
 """
 
+import hashlib
 import runpy
+import ssl
+import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import yaml
 
 import edgekube
 from edgekube.cli.machine import service_flags
+from edgekube.security.authority_history import history_file
 from tests.support.paths import REPO_ROOT
 
 COLLECTION = REPO_ROOT / "ansible"
@@ -129,3 +134,27 @@ def test_every_ansible_task_that_runs_on_a_host_discards_the_facts_of_that_host(
 )
 def test_ansible_derives_the_node_name_from_the_inventory(host, name):
     assert load("filter/node_name")["node_name"](host) == name
+
+
+def test_ansible_facts_name_the_same_cluster_before_and_after_ca_rotations(tmp_path, monkeypatch):
+    # Ansible is not installed for the unit tests.
+    for module in ("ansible.module_utils.basic", "ansible.plugins.module_utils.program"):
+        monkeypatch.setitem(sys.modules, module, Mock())
+    source = str(COLLECTION / "plugins/modules/board_facts.py")
+    fingerprint = runpy.run_path(source, run_name="ansible.plugins.modules.board_facts")["fingerprint"]
+    first, second, third, foreign = (ssl.DER_cert_to_PEM_cert(name) for name in (b"1", b"2", b"3", b"other"))
+
+    def cluster_of(current, *history):
+        file = tmp_path / "server-ca.crt"
+        file.write_text(f"{current}# crc32: 0\n")
+        if history:
+            history_file(file).write_text("".join(history))
+        return fingerprint(file)
+
+    cluster = hashlib.sha256(b"1").hexdigest()
+    assert fingerprint(tmp_path / "server-ca.crt") == ""
+    assert cluster_of(first) == cluster
+    assert cluster_of(second, second, first) == cluster
+    assert cluster_of(third, third, second, first) == cluster
+    assert cluster_of(second, third, second, first) == cluster, "a power cut can leave the history ahead"
+    assert cluster_of(foreign, second, first) == hashlib.sha256(b"other").hexdigest()

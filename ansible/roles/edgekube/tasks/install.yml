@@ -25,7 +25,7 @@
     token: "{{ edgekube_token.stdout | default(edgekube_check_mode_token if edgekube_token_flags else omit) }}"
   vars:
     edgekube_merged: "{{ ([edgekube_role_settings] + edgekube_sources) | edgekube.fleet.settings }}"
-    # Check mode creates no token. This one names the cluster's CA, if there is one yet, and contains no secret.
+    # Check mode creates no token. This one names the cluster's first CA, if there is one yet, and contains no secret.
     edgekube_check_mode_token: "edge1::{{ edgekube_primary_facts.server_of or '0' * 64 }}"
 
 - name: Set up the node
