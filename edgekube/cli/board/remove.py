@@ -7,6 +7,7 @@ import argparse
 import contextlib
 
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION, TOKEN_ANNOTATION
+from edgekube.api.edge.join_tokens import NODE_NAMES, SECRET_TYPE, TokenTerms
 from edgekube.api.errors import Forbidden, NotFound
 from edgekube.cli.cluster.token import SECRETS
 from edgekube.cli.parsing import UsageError, node_name
@@ -24,7 +25,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--revoke-token",
         action="store_true",
-        help="first delete the board's join token, so that a stolen board cannot use it to join again",
+        help=(
+            "first delete the board's join token and the tokens that are only for its name, so that a stolen "
+            "board cannot use them to join again"
+        ),
     )
     parser.epilog = (
         "The board does not have to be reachable. A board that is still running does not stop "
@@ -41,6 +45,7 @@ def run(options: argparse.Namespace) -> int:
             try:
                 if options.revoke_token:
                     _revoke_token(session, name)
+                    _revoke_tokens_for_name(session, name)
                 _remove(session, name)
             except NotFound:
                 if not options.ignore_not_found:
@@ -61,6 +66,20 @@ def _revoke_token(session: Session, name: str) -> None:
             "These boards also joined with the revoked token and are still in the cluster. "
             f"Remove any that you do not recognize: {', '.join(others)}"
         )
+
+
+def _revoke_tokens_for_name(session: Session, name: str) -> None:
+    """Delete the join tokens that admit only this node name.
+
+    A compromised board can hold such a token without having used it. For example, the Ansible playbooks send
+    a new one to each host that reports that it has not joined.
+    """
+    for secret in session.get(SECRETS, fieldSelector=f"type={SECRET_TYPE}")["items"]:
+        terms = TokenTerms.parse(secret.get("data") or {})
+        if terms.listed(NODE_NAMES) == (name,):
+            with contextlib.suppress(NotFound):
+                session.client.request("DELETE", f"{SECRETS}/{secret['metadata']['name']}")
+            print(f'join token "{terms.id}" revoked')
 
 
 def _remove(session: Session, name: str) -> None:

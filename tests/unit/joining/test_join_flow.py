@@ -249,6 +249,20 @@ async def test_removing_a_node_does_not_approve_a_pending_join_request_with_the_
     assert (await fleet.keys()).keys() == {"spare"}
 
 
+async def test_removing_a_node_revokes_the_unused_tokens_for_its_name(fleet):
+    await fleet.joined_board("pi", "aa")
+    kept_by_thief, for_spare = [
+        JoinToken.parse(await fleet.run_cli(f"token create --uses=1 --node-name={name}"))
+        for name in ("pi", "spare")
+    ]
+    await fleet.run_cli("board remove pi --revoke-token")
+    refusal = await fleet.board("pi", "bb").try_join(kept_by_thief)
+    assert refusal is not None
+    assert f"join token {kept_by_thief.id} is unknown" in refusal.text
+    assert await fleet.board("spare", "cc").try_join(for_spare) is None
+    assert (await fleet.keys()).keys() == {"spare"}
+
+
 def test_join_approval_code_depends_on_the_node_key_the_nonce_and_the_cluster_ca():
     assert len({short_code(key, nonce, authority=ca) for key in "ab" for nonce in "ab" for ca in "ab"}) == 8
 
