@@ -154,12 +154,10 @@ class Reauthorizer:
     async def is_valid(self, origin: bytes) -> bool:
         """Return whether the credentials from `origin_of` still authenticate the same user and groups."""
         saved = msgspec.json.decode(origin, type=_Origin)
-        user = await self._user_of(
-            RequestHead(saved.method, saved.path, {}, saved.headers, saved.certificate)
-        )
+        user = await self.user_of(RequestHead(saved.method, saved.path, {}, saved.headers, saved.certificate))
         return user is not None and (user.name, user.groups) == (saved.user, saved.groups)
 
-    async def _user_of(self, head: RequestHead) -> User | None:
+    async def user_of(self, head: RequestHead) -> User | None:
         """Authenticate an earlier request again. Return None if its credential is no longer valid."""
         try:
             user = await self._authentication.user_of(credentials_of(head.headers, head.certificate))
@@ -194,7 +192,7 @@ class Reauthorizer:
             await close(events)
 
     async def _is_allowed(self, head: RequestHead) -> bool:
-        user = await self._user_of(head)
+        user = await self.user_of(head)
         return user is not None and self._authorization.allows(user, action_of(head))
 
 

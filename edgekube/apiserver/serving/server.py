@@ -132,7 +132,7 @@ class HttpServer:
             elif end_backpressure(raw):
                 limit = f"limit is {MAX_HEAD_BYTES} without credentials"
                 raise RequestEntityTooLarge(f"Request too large: {limit}")
-            request = replace(request, body=await self._bodies.read(raw, user))
+            request = replace(request, body=await self._read_body(raw, head, user=user))
         except StatusError as error:
             return await _send_body(raw, self._handler.filters.reject(request, error), user=user)
         if self._handler.routes.find(head.method, head.path) is not None:
@@ -152,6 +152,17 @@ class HttpServer:
             raise
         self._metrics.attempts["success"] += 1
         return user
+
+    async def _read_body(self, raw: web.BaseRequest, head: RequestHead, *, user: User) -> bytes:
+        """Read the body of a request. Raise Unauthorized if its credential ended in the meantime.
+
+        Otherwise, a client could hold back the last byte, and use its credential for a minute after the end.
+        """
+        must_wait = not raw.content.is_eof()
+        body = await self._bodies.read(raw, user)
+        if must_wait and user is not ANONYMOUS and await self.reauthorizer.user_of(head) != user:
+            raise Unauthorized("Unauthorized")
+        return body
 
     def _impersonate(self, request: Request, head: RequestHead) -> Request:
         """Apply the Impersonate-* headers of a request. Raise Forbidden if its user lacks the permission."""

@@ -186,3 +186,28 @@ async def test_constrained_impersonation_checks_the_effective_verb_and_resource(
     ):
         async with session.get(f"/api/v1/namespaces/default/{path}", headers=headers) as response:
             assert response.status == code, path[:20]
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+async def test_request_is_refused_if_its_token_is_revoked_while_the_client_delays_the_body(
+    api, session, as_pod, is_revoked
+):
+    rules = [{"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]}]
+    await api.patch(f"{RBAC}/roles/r", {"rules": rules})
+    await api.get(f"{RBAC}/roles")
+
+    async def delayed_body():
+        # The server requests the body with 100 Continue after it has authenticated the client.
+        if is_revoked:
+            await api.delete(f"{CORE}/pods/web", DELETE_IMMEDIATELY)
+        await api.patch(f"{CORE}/secrets/db", {"stringData": {"password": "new"}})
+        yield b" "
+
+    async with session.get(
+        f"{CORE}/secrets/db", headers=as_pod, data=delayed_body(), expect100=True
+    ) as response:
+        answer = await response.json()
+    if is_revoked:
+        assert (response.status, answer.get("reason")) == (401, "Unauthorized")
+    else:
+        assert answer["data"] == {"password": "bmV3"}
