@@ -51,12 +51,18 @@ def json_equal(left: Any, right: Any) -> bool:
 
 
 def json_key(tree: Any) -> Hashable:
-    """Return a hashable key for a JSON tree. Trees that are `json_equal` have the same key."""
-    if isinstance(tree, str):
-        return tree
+    """Return a hashable key for a JSON tree. Trees that are `json_equal` have the same key.
+
+    The key is flat text, because an attacker could choose many numbers, tuples or frozensets that have the
+    same hash. Adding those to a set would take quadratic time.
+    """
+    return tree if isinstance(tree, str) else _canonical_text(tree).encode()
+
+
+def _canonical_text(tree: Any) -> str:
     if isinstance(tree, dict):
-        return frozenset((name, json_key(value)) for name, value in tree.items())
+        entries = sorted(f"{name!r}:{_canonical_text(value)}" for name, value in tree.items())
+        return "{" + ",".join(entries) + "}"
     if isinstance(tree, list):
-        return tuple(map(json_key, tree))
-    # Use the number's text, because an attacker could choose many numbers that have the same hash.
-    return repr(int(tree) if isinstance(tree, float) and tree.is_integer() else tree).encode()
+        return "[" + ",".join(map(_canonical_text, tree)) + "]"
+    return repr(int(tree) if isinstance(tree, float) and tree.is_integer() else tree)
