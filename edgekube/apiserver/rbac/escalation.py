@@ -85,8 +85,9 @@ class EscalationCheck:
             # The permissions of a missing role are unknown until it is created, so binding to it requires the
             # `bind` verb.
             raise NotFound(f'{plural}.{GROUP} "{name}" not found', group=GROUP, kind=plural, name=name)
-        held = frozenset(owned)
-        granted = tuple(rule for rule in granted if rule not in held)
+        # Compare encoded rules, because a user can create any number of rules that have the same hash.
+        held = frozenset(map(msgspec.json.encode, owned))
+        granted = tuple(rule for rule in granted if msgspec.json.encode(rule) not in held)
         cost_per_permission = 1 + sum(
             1 + sum(map(len, msgspec.structs.astuple(rule))) // ENTRIES_PER_COMPARISON for rule in owned
         )

@@ -2,6 +2,8 @@
 
 import asyncio
 import base64
+import time
+from itertools import product
 
 import aiohttp
 import pytest
@@ -156,3 +158,22 @@ async def test_non_admin_cannot_create_a_role_with_too_many_verb_and_resource_co
             "Split the role" in (await api.post(f"{RBAC}/clusterroles", body, 403, user=JOE))["message"][:400]
         )
     await api.post(f"{RBAC}/clusterroles", body)
+
+
+@pytest.mark.attack("user", "submits small input that expands to exhaust the server")
+async def test_escalation_check_is_fast_for_a_user_whose_rules_have_the_same_hash(api):
+    await grant(api, EDIT_ROLES, rule("get"))
+    # CPython hashes the memory of a string, so both names have the same hash.
+    rules = [rule("get") | {"resourceNames": names} for names in product(("aa", "\u6161"), repeat=14)]
+    starts = range(0, len(rules), 1024)
+    for start in starts:
+        body = {"metadata": {"name": f"r{start}"}, "rules": rules[start : start + 1024]}
+        await api.post(f"{RBAC}/clusterroles", body, user=JOE)
+    for start in starts:
+        await bind(api, f"r{start}", name=f"r{start}")
+
+    started = time.thread_time()
+    await api.post(f"{RBAC}/clusterroles", {"metadata": {"name": "held"}, "rules": rules[:1]}, user=JOE)
+    assert time.thread_time() - started < 2
+    body = {"metadata": {"name": "more"}, "rules": [rule("delete")]}
+    assert "not currently held" in (await api.post(f"{RBAC}/clusterroles", body, 403, user=JOE))["message"]
