@@ -166,6 +166,8 @@ if [ "${1:-}" = run ]; then
         set_name
         [ -z "$WIFI_COUNTRY" ] || unblock_wifi
         [ -z "$SSH_KEYS" ] || add_ssh_keys
+        # cloud-init does not sync the SSH host keys, and it does not create them again after a power cut.
+        sync
         install_edgekube
     fi
     finish
