@@ -62,7 +62,9 @@ def prepared(laptop, bundle, tmp_path):
 
 
 def assert_joined(laptop, machine, name):
-    log = machine.wait_until(f"grep . {LOG}", seconds=900)
+    # The log is incomplete while the service still copies it.
+    has_ended = f"test -s {LOG} && ! systemctl is-active --quiet edgekube-first-boot"
+    log = machine.wait_until(f"{has_ended} && grep . {LOG}", seconds=900)
     assert log.endswith("done\n"), log
     laptop.await_ready(name, 300)
     assert machine.run("hostname; ls /boot/firmware/edgekube").split() == [name, "first-boot.sh", "undo.json"]
