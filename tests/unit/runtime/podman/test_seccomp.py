@@ -19,7 +19,8 @@ PROBE = """
 import ctypes, os, signal, socket, sys
 libc = ctypes.CDLL(None, use_errno=True)
 CLONE, KEYCTL, SOCKET = map(int, sys.argv[1:])
-CLONE3, CLONE_NEWUSER = 435, 0x10000000
+CLONE3 = 435
+CLONE_NEWUSER = 0x10000000
 
 def show(name, result):
     print(name, ctypes.get_errno() if result < 0 else 0, flush=True)
