@@ -160,7 +160,7 @@ def main():
         name="footprint-idle",
         concurrently=True,
     )
-    load = os.getloadavg()[0]
+    busy_cores = method.busy_cores()
     start = method.compare(
         {name: partial(measure_start, each) for name, each in CLUSTERS.items()},
         reference="Kubernetes",
@@ -171,7 +171,7 @@ def main():
         machine=method.describe_machine(),
         runs=method.run_count(),
         idle_seconds=options.seconds,
-        initial_load=load,
+        busy_cores=busy_cores,
     )
     publish.write_documents({name: idle[name] | start[name] for name in CLUSTERS}, conditions)
 

@@ -25,6 +25,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import psutil
+
 from tests.support.paths import REPO_ROOT
 
 EDGEKUBE = (sys.executable, "-m", "edgekube.cli.main")
@@ -74,7 +76,7 @@ def compare(
         sys.exit()
 
     runs = run_count(runs)
-    heading = f"{name}: median (minimum to maximum) of {runs} runs, initial load {os.getloadavg()[0]:.1f}"
+    heading = f"{name}: median (minimum to maximum) of {runs} runs, {busy_cores():.1f} cores busy before"
     with tempfile.TemporaryDirectory(prefix="ekb-", dir="/var/tmp") as temporary:
         folder = Path(temporary)
         # Helper programs that run as other users must be able to read the earlier commit.
@@ -141,6 +143,14 @@ def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 def format_number(value: float) -> str:
     """Round a number to three significant digits, but keep all digits before the decimal point."""
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+
+
+def busy_cores() -> float:
+    """Return the number of cores that other programs keep busy, measured for one second.
+
+    The load average is not suitable, because it includes the benchmark's own work of the last minutes.
+    """
+    return sum(psutil.cpu_percent(interval=1, percpu=True)) / 100
 
 
 def describe_machine() -> str:

@@ -36,7 +36,7 @@ SUMMARY = {
 
 FULL_IDLE_SECONDS = 900
 """The longest period of either product's regular work. edgekube saves its history every 15 minutes."""
-MAX_IDLE_LOAD = 1.0
+MAX_BUSY_CORES = 0.25
 
 CHART = "docs/images/comparison.svg"
 SECTION = re.compile(
@@ -69,7 +69,7 @@ class Conditions:
     machine: str
     runs: int
     idle_seconds: int
-    initial_load: float
+    busy_cores: float
 
 
 def write_documents(results: Results, conditions: Conditions, *, root: Path = REPO_ROOT) -> None:
@@ -104,7 +104,7 @@ def _describe(conditions: Conditions) -> str:
             "**This short measurement understates edgekube's flash writes**, because its server saves the "
             "dashboard's history only every 15 minutes."
         )
-    if conditions.initial_load > MAX_IDLE_LOAD:
+    if conditions.busy_cores > MAX_BUSY_CORES:
         sentences.append("**The machine was busy with other work**, so the start times are unreliable.")
     return " ".join(sentences)
 

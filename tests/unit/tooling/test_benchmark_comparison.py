@@ -34,7 +34,7 @@ def test_publishing_replaces_only_the_marked_sections_and_draws_bars_to_scale(tm
     rows = [row for parts in publish.SUMMARY.values() for row in parts]
     results = {"small": dict.fromkeys(rows, 111), "large": dict.fromkeys(rows, 444)}
     conditions = publish.Conditions(
-        versions=["small 1", "large 2"], machine="Abacus", runs=3, idle_seconds=60, initial_load=0
+        versions=["small 1", "large 2"], machine="Abacus", runs=3, idle_seconds=60, busy_cores=0
     )
 
     publish.write_documents(results, conditions, root=tmp_path)
