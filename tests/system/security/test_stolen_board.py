@@ -147,11 +147,19 @@ def test_stolen_node_cannot_receive_mqtt_messages_of_other_nodes(board, mqtt, as
 
 def test_stolen_node_cannot_publish_mqtt_messages_as_another_node_or_as_the_server(board, mqtt):
     name = membership.load(board[0].membership).facts.cluster
-    own = mqtt("mosquitto_pub", "-q", "1", "-t", f"ek/{name}/n/node1/x", "-m", "x")
-    assert (own.returncode, own.stderr) == (0, "")
+
+    def publish(topic):
+        # The broker allows one connection per node, so the reconnecting agent can displace this client.
+        for _ in range(10):
+            result = mqtt("mosquitto_pub", "-q", "1", "-t", topic, "-m", "x")
+            output = (result.stderr + result.stdout).lower()
+            if result.returncode == 0 or "authorized" in output:
+                break
+        return result.returncode, output
+
+    assert publish(f"ek/{name}/n/node1/x") == (0, "")
     for topic in (f"ek/{name}/n/node2/up", f"ek/{name}/all/down"):
-        result = mqtt("mosquitto_pub", "-q", "1", "-t", topic, "-m", "x")
-        assert "authorized" in (result.stderr + result.stdout).lower()
+        assert "authorized" in publish(topic)[1]
 
 
 @pytest.mark.attack("stolen board", "sends malformed messages to the hub")
