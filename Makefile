@@ -44,8 +44,8 @@ ONLY ?= lint unit e2e
 # thousands of times. Without GOGC, these programs spend half of each start collecting garbage.
 AS_ROOT    := tools/as-root GOGC=1000
 PYTEST     := $(BIN)/pytest --ignore tests/system $(TESTS)
-UNIT_TESTS := $(PYTEST) --numprocesses $(JOBS) -m "not e2e" --dist worksteal
-E2E_TESTS  := $(PYTEST) --numprocesses $(JOBS) -m e2e --dist loadgroup --no-loadscope-reorder \
+UNIT_TESTS := $(PYTEST) --numprocesses $(JOBS) -m "not e2e and not extended" --dist worksteal
+E2E_TESTS  := $(PYTEST) --numprocesses $(JOBS) -m "e2e and not extended" --dist loadgroup --no-loadscope-reorder \
               --ignore tests/unit --ignore tests/contract
 
 ## Run the linters and the unit, contract and end-to-end tests.

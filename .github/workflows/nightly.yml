@@ -28,6 +28,7 @@ jobs:
           - system-test SUITE=dashboards
           - system-test SUITE=debian13
           - system-test SUITE=emulated_board
+          - system-test SUITE=extended
           - system-test SUITE=fleet_updates
           - system-test SUITE=fuzz
           - system-test SUITE=guides

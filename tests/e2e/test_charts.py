@@ -13,7 +13,7 @@ from tests.support.helm import ONE_THREAD
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.e2e, pytest.mark.extended, pytest.mark.timeout(240)]
 CHARTS = REPO_ROOT / "tests/support/data/charts"
 SERVE = """
 case $HOSTNAME in

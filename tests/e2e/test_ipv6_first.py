@@ -57,7 +57,13 @@ class WebLab:
         return [item["address"] for item in found["status"]["addresses"] if item["type"] == "InternalIP"]
 
 
-@pytest.fixture(scope="module", params=["IPv6", "IPv6,IPv4"], ids=["alone", "first"])
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("IPv6", id="alone"),
+        pytest.param("IPv6,IPv4", id="first", marks=pytest.mark.extended),
+    ],
+)
 def web_lab(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("six")
     with running_lab(directory, name="ek-six", nodes=3, lans=2, families=request.param) as cluster:

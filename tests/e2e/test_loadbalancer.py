@@ -1,10 +1,9 @@
 """Tests LoadBalancer Services on a LAN, including address pools and failover after a power cut.
 
-`make test` runs each test with host routes. The `network` suite repeats it with VXLAN between the nodes.
+`make test` runs each test with host routes. The `extended` suite repeats it with VXLAN between the nodes.
 """
 
 import json
-import os
 
 import pytest
 
@@ -13,9 +12,6 @@ from tests.support.e2e.manifests import NODE_WEB
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
-
-MODES = ("routes", "vxlan") if os.environ.get("ROUTING_MODES") == "all" else ("routes",)
-"""The routing modes to test. The `network` suite tests all of them."""
 
 POOL = """
 apiVersion: v1
@@ -40,7 +36,7 @@ spec:
 """
 
 
-@pytest.fixture(scope="module", params=MODES)
+@pytest.fixture(scope="module", params=["routes", pytest.param("vxlan", marks=pytest.mark.extended)])
 def cluster(tmp_path_factory, request):
     directory = tmp_path_factory.mktemp("balanced")
     with running_lab(directory, name="ek-balanced", nodes=2, network=request.param) as running:

@@ -2,7 +2,7 @@
 
 Every test runs twice. With host routes, all nodes are on one LAN. With VXLAN, the nodes are on two LANs with
 a router between them, and even nodes on the same LAN use the tunnel. Each LAN also has a client machine that
-is not part of the cluster.
+is not part of the cluster. The VXLAN variants belong to the `extended` suite.
 """
 
 import contextlib
@@ -109,7 +109,7 @@ LANS_BY_MODE = {"routes": 1, "vxlan": 2}
 """The number of LANs for each routing mode."""
 
 
-@pytest.fixture(scope="module", params=LANS_BY_MODE)
+@pytest.fixture(scope="module", params=["routes", pytest.param("vxlan", marks=pytest.mark.extended)])
 def web_lab(tmp_path_factory, request):
     mode = request.param
     with running_lab(

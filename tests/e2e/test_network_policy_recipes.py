@@ -1,13 +1,12 @@
 """Tests the NetworkPolicy recipes of `policy_recipes` with real traffic.
 
 The traffic flows between two nodes, through Services, and to and from the LAN. `make test` checks each recipe
-in one routing mode, and the `network` suite checks each recipe in both.
+in one routing mode, and the `extended` suite checks it in the other.
 """
 
 import contextlib
 import itertools
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -41,10 +40,9 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 MODES = ("routes", "vxlan")
 CASES = [
-    (mode, name)
+    pytest.param(mode, name, marks=() if mode == sampled_mode else pytest.mark.extended)
     for mode in MODES
     for name, sampled_mode in zip(RECIPES, itertools.cycle(MODES))
-    if mode == sampled_mode or os.environ.get("ROUTING_MODES") == "all"
 ]
 OPEN = Step()
 INITIAL_TIMEOUT_SECONDS = 0.15

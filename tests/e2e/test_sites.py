@@ -35,6 +35,7 @@ def test_service_reaches_backends_on_two_separate_lans(sites):
     print(sites.lab.run("node1", ["sh", "-c", "ip -d link show ekwg; ip route"]).stdout)
 
 
+@pytest.mark.extended
 def test_traffic_between_separate_lans_keeps_pod_source_addresses_and_node_ports_reach_all_backends(sites):
     source = sites.pods["node1"]
     target = sites.pods["node2"]

@@ -292,6 +292,7 @@ async def test_edgekube_delete_selects_the_same_objects_as_kubectl(programs):
         assert "".join(await programs.pods(BUILT_IN_SIDE)) == remaining
 
 
+@pytest.mark.extended
 async def test_edgekube_get_and_version_commands_match_kubectl_output(programs):
     await programs.kubectl(f"apply -f {programs.write(FULL, config_map('settings'))}")
     await programs.create_pods("p")

@@ -43,7 +43,9 @@ async def history(run, name):
     return [(row["revision"], row["status"]) for row in rows]
 
 
-@pytest.mark.parametrize("apply", ["--server-side=true", "--server-side=false"])
+@pytest.mark.parametrize(
+    "apply", ["--server-side=true", pytest.param("--server-side=false", marks=pytest.mark.extended)]
+)
 async def test_helm_installs_upgrades_rolls_back_and_uninstalls_a_web_app_chart(
     controlled_cluster, run, apply
 ):
@@ -111,6 +113,7 @@ async def test_helm_installs_upgrades_rolls_back_and_uninstalls_a_web_app_chart(
     assert await run("list", "-q") == ""
 
 
+@pytest.mark.extended
 async def test_helm_manages_a_stateful_set_chart_and_preserves_its_password_secret(controlled_cluster, run):
     chart = CHARTS / "database"
     await run("upgrade", "--install", "db", chart, "--wait", "--timeout=60s")

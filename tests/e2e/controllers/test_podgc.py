@@ -9,6 +9,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_pods_of_deleted_node_are_garbage_collected(cluster, namespace_name, k):
     node = f"{namespace_name}-node"
     cluster.kubectl("create", "-f", "-", stdin=f"{{apiVersion: v1, kind: Node, metadata: {{name: {node}}}}}")

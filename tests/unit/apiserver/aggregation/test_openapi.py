@@ -186,8 +186,8 @@ async def test_malformed_openapi_from_extension_server_is_ignored(extended, ward
         return any(one[1] == "/openapi/v2" for one in wardle.probes)
 
     await until(was_requested)
-    for _ in range(10):
-        await asyncio.sleep(0.01)
+    for _ in range(3):
+        await asyncio.sleep(0.03)
         assert await definitions(extended) == before
         assert (await extended.send("GET", "/openapi/v2", accept=GNOSTIC)).code == 200
         assert (await extended.get("/openapi/v3"))["paths"]["api/v1"]
