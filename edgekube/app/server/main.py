@@ -38,12 +38,20 @@ from edgekube.transport.mqtt import open_transport
 from edgekube.transport.streams import NodeStreamGateway
 from edgekube.transport.topics import Topics
 
+YOUNG_COLLECTION_THRESHOLD = 10_000
+"""The number of new objects after which Python's garbage collector scans the youngest generation.
+
+A decoded pod consists of about 100 objects. With Python 3.11's default of 700, the pods of open requests
+survive into the older generations. Collections then take a tenth of the CPU time of a rollout.
+"""
+
 
 def run(options: ServerOptions) -> int:
     """Run the server until SIGTERM or SIGINT, and return the exit code."""
     # The imported modules are never freed, and would be half of the work of a full garbage collection.
     gc.collect()
     gc.freeze()
+    gc.set_threshold(YOUNG_COLLECTION_THRESHOLD)
     single_heap.share_between_threads()
     open_files.raise_limit()
     os.umask(0o077)
