@@ -53,7 +53,12 @@ def _parse_bytes(text: str) -> int:
     raise ValueError("must be a number of bytes per day from 1k to 1P, e.g. 50M or 2Gi")
 
 
-def _parse_hours(text: str) -> tuple[tuple[int, int], ...]:
+def parse_hours(text: str) -> tuple[tuple[int, int], ...]:
+    """Parse time ranges such as `08:00-12:00,22:00-02:00` into pairs of minutes since midnight.
+
+    Raises:
+        ValueError: The text is not a list of time ranges.
+    """
     ranges = []
     for part in text.split(",", MAX_RANGES - 1):
         if (found := re.fullmatch(f"{_TIME}-{_TIME}", part.strip())) is None:
@@ -65,7 +70,7 @@ def _parse_hours(text: str) -> tuple[tuple[int, int], ...]:
 PARSERS: Mapping[str, Callable[[str], Any]] = {
     DATA_BUDGET: _parse_bytes,
     FLASH_BUDGET: _parse_bytes,
-    METERED_HOURS: _parse_hours,
+    METERED_HOURS: parse_hours,
 }
 """The parser for each annotation, in the order of the fields of `Budgets`.
 

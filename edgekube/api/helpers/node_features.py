@@ -8,6 +8,12 @@ from edgekube.api.types import core_v1
 RESTART_ALL_CONTAINERS = "RestartAllContainersOnContainerExits"
 RESIZE_POD_LEVEL = "InPlacePodLevelResourcesVerticalScaling"
 RESIZE_INIT_CONTAINERS = "InPlacePodVerticalScalingInitContainers"
+DOWNLOAD_FIRST = "EdgekubeDownloadFirst"
+"""The agent downloads the images of a `PodUpdate`, which `edgekube.api.edge.pod_updates` defines."""
+LOCAL_SWITCH = "EdgekubeLocalSwitch"
+"""The agent runs a pod that has a `Replacement` on trial, and can return to its predecessor."""
+IN_PLACE_SWITCH = "EdgekubeInPlaceSwitch"
+"""The agent runs the images of an `InPlaceUpdate` on trial, and can return to the previous images."""
 DECLARED_FEATURES = (RESIZE_POD_LEVEL, RESIZE_INIT_CONTAINERS, RESTART_ALL_CONTAINERS)
 """The features that this version of the agent supports, in sorted order."""
 

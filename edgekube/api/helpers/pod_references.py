@@ -10,6 +10,7 @@ VisitPVSecretNames in pkg/api/v1/persistentvolume/util.go.
 
 from collections.abc import Iterator
 
+from edgekube.api.edge.pod_updates import update_of
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 
@@ -18,8 +19,11 @@ def pod_secret_names(pod: core_v1.Pod) -> set[str]:
     """Return the names of the Secrets that a pod uses in its own namespace.
 
     These are its image pull Secrets and the Secrets that its environment variables and volumes refer to.
+    If the pod's node must download an update, they include the image pull Secrets of that update.
     """
     names = {reference.name for reference in pod.spec.image_pull_secrets}
+    if update := update_of(pod):
+        names.update(update.pull_secrets)
     for container in _containers(pod):
         names.update(source.secret_ref.name for source in container.env_from if source.secret_ref)
     names.update(source.secret_key_ref.name for source in _variable_sources(pod) if source.secret_key_ref)

@@ -15,6 +15,7 @@ import msgspec
 
 from edgekube.api.edge.devices import DRIVER, INVENTORY_ANNOTATION
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
+from edgekube.api.edge.pod_updates import SWITCHED, UPDATE_READY
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices, unneeded_claims
 from edgekube.api.helpers.device_taints import device_id, results_of
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
@@ -38,6 +39,8 @@ KUBELET_CONDITIONS = frozenset(
         "PodResizePending",
         "PodResizeInProgress",
         "AllContainersRestarting",
+        UPDATE_READY,
+        SWITCHED,
     }
 )
 """Pod conditions that the node reports itself."""

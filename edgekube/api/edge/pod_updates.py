@@ -1,0 +1,191 @@
+"""The pod annotations and conditions with which the server and a node update a pod in two steps.
+
+First, the server puts a `PodUpdate` on the running pod. The node downloads the new images while the pod keeps
+running, and reports the condition `UPDATE_READY`. Then the server replaces the pod in one of three ways:
+
+- It creates a *successor* on the same node, which names the running pod, its *predecessor*, in a
+  `Replacement`. The node runs the successor on trial, and resumes the predecessor if the trial fails.
+- It changes the pod's container images and adds an `InPlaceUpdate`. The node runs the new images on trial,
+  and returns to the previous images if the trial fails. StatefulSets use this, because two pods cannot have
+  the same name.
+- It deletes the pod and creates another one, as Kubernetes does.
+
+The node reports the result of a trial in the condition `SWITCHED`. The complete rules are in
+docs/development/agent-protocol.md. The functions in this module do no I/O.
+"""
+
+import time
+from typing import TypeVar
+
+import msgspec
+
+from edgekube.api.edge.budgets import parse_hours
+from edgekube.api.helpers.conditions import find_condition, has_condition
+from edgekube.api.types import core_v1
+
+UPDATE_ANNOTATION = "edgekube.io/update"
+"""The annotation of a running pod that holds a `PodUpdate` as JSON."""
+REPLACES_ANNOTATION = "edgekube.io/replaces"
+"""The annotation of a successor that holds a `Replacement` as JSON."""
+IN_PLACE_ANNOTATION = "edgekube.io/in-place-update"
+"""The annotation of a pod whose images are on trial. It holds an `InPlaceUpdate` as JSON."""
+
+UPDATE_READY = "edgekube.io/UpdateReady"
+"""The condition in which a node answers a `PodUpdate`. Its status is True only with the reason Downloaded."""
+DOWNLOADING = "Downloading"
+DOWNLOAD_DEFERRED = "DownloadDeferred"
+DOWNLOAD_FAILED = "DownloadFailed"
+OUTSIDE_WINDOW = "OutsideWindow"
+DOWNLOADED = "Downloaded"
+
+SWITCHED = "edgekube.io/Switched"
+"""The condition in which a node reports a trial. Its status is True only with the reason Committed."""
+WAITING = "Waiting"
+TRIAL = "Trial"
+COMMITTED = "Committed"
+ROLLED_BACK = "RolledBack"
+"""The `status.reason` of a successor that failed its trial, or the reason of `SWITCHED` for failed images."""
+
+DAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
+"""The names of the days in a maintenance window, in the order of `time.struct_time.tm_wday`."""
+
+
+class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
+    pass
+
+
+V = TypeVar("V", bound=_Value)
+
+
+class MaintenanceWindow(_Value, frozen=True, kw_only=True):
+    """The times at which a node may switch to a new version, in the node's own time zone."""
+
+    hours: str
+    """A comma-separated list of time ranges, such as 02:00-05:00,22:00-23:00. A range may span midnight."""
+    days: tuple[str, ...] = ()
+    """The days on which a range may start, from Mon to Sun. The default is every day."""
+
+    def __post_init__(self) -> None:
+        # msgspec reports the ValueError as a decoding error, so `is_open` never sees invalid hours.
+        parse_hours(self.hours)
+
+    def is_open(self, local: time.struct_time) -> bool:
+        """Return whether the window is open at a local time."""
+        minute = local.tm_hour * 60 + local.tm_min
+        days = self.days or DAYS
+        starts_today = DAYS[local.tm_wday] in days
+        started_yesterday = DAYS[local.tm_wday - 1] in days
+        return any(
+            starts_today and start <= minute < end
+            if start < end
+            else (starts_today and start <= minute) or (started_yesterday and minute < end)
+            for start, end in parse_hours(self.hours)
+        )
+
+
+class PodUpdate(_Value, frozen=True, kw_only=True):
+    """The request to download the images of a pod's next version."""
+
+    id: str
+    """An opaque value that changes with the revision and with each retry."""
+    images: tuple[str, ...]
+    """The images of the containers, init containers and image volumes."""
+    always_pull: tuple[str, ...] = ()
+    """The images whose pull policy is Always."""
+    never_pull: tuple[str, ...] = ()
+    """The images whose pull policy is Never."""
+    pull_secrets: tuple[str, ...] = ()
+    window: MaintenanceWindow | None = None
+
+
+class Replacement(_Value, frozen=True, kw_only=True):
+    """The request to run a pod on trial instead of its predecessor, which is in the same namespace."""
+
+    name: str
+    uid: str
+    id: str
+    """The `id` of the predecessor's `PodUpdate`."""
+    ready_timeout_seconds: int
+    min_ready_seconds: int
+    overlap: bool = False
+    """Whether the predecessor should keep running during the trial, if the node has room for both pods."""
+
+
+class InPlaceUpdate(_Value, frozen=True, kw_only=True):
+    """The request to run a pod's changed container images on trial.
+
+    The server adds it in the same write that changes the images. To end the trial, the server removes it, and
+    either keeps or restores the images in the same write. The node then runs the images of the pod's spec.
+    """
+
+    id: str
+    """The `id` of the pod's `PodUpdate`, which stays on the pod during the trial."""
+    ready_timeout_seconds: int
+    min_ready_seconds: int
+    previous_images: dict[str, str] = msgspec.field(default_factory=dict)
+    """The images that the server restores, by container name.
+
+    A node must use its own record instead, because admission does not check the images in an annotation.
+    """
+
+
+def encode(value: PodUpdate | Replacement | InPlaceUpdate) -> str:
+    """Return the text of the annotation that holds a value."""
+    return msgspec.json.encode(value).decode()
+
+
+def update_of(pod: core_v1.Pod) -> PodUpdate | None:
+    """Return the update that a pod's node must download, or None if it is absent or malformed."""
+    return _decode(pod, UPDATE_ANNOTATION, PodUpdate)
+
+
+def replacement_of(pod: core_v1.Pod) -> Replacement | None:
+    """Return a successor's reference to its predecessor, or None if it is absent or malformed."""
+    return _decode(pod, REPLACES_ANNOTATION, Replacement)
+
+
+def in_place_update_of(pod: core_v1.Pod) -> InPlaceUpdate | None:
+    """Return the request for a trial of a pod's images, or None if it is absent or malformed."""
+    return _decode(pod, IN_PLACE_ANNOTATION, InPlaceUpdate)
+
+
+def update_message(update: PodUpdate | InPlaceUpdate, text: str) -> str:
+    """Return the message for a condition that answers an update.
+
+    The message names the update, so that the server never mistakes it for the answer to a later one.
+    """
+    return f"Update {update.id}: {text}"
+
+
+def update_condition(pod: core_v1.Pod) -> core_v1.PodCondition | None:
+    """Return a pod's `UPDATE_READY` condition, or None unless it answers the pod's current update."""
+    return _answer(pod, UPDATE_READY, update_of(pod))
+
+
+def in_place_condition(pod: core_v1.Pod) -> core_v1.PodCondition | None:
+    """Return a pod's `SWITCHED` condition, or None unless it answers the pod's current in-place update."""
+    return _answer(pod, SWITCHED, in_place_update_of(pod))
+
+
+def is_committed(pod: core_v1.Pod) -> bool:
+    """Return whether a successor has passed its trial."""
+    return has_condition(pod.status.conditions, SWITCHED)
+
+
+def _answer(
+    pod: core_v1.Pod, condition_type: str, update: PodUpdate | InPlaceUpdate | None
+) -> core_v1.PodCondition | None:
+    condition = find_condition(pod.status.conditions, condition_type)
+    if update is None or condition is None or not condition.message.startswith(update_message(update, "")):
+        return None
+    return condition
+
+
+def _decode(pod: core_v1.Pod, annotation: str, value_type: type[V]) -> V | None:
+    text = pod.metadata.annotations.get(annotation)
+    if text is None:
+        return None
+    try:
+        return msgspec.json.decode(text, type=value_type)
+    except (msgspec.DecodeError, RecursionError):
+        return None

@@ -1,0 +1,194 @@
+"""The resources and types of the edgekube.io group that describe staged rollouts.
+
+`make generate` derives their OpenAPI definitions from these classes, and `kubectl explain` shows the
+docstrings.
+"""
+
+from typing import Literal
+
+import msgspec
+
+from edgekube.api.edge.pod_updates import MaintenanceWindow
+from edgekube.api.resource import Resource
+from edgekube.api.types import meta_v1
+
+Phase = Literal["Progressing", "Paused", "Blocked", "Complete", "RolledBack"]
+WavePhase = Literal["Pending", "Updating", "Soaking", "Complete"]
+NodeState = Literal[
+    "Pending", "Downloading", "Waiting", "Switching", "Updated", "Failed", "Reverting", "Offline", "Pinned"
+]
+LAST_WAVE = "rest"
+"""The name of the wave that holds the nodes that belong to no wave of the policy."""
+
+
+class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
+    pass
+
+
+class Wave(_Value, frozen=True, kw_only=True):
+    """A group of nodes that are updated before the nodes of later waves."""
+
+    name: str
+    """The name of the wave, which must be a DNS label."""
+    node_selector: meta_v1.LabelSelector | None = None
+    """Selects the nodes that may belong to the wave. The default is all nodes of the workload."""
+    nodes: int | str = "100%"
+    """The size of the wave, as a number or as a percentage of the selected nodes. The default is 100%."""
+
+
+class RolloutPolicySpec(_Value, frozen=True, kw_only=True):
+    """The rules for updating a workload."""
+
+    waves: tuple[Wave, ...] = ()
+    """The waves, in order. The remaining nodes form a last wave, which is named rest."""
+    soak_seconds: int = 300
+    """How long the updated pods of a wave must stay ready before the next wave starts. The default is 300."""
+    max_failures: int | str = 0
+    """The number or percentage of nodes that may fail without causing a rollback. The default is 0."""
+    ready_timeout_seconds: int = 300
+    """How long a new pod may take to become ready before its node counts as failed. The default is 300."""
+    min_ready_seconds: int = 10
+    """How long a new pod must stay ready before its node gives up the previous version. The default is 10.
+
+    The workload's own minReadySeconds applies if it is larger.
+    """
+    maintenance_window: MaintenanceWindow | None = None
+    """The times at which a node may switch to the new version. The default is any time."""
+
+
+class RolloutPolicy(_Value, frozen=True, kw_only=True):
+    """Describes how to update a workload in waves, and when to roll it back.
+
+    A DaemonSet, Deployment or StatefulSet names a policy of its own namespace in the annotation
+    edgekube.io/rollout-policy.
+    """
+
+    api_version: str = msgspec.field(default_factory=lambda: "edgekube.io/v1")
+    kind: str = msgspec.field(default_factory=lambda: "RolloutPolicy")
+    metadata: meta_v1.ObjectMeta = meta_v1.ObjectMeta()
+    spec: RolloutPolicySpec = RolloutPolicySpec()
+    """The rules for updating a workload."""
+
+
+class StagedRolloutSpec(_Value, frozen=True, kw_only=True):
+    """The requests of the workload's owner."""
+
+    paused: bool = False
+    """Whether the rollout is paused. A paused rollout updates no further pods, but it can still roll back."""
+    aborted_revision: str = ""
+    """The rollout is rolled back if this is the revision that it rolls out."""
+    attempt: int = 0
+    """A counter. Increase it to retry a rollout that was rolled back, or the nodes that have failed."""
+    pins: dict[str, str] = msgspec.field(default_factory=dict)
+    """The revision that each pinned node must run, by node name."""
+
+
+class WaveStatus(_Value, frozen=True, kw_only=True):
+    """The progress of one wave."""
+
+    name: str
+    """The name of the wave."""
+    phase: WavePhase
+    """Pending, Updating, Soaking or Complete."""
+    total: int = 0
+    """The number of nodes in the wave. It is an estimate until the wave starts."""
+    updated: int = 0
+    """The number of online nodes that run the new revision."""
+    failed: int = 0
+    """The number of nodes on which the update has failed."""
+    offline: int = 0
+    """The number of nodes that are offline, or that cannot be updated for another reason."""
+
+
+class NodeProgress(_Value, frozen=True, kw_only=True):
+    """The progress of one node."""
+
+    name: str
+    """The name of the node."""
+    state: NodeState
+    """Pending, Downloading, Waiting, Switching, Updated, Failed, Reverting, Offline or Pinned."""
+    wave: str = ""
+    """The name of the node's wave. A pinned node has none."""
+    revision: str = ""
+    """The revision that the node runs. If its pods differ, this is the one that is being replaced."""
+    reason: str = ""
+    """The reason for the state, in CamelCase."""
+    message: str = ""
+    """A sentence that explains the state."""
+    soaked: bool = False
+    """Whether the new revision has stayed ready on this node for the policy's soakSeconds."""
+
+
+class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
+    """The progress of the workload's latest rollout."""
+
+    workload_kind: str = ""
+    """DaemonSet, Deployment or StatefulSet."""
+    workload_name: str = ""
+    """The name of the workload."""
+    workload_generation: int = 0
+    """The metadata.generation of the workload that this status describes."""
+    observed_generation: int = 0
+    """The metadata.generation of the StagedRollout that this status describes."""
+    policy: str = ""
+    """The name of the RolloutPolicy."""
+    phase: Phase | Literal[""] = ""
+    """Progressing, Paused, Blocked, Complete or RolledBack. It is empty until the first status is written."""
+    reason: str = ""
+    """The reason for the phase, in CamelCase."""
+    message: str = ""
+    """A sentence that explains the phase."""
+    revision: str = ""
+    """The hash of the workload's current pod template."""
+    stable_revision: str = ""
+    """The latest revision whose rollout has completed. A rollback returns to it."""
+    previous_revision: str = ""
+    """The revision that was stable when this rollout started. A node that has failed returns to it."""
+    revisions: dict[str, int] = msgspec.field(default_factory=dict)
+    """The number that kubectl rollout history shows for each revision."""
+    attempt: int = 0
+    """The spec.attempt that this status describes."""
+    images: tuple[str, ...] = ()
+    """The container images of the workload's current pod template."""
+    started_at: str = ""
+    """The time at which this rollout started, in RFC 3339 format."""
+    waves: tuple[WaveStatus, ...] = ()
+    """The progress of each wave, in order."""
+    nodes: tuple[NodeProgress, ...] = ()
+    """The progress of each node, sorted by name."""
+    replacements: dict[str, str] = msgspec.field(default_factory=dict)
+    """The node of each pod that may have to be created again, by pod name.
+
+    The new pod prefers that node, and gets the revision that the node must run.
+    """
+
+
+class StagedRollout(_Value, frozen=True, kw_only=True):
+    """Shows and controls the rollout of one workload that names a RolloutPolicy.
+
+    The server creates it with a name such as daemonset-NAME, and deletes it with the workload.
+    """
+
+    api_version: str = msgspec.field(default_factory=lambda: "edgekube.io/v1")
+    kind: str = msgspec.field(default_factory=lambda: "StagedRollout")
+    metadata: meta_v1.ObjectMeta = meta_v1.ObjectMeta()
+    spec: StagedRolloutSpec = StagedRolloutSpec()
+    """The requests of the workload's owner."""
+    status: StagedRolloutStatus = StagedRolloutStatus()
+    """The progress of the workload's latest rollout."""
+
+
+ROLLOUT_POLICIES = Resource(
+    "edgekube.io", "v1", "RolloutPolicy", "rolloutpolicies", RolloutPolicy, singular="rolloutpolicy"
+)
+STAGED_ROLLOUTS = Resource(
+    "edgekube.io",
+    "v1",
+    "StagedRollout",
+    "stagedrollouts",
+    StagedRollout,
+    singular="stagedrollout",
+    subresources=("status",),
+)
+
+RESOURCES = (ROLLOUT_POLICIES, STAGED_ROLLOUTS)
