@@ -13,7 +13,7 @@ from edgekube.api.resource import Resource
 from edgekube.api.types import meta_v1
 
 Phase = Literal["Progressing", "Paused", "Blocked", "Complete", "RolledBack"]
-WavePhase = Literal["Pending", "Updating", "Soaking", "Complete"]
+WavePhase = Literal["Pending", "Updating", "Soaking", "Complete", "RolledBack"]
 NodeState = Literal[
     "Pending", "Downloading", "Waiting", "Switching", "Updated", "Failed", "Reverting", "Offline", "Pinned"
 ]
@@ -89,7 +89,7 @@ class WaveStatus(_Value, frozen=True, kw_only=True):
     name: str
     """The name of the wave."""
     phase: WavePhase
-    """Pending, Updating, Soaking or Complete."""
+    """Pending, Updating, Soaking, Complete or RolledBack."""
     total: int = 0
     """The number of nodes in the wave. It is an estimate until the wave starts."""
     updated: int = 0
