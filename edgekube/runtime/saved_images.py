@@ -74,6 +74,11 @@ class Blob(msgspec.Struct):
     annotations: dict[str, str] = {}
 
     @property
+    def names(self) -> tuple[str, ...]:
+        """The most complete image name in the annotations, or () if they have none."""
+        return tuple(self.annotations[key] for key in NAME_ANNOTATIONS if key in self.annotations)[:1]
+
+    @property
     def path(self) -> str:
         """The path of the blob within the archive."""
         return f"blobs/{self.digest.replace(':', '/')}"
@@ -161,7 +166,7 @@ def _decompress_with(program: str, file: IO[bytes], *, path: Path) -> Iterator[I
         raise ValueError(f"{path} is damaged or incomplete: {message}")
 
 
-def _members(path: Path) -> Generator[tuple[tarfile.TarInfo, IO[bytes] | None]]:
+def read_members(path: Path) -> Generator[tuple[tarfile.TarInfo, IO[bytes] | None]]:
     """Yield each member of an archive in one pass, with its contents if it is a regular file."""
     with _open(path) as (file, is_compressed):
         try:
@@ -211,7 +216,7 @@ def _read_metadata(path: Path) -> dict[str, bytes]:
     """
     files = {}
     total_bytes = 0
-    with closing(_members(path)) as members:
+    with closing(read_members(path)) as members:
         for member, file in members:
             data = b""
             if file is not None and member.size <= MAX_MANIFEST_BYTES:
@@ -232,18 +237,19 @@ def verify_layers(path: Path) -> None:
         OSError: The file cannot be read.
     """
     try:
-        with closing(_members(path)) as members:
+        with closing(read_members(path)) as members:
             for member, file in members:
                 if file is not None:
                     digest = hashlib.sha256()
                     while chunk := file.read(CHUNK_BYTES):
                         digest.update(chunk)
-                    _check_digest(member.name, digest.hexdigest())
+                    check_digest(member.name, digest.hexdigest())
     except tarfile.TarError as error:
         raise ValueError(f"{path} is damaged: {error}") from error
 
 
-def _check_digest(name: str, digest: str) -> None:
+def check_digest(name: str, digest: str) -> None:
+    """Raise ValueError if the name of a file in an archive contains another hexadecimal SHA-256 digest."""
     if (expected := DIGEST_IN_PATH.search(name)) and expected[1] != digest:
         raise ValueError(f"the content of {name} does not match its digest")
 
@@ -256,13 +262,12 @@ def _docker_images(files: Mapping[str, bytes]) -> Iterator[SavedImage]:
 
 def _oci_images(files: Mapping[str, bytes]) -> Iterator[SavedImage]:
     for blob in decode_json(_read(files, "index.json"), OciIndex).manifests:
-        names = tuple(blob.annotations[key] for key in NAME_ANNOTATIONS if key in blob.annotations)[:1]
         manifest = decode_json(_read(files, blob.path), OciManifest)
         if manifest.config is None:
-            yield SavedImage(names=names)
+            yield SavedImage(names=blob.names)
         else:
             _require({each.path for each in (manifest.config, *manifest.layers)}, files)
-            yield _saved_image(names, _read(files, manifest.config.path))
+            yield _saved_image(blob.names, _read(files, manifest.config.path))
 
 
 def _require(needed: set[str], files: Mapping[str, bytes]) -> None:
@@ -281,5 +286,5 @@ def _read(files: Mapping[str, bytes], name: str) -> bytes:
     if not data:
         raise ValueError(f"{name} is not a JSON file of at most {MAX_MANIFEST_BYTES} bytes")
     # A container runtime would accept a changed configuration as a different image.
-    _check_digest(name, hashlib.sha256(data).hexdigest())
+    check_digest(name, hashlib.sha256(data).hexdigest())
     return data
