@@ -125,7 +125,7 @@ def test_every_protection_in_the_security_policy_names_an_existing_test():
 def test_every_system_test_suite_has_a_runner_a_nightly_job_and_documentation():
     suites = long_suites()
     folders = {path.parent.name for path in REPO_ROOT.glob("tests/system/*/test_*.py")}
-    assert suites == folders | {"cgroup_v2", "debian13", "fuzz"}
+    assert suites == folders | {"cgroup_v2", "debian13", "extended", "fuzz"}
     nightly = (REPO_ROOT / ".github/workflows/nightly.yml").read_text()
     assert set(re.findall(r"SUITE=(\w+)", nightly)) == suites
     guide = (REPO_ROOT / "docs/development/testing.md").read_text()
