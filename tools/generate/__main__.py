@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from tools.generate import commands, dashboards, module_index, protobuf, reference, schema, types
+from tools.generate import commands, dashboards, module_index, own_kinds, protobuf, reference, schema, types
 from tools.generate.reference.source import IncompleteReference
 
 DEFINITIONS = "kubernetes-validate==1.37.0"
@@ -80,9 +80,8 @@ def main(arguments: list[str]) -> int:
             print(error)
             return 1
     found = download.result()
-    files = (
-        types.generate(found) | schema.generate(found) | protobuf.generate(found) | module_index.generate(TOP)
-    )
+    files = types.generate(found) | protobuf.generate(found) | module_index.generate(TOP)
+    files |= schema.generate(found | own_kinds.definitions())
     files |= pages | dashboards.generate()
     files |= commands.generate()
     outdated = [path for path, content in files.items() if not is_current(TOP / path, content)]

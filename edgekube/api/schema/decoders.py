@@ -13,6 +13,8 @@ from edgekube.api.schema.zero_values import ZERO_VALUE_ALLOWED, is_pointer
 
 Definition = dict[str, Any]
 
+OWN_PACKAGE = "io.edgekube.v1"
+"""The prefix of the definitions of edgekube's own kinds."""
 FREE_FORM = frozenset(
     {
         "io.k8s.apimachinery.pkg.runtime.RawExtension",
@@ -168,6 +170,9 @@ class _Struct:
         if "$ref" in spec or (self._full_name, name) == (SCHEMA, "dependencies"):
             return True
         kind = spec.get("type")
+        if self._full_name.startswith(OWN_PACKAGE):
+            # These kinds have no Go type, and the default of a number can differ from zero.
+            return kind in ("integer", "number", "boolean")
         return kind not in ("array", "object") and is_pointer(self._full_name, name, text=kind == "string")
 
     def _fill(self, result: dict[str, Any], path: Path, errors: DecodeErrors) -> None:
