@@ -22,12 +22,11 @@ from edgekube.runtime.base import (
 )
 from edgekube.runtime.docker.connection import DockerSocket, json_lines
 from edgekube.runtime.docker.translate import image_info
-from edgekube.runtime.engine.connection import EngineApiError
+from edgekube.runtime.engine.connection import EngineApiError, pull_error
 from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.saved_images import read_decompressed, read_image_names
 
 STALL_TIMEOUT_SECONDS = 600.0
-UNREACHABLE_PATTERNS = ("dial tcp", "Timeout exceeded", "timeout", "connection reset", "unexpected EOF")
 LOADED_PREFIX = "Loaded image: "
 
 
@@ -147,12 +146,7 @@ class DockerImages:
                 f"the pull of {name} made no progress for {STALL_TIMEOUT_SECONDS:.0f} s"
             ) from error
         except EngineApiError as error:
-            error_type = (
-                RegistryUnavailable
-                if any(pattern in str(error) for pattern in UNREACHABLE_PATTERNS)
-                else ImagePullError
-            )
-            raise error_type(f"{name}: {error}") from error
+            raise pull_error(name, str(error)) from error
         return await self._record(name)
 
     async def list(self) -> Sequence[ImageInfo]:

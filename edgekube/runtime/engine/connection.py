@@ -10,12 +10,19 @@ from urllib.parse import urlencode
 import msgspec
 
 from edgekube.lib.net.http1 import ClientConnection, HttpError
-from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable
+from edgekube.runtime.base import (
+    ContainerRuntimeError,
+    ImagePullError,
+    RegistryUnavailable,
+    RuntimeUnavailable,
+)
 
 MAX_RESPONSE_BYTES = 16 << 20
 CLOSE = {"Connection": "close"}
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 Params = Mapping[str, str | int]
+UNREACHABLE_PATTERNS = ("dial tcp", "Timeout exceeded", "timeout", "connection reset", "unexpected EOF")
+"""The texts with which Docker and podman report that the connection to a registry has failed."""
 
 
 class EngineApiError(ContainerRuntimeError):
@@ -25,6 +32,12 @@ class EngineApiError(ContainerRuntimeError):
         super().__init__(message)
         self.status = status
         self.cause = cause
+
+
+def pull_error(image: str, message: str) -> ImagePullError:
+    """Return the exception for the error message of a pull. It distinguishes a failed connection."""
+    is_unreachable = any(pattern in message for pattern in UNREACHABLE_PATTERNS)
+    return (RegistryUnavailable if is_unreachable else ImagePullError)(f"{image}: {message}")
 
 
 class EngineSocket:

@@ -23,7 +23,7 @@ from edgekube.runtime.base import (
     RegistryCredentials,
     RegistryUnavailable,
 )
-from edgekube.runtime.engine.connection import EngineApiError
+from edgekube.runtime.engine.connection import EngineApiError, pull_error
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.registry.blobs import remove_older_than
 from edgekube.runtime.registry.client import RegistryClient, RegistryConnectionError
@@ -294,9 +294,9 @@ class ImagePuller:
                 failure = report.get("error") or failure
                 image_id = report.get("id") or image_id
         except (EngineApiError, msgspec.DecodeError) as error:
-            raise ImagePullError(f"{image}: {error}") from error
+            raise pull_error(image, str(error)) from error
         if failure or not image_id:
-            raise ImagePullError(f"{image}: {failure or 'podman returned no image ID'}")
+            raise pull_error(image, failure or "podman returned no image ID")
         return image_id
 
 
