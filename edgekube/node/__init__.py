@@ -12,6 +12,7 @@ subpackages are:
 - `images`, `volumes`, `env`, `devices`, `probes` and `log` provide what containers need to run.
 - `status` reports the node's status and resource usage.
 - `static_pods` runs pods from local manifest files.
+- `updates` downloads the next version of a pod, runs it on trial, and goes back if it fails.
 - `offline` handles operation without a connection to the server.
 - `common` contains the configuration and shared definitions.
 """

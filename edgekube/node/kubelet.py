@@ -10,10 +10,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from edgekube.api.edge.budgets import OVER_BUDGET
 from edgekube.api.edge.offline_pods import stops_when_offline
+from edgekube.api.edge.pod_updates import takes_part_in_update
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_references import pod_claims, pod_config_map_names, pod_secret_names
 from edgekube.api.helpers.trust_bundles import bundle_projections
@@ -92,6 +93,9 @@ from edgekube.runtime.base import ContainerInfo, ContainerRuntime
 from edgekube.transport.base import StreamHandler
 from edgekube.transport.wire import ClaimExpansion
 
+if TYPE_CHECKING:
+    from edgekube.node.updates.manager import PodUpdates
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KubeletHooks:
@@ -113,6 +117,8 @@ class KubeletHooks:
     """Prepares the board's own devices for resource claims."""
     agent_metrics: Callable[[], Mapping[str, float]] = dict
     """Returns the values of the `/metrics` page that the agent measures outside the kubelet, by name."""
+    is_clock_trusted: Callable[[], bool] = lambda: True
+    """Returns whether the wall clock is reliable enough to open the maintenance window of an update."""
     problems: Problems = field(default_factory=Problems)
     """Receives the lasting problems and the repairs of the kubelet's components."""
 
@@ -147,6 +153,7 @@ class Kubelet:
         self._facts = board.facts()
         self._workers: dict[str, PodWorker] = {}
         self._group: asyncio.TaskGroup | None = None
+        self._updates: PodUpdates | None = None
         self._hardware = HardwareStatus()
         self._status_changed = asyncio.Event()
         self._network = NetworkState(config.node_ip, config.other_ip, reported_ips=self._reported_ips)
@@ -402,6 +409,26 @@ class Kubelet:
             errors=self._cache.errors,
         )
 
+    def _start_updates(self, group: asyncio.TaskGroup) -> "PodUpdates":
+        from edgekube.node.updates.manager import PodUpdates  # noqa: PLC0415 - imported on first use
+
+        updates = PodUpdates(
+            group=group,
+            file=self._config.switches,
+            cache=self._cache,
+            workers=self._workers,
+            containers=self._containers,
+            images=self._images,
+            devices=self.devices,
+            admission=self._admission,
+            events=self.events,
+            boot_id=self._facts.boot_id,
+            clock=self._clock,
+            is_clock_trusted=self._hooks.is_clock_trusted,
+        )
+        group.create_task(keep_running(updates.run, "updates"), name="updates")
+        return updates
+
     def _new_worker(self, pod: core_v1.Pod) -> PodWorker:
         worker_state = WorkerState()
         observer = PodObserver(
@@ -428,6 +455,7 @@ class Kubelet:
             errors=self._cache.errors,
             timings=self._timings,
             clock=self._clock,
+            on_status=self._wake_updates,
         )
 
     def _new_executor(self, worker_state: WorkerState) -> PodExecutor:
@@ -458,6 +486,7 @@ class Kubelet:
             failures=sandbox_failures,
         )
         images = PodImages(
+            worker_state,
             images=self._images,
             runtime=self._runtime.images,
             secrets=self._cache.secrets,
@@ -619,6 +648,7 @@ class Kubelet:
                 await asyncio.Event().wait()
             finally:
                 self._group = None
+                self._updates = None
 
     def _loops(self) -> Mapping[str, Loop]:
         """Return the kubelet's background loops that serve the whole node, keyed by loop name."""
@@ -709,12 +739,27 @@ class Kubelet:
         worker = self._workers.get(new.metadata.uid)
         if worker is not None:
             worker.update(new)
+            self._sync_updates(worker)
         if (worker is None or (worker.has_exited and worker.state.removed)) and self._group is not None:
             worker = self._workers[new.metadata.uid] = self._new_worker(new)
             if self._fence and stops_when_offline(new) and new is not self._static.get(key_of(new)):
                 self._fence.add(worker)
+            self._sync_updates(worker)
             work = self._run_worker(worker, late=not self._admission.admit(worker))
             self._group.create_task(work, name=f"pod-{new.metadata.name}")
+
+    def _sync_updates(self, worker: PodWorker) -> None:
+        """Act on a pod's update annotations before its worker acts on the pod."""
+        if worker.pod is self._static.get(key_of(worker.pod)):
+            return
+        if self._group is not None and self._updates is None and takes_part_in_update(worker.pod):
+            self._updates = self._start_updates(self._group)
+        if self._updates is not None:
+            self._updates.pod_changed(worker)
+
+    def _wake_updates(self) -> None:
+        if self._updates is not None:
+            self._updates.wake()
 
     async def _run_worker(self, worker: PodWorker, *, late: bool) -> None:
         # An exception that left this task would terminate the agent, and again after each restart.
@@ -738,6 +783,7 @@ class Kubelet:
         if current is not None and worker.state.removed:
             # The pod has returned during its cleanup, for example because a snapshot was restored.
             self._bound_changed(None, current)
+        self._wake_updates()
         self._static.request_scan()
         self._orphans.request_scan()
 
@@ -747,6 +793,8 @@ class Kubelet:
         yield from self._cache.cron_pods
         yield from (pod for pod in self._cache.pods if not self._is_terminated(pod.metadata.uid))
         yield from (worker.pod for worker in self._workers.values() if worker.active)
+        if self._updates is not None:
+            yield from self._updates.previous_versions()
 
     def _pods_if_loaded(self) -> Iterator[core_v1.Pod] | None:
         """Return `_pods()`, or None until the desired state, the manifests and the containers are loaded."""
@@ -806,6 +854,8 @@ class Kubelet:
 
     def _secret_changed(self, old: core_v1.Secret | None, new: core_v1.Secret | None) -> None:
         self._source_changed(new or old, pod_secret_names)
+        if self._updates is not None:
+            self._updates.retry_downloads()
 
     def _claim_changed(
         self, _old: core_v1.PersistentVolumeClaim | None, new: core_v1.PersistentVolumeClaim | None
@@ -851,11 +901,15 @@ class Kubelet:
     def _images_loaded(self) -> None:
         for worker in self._workers.values():
             worker.retry_images()
+        if self._updates is not None:
+            self._updates.retry_downloads()
         self._status_changed.set()
 
     def _budget_changed(self, previous: BudgetStatus, after: BudgetStatus) -> None:
         self._images.defer_large_pulls(after.pulls_wait)
         self._images_loaded()
+        if self._updates is not None and after.pulls_wait != previous.pulls_wait:
+            self._updates.restart_downloads()
         if after.is_over != previous.is_over:
             _, reason, message = after.conditions[OVER_BUDGET]
             self.events.node_event(reason, message, warning=after.is_over)

@@ -61,6 +61,11 @@ class TimeSync:
         self._link = link
         self._file = StateFile(file, int)
         self._known = self._file.load() or 0
+        self._agrees_with_server = False
+
+    def is_trusted(self) -> bool:
+        """Return whether NTP has set the clock, or the server has confirmed it since the agent started."""
+        return self._agrees_with_server or self._clock.is_synchronized()
 
     async def run(self) -> None:
         """Advance the clock to the last known good time, then sync it with the server until canceled."""
@@ -93,6 +98,7 @@ class TimeSync:
         agrees = abs(self._clock.now() - server.seconds) <= 2 * (
             TOLERANCE_SECONDS + loop.time() - requested_at
         )
+        self._agrees_with_server = agrees
         self._mark(synchronized=server.is_synchronized and agrees)
         if server.is_synchronized:
             await self._save(server.seconds)

@@ -27,6 +27,8 @@ class ClusterCache:
         self.errors = ObjectErrors()
         self.pods = ObjectCache[core_v1.Pod](errors=self.errors)
         """The pods that are bound to this node."""
+        self.standby_pods = ObjectCache[core_v1.Pod](errors=self.errors)
+        """The pods that are stopped because another version of them runs. The kubelet fills this cache."""
         self.cron_pods = ObjectCache[core_v1.Pod](errors=self.errors)
         """The prepared pods of the CronJobs that are pinned to this node (see `api.edge.cron_pods`)."""
         self.config_maps = ObjectCache[core_v1.ConfigMap](errors=self.errors)

@@ -149,6 +149,23 @@ def in_place_update_of(pod: core_v1.Pod) -> InPlaceUpdate | None:
     return _decode(pod, IN_PLACE_ANNOTATION, InPlaceUpdate)
 
 
+def takes_part_in_update(pod: core_v1.Pod) -> bool:
+    """Return whether a pod has one of the annotations of this module."""
+    annotations = pod.metadata.annotations
+    return any(name in annotations for name in (UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION))
+
+
+def is_replaced_by(pod: core_v1.Pod, successor: core_v1.Pod) -> bool:
+    """Return whether `successor` names `pod` as its predecessor."""
+    replacement = replacement_of(successor)
+    meta = pod.metadata
+    return (
+        replacement is not None
+        and (meta.name, meta.uid) == (replacement.name, replacement.uid)
+        and meta.namespace == successor.metadata.namespace
+    )
+
+
 def update_message(update: PodUpdate | InPlaceUpdate, text: str) -> str:
     """Return the message for a condition that answers an update.
 

@@ -14,7 +14,14 @@ LOCAL_SWITCH = "EdgekubeLocalSwitch"
 """The agent runs a pod that has a `Replacement` on trial, and can return to its predecessor."""
 IN_PLACE_SWITCH = "EdgekubeInPlaceSwitch"
 """The agent runs the images of an `InPlaceUpdate` on trial, and can return to the previous images."""
-DECLARED_FEATURES = (RESIZE_POD_LEVEL, RESIZE_INIT_CONTAINERS, RESTART_ALL_CONTAINERS)
+DECLARED_FEATURES = (
+    DOWNLOAD_FIRST,
+    IN_PLACE_SWITCH,
+    LOCAL_SWITCH,
+    RESIZE_POD_LEVEL,
+    RESIZE_INIT_CONTAINERS,
+    RESTART_ALL_CONTAINERS,
+)
 """The features that this version of the agent supports, in sorted order."""
 
 

@@ -224,6 +224,7 @@ async def serve(
     config = network.announce(_kubelet_config(options, facts, name, network.node_ips))
     board_devices = BoardDevices(SystemFiles(Path("/")))
     renewal = node_certificates.RenewalStatus()
+    time_sync = TimeSync(LinuxClock(), link, file=paths.clock, marker=Path(SERVER_TIME_MARKER))
     kubelet, offline = _compose_kubelet(
         config,
         link,
@@ -233,6 +234,7 @@ async def serve(
         proxy=proxy,
         network=network,
         renewal=renewal,
+        time_sync=time_sync,
         problems=problems,
     )
     dns = DnsServer(
@@ -256,9 +258,7 @@ async def serve(
         group.create_task(
             _shut_down_on_request(options, stop_requested, kubelet, link, agent_task), name="farewell"
         )
-        group.create_task(
-            TimeSync(LinuxClock(), link, file=paths.clock, marker=Path(SERVER_TIME_MARKER)).run(), name="time"
-        )
+        group.create_task(time_sync.run(), name="time")
         if not options.runtime:
             group.create_task(service.run(), name="podman")
         if isinstance(runtime, PodmanRuntime):
@@ -308,8 +308,9 @@ async def serve(
         group.create_task(kubelet.system_pods.run(DNS, dns.run), name="dns")
         group.create_task(LocalhostNodePorts(link.cache).run(), name="localhost-ports")
         if config.port:
-            cidrs = (facts.cluster_cidr, facts.cluster_cidr6, *config.allowed_cidrs)
-            sources = AllowedSources(cidrs, link.cache.nodes)
+            sources = AllowedSources(
+                (facts.cluster_cidr, facts.cluster_cidr6, *config.allowed_cidrs), link.cache.nodes
+            )
             port = KubeletPort(config, kubelet.stream_handler, sources=sources, problems=problems)
             group.create_task(keep_running(port.run, "kubelet-api"), name="kubelet-api")
         group.create_task(
@@ -337,7 +338,7 @@ async def _run_kubelet(
         group.create_task(kubelet.image_commands.serve(options.data_dir), name="image-commands")
 
 
-def _compose_kubelet(
+def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
     config: KubeletConfig,
     link: NodeLink,
     *,
@@ -347,6 +348,7 @@ def _compose_kubelet(
     proxy: ServiceProxy,
     network: NodeNetwork,
     renewal: node_certificates.RenewalStatus,
+    time_sync: TimeSync,
     problems: Problems,
 ) -> tuple[Kubelet, Autonomy]:
     """Return the kubelet, and the part of the agent that keeps it working while the node is offline."""
@@ -360,6 +362,7 @@ def _compose_kubelet(
         bytes_beyond_lan=network.bytes_beyond_lan,
         prepare_claimed=board_devices.prepare,
         agent_metrics=renewal.metrics,
+        is_clock_trusted=time_sync.is_trusted,
         problems=problems,
     )
     kubelet = Kubelet(

@@ -15,6 +15,7 @@ from edgekube.node.admission.checks import (
     admitted_pods,
     check_admission,
     rejection,
+    without_replaced_pods,
 )
 from edgekube.node.admission.preemption import PREEMPTED, select_victims
 from edgekube.node.common.config import KubeletConfig
@@ -103,6 +104,10 @@ class PodAdmission:
         if termination is not None:
             self._reject(worker, termination)
 
+    def fits_beside_predecessor(self, pod: core_v1.Pod) -> bool:
+        """Return whether a pod would be admitted even if the pod that it replaces kept running."""
+        return check_admission(pod, self._node_snapshot(pod, counts_predecessor=True)) is None
+
     def forget(self, uid: str) -> None:
         """Remove the cached resource requests of a deleted pod."""
         self._requests.forget(uid)
@@ -129,7 +134,8 @@ class PodAdmission:
         # The pod must not stay admitted, because it would cause the same exception for every later pod.
         return rejection("UnexpectedAdmissionError", "The node cannot check the pod's requirements")
 
-    def _node_snapshot(self, pod: core_v1.Pod) -> NodeSnapshot:
+    def _node_snapshot(self, pod: core_v1.Pod, *, counts_predecessor: bool = False) -> NodeSnapshot:
+        pods = admitted_pods(self._pods_holding_resources(), pod.metadata.uid)
         # A pod waits for a resource that has no devices, because the device plugin may still be starting.
         devices = {name: count for name, count in self._devices.allocatable().items() if count != "0"}
         return NodeSnapshot(
@@ -138,7 +144,7 @@ class PodAdmission:
             taints=self._status.taints(),
             unsafe_sysctls=self._config.unsafe_sysctls,
             allocatable=self._resources.allocatable() | devices,
-            pods=admitted_pods(self._pods_holding_resources(), pod.metadata.uid),
+            pods=pods if counts_predecessor else without_replaced_pods(pods, pod),
             requests=self._requests,
         )
 

@@ -13,6 +13,7 @@ import msgspec
 
 from edgekube.api import quantity
 from edgekube.api.edge.devices import CLASS_RESOURCE_PREFIX
+from edgekube.api.edge.pod_updates import is_replaced_by, replacement_of
 from edgekube.api.helpers.annotations import CONFIG_SOURCE_ANNOTATION
 from edgekube.api.helpers.node_affinity import matches_node
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
@@ -195,3 +196,22 @@ CHECKS: tuple[Callable[[core_v1.Pod, NodeSnapshot], TerminationReason | None], .
 def admitted_pods(pods: Iterable[core_v1.Pod], uid: str) -> tuple[core_v1.Pod, ...]:
     """Return the pods that have not terminated, except for the pod with the given UID."""
     return tuple(pod for pod in pods if pod.metadata.uid != uid and pod.status.phase not in TERMINAL_PHASES)
+
+
+def without_replaced_pods(pods: tuple[core_v1.Pod, ...], successor: core_v1.Pod) -> tuple[core_v1.Pod, ...]:
+    """Remove the pods whose resources, host ports and devices a new pod takes over.
+
+    These are its predecessor, and earlier successors of that pod that are being deleted. The new pod starts
+    only when they have stopped.
+    """
+    if replacement_of(successor) is None:
+        return pods
+    predecessor = next((pod for pod in pods if is_replaced_by(pod, successor)), None)
+    if predecessor is None:
+        return pods
+    return tuple(
+        pod
+        for pod in pods
+        if pod is not predecessor
+        and not (pod.metadata.deletion_timestamp and is_replaced_by(predecessor, pod))
+    )

@@ -133,6 +133,11 @@ class KubeletConfig:
         return (self.run_dir or self.data_dir) / "sub-paths"
 
     @property
+    def switches(self) -> Path:
+        """The file that records the pods' switches to new versions."""
+        return self.data_dir / "switches.json"
+
+    @property
     def pulled_images(self) -> Path:
         """The file that records which images were pulled from a registry."""
         return self.data_dir / "pulled-images.json"

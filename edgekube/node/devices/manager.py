@@ -185,6 +185,13 @@ class DeviceManager:
             groups=tuple(group for part in parts for group in part.groups),
         )
 
+    def release(self, pod: core_v1.Pod) -> None:
+        """Make the devices of a stopped pod available to other pods. It gets new ones if it starts again."""
+        try:
+            PodFolder.of(self._pods, pod).volume(ASSIGNMENTS_FILE).unlink(missing_ok=True)
+        except OSError as error:
+            log.warning("cannot release the devices of pod %s: %s", pod.metadata.name, error)
+
     async def _claimed(self, claims: ContainerClaims) -> DeviceAllocation:
         if self._prepare_claimed is None:
             raise DeviceError("this node has no devices for resource claims")

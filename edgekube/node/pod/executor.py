@@ -5,6 +5,7 @@ should run.
 """
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -57,6 +58,7 @@ from edgekube.runtime.base import (
     ContainerRuntimeError,
     ImageInfo,
     ImageManager,
+    ImageNotFound,
     RuntimeHandlerNotFound,
     RuntimeUnavailable,
     StartInterrupted,
@@ -103,6 +105,7 @@ class PodImages:
 
     def __init__(
         self,
+        worker_state: WorkerState,
         *,
         images: NodeImages,
         runtime: ImageManager,
@@ -112,6 +115,7 @@ class PodImages:
         failures: ContainerFailures,
         events: EventRecorder,
     ) -> None:
+        self._worker_state = worker_state
         self._images = images
         self._runtime = runtime
         self._secrets = secrets
@@ -138,7 +142,7 @@ class PodImages:
         try:
             for volume_container in images_of(pod, container):
                 image = volume_container.image
-                info = await self._images.ensure(
+                info = await self._image_of_update(image) or await self._images.ensure(
                     volume_container,
                     logins_for(image, secrets),
                     record_event,
@@ -151,7 +155,7 @@ class PodImages:
                 for info in self._containers.of_pod(pod.metadata.uid)
                 if info.labels.get(CONTAINER_NAME) == container.name and info.labels.get(IMAGE) == image
             }
-            info = await self._images.ensure(
+            info = await self._image_of_update(image) or await self._images.ensure(
                 container,
                 logins_for(image, secrets),
                 record_event,
@@ -187,6 +191,14 @@ class PodImages:
             )
         self._ensured[container.name] = info
         return True
+
+    async def _image_of_update(self, reference: str) -> ImageInfo | None:
+        """Return the image that an update has fixed for a reference, or None if the pull policy applies."""
+        update = self._worker_state.update
+        if update is not None and (image_id := update.image_ids.get(reference)):
+            with contextlib.suppress(ImageNotFound):
+                return await self._runtime.inspect(image_id)
+        return None
 
     async def take(self, container: core_v1.Container) -> ImageInfo:
         """Return information about a container's image.

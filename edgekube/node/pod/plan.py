@@ -94,18 +94,22 @@ def plan(pod: core_v1.Pod, observed: ObservedPod, worker_state: WorkerState, now
         _sync(draft)
     elif stop_step := _stop_step(snapshot):
         draft.steps.append(stop_step)
+    elif worker_state.update is not None and worker_state.update.is_candidate:
+        # The pod that this one replaces is stopped only when this one has its network and its volumes.
+        _plan_sandbox(draft)
     return draft.finish(pod_status(snapshot))
 
 
 def outcome_of(snapshot: PodSnapshot) -> PodOutcome | None:
     """Return the pod's terminal phase and its reason, or None if the pod has not terminated."""
+    termination = snapshot.worker_state.termination
     for status in (snapshot.pod.status, snapshot.worker_state.status):
         if status is not None and status.phase in TERMINAL_PHASES:
+            if termination is not None and status.phase == "Failed" and not status.reason:
+                break  # The server sends only the phase, and the report must not erase the reason.
             return PodOutcome(status.phase, status.reason, status.message)
-    if snapshot.worker_state.termination is not None:
-        return PodOutcome(
-            "Failed", snapshot.worker_state.termination.reason, snapshot.worker_state.termination.message
-        )
+    if termination is not None:
+        return PodOutcome("Failed", termination.reason, termination.message)
     if _deadline(snapshot) <= snapshot.now:
         return DEADLINE_EXCEEDED
     if any(

@@ -1,7 +1,9 @@
 """Defines a pod worker's data types: observed state, in-memory state, and steps to perform."""
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from edgekube.api.types import core_v1
 from edgekube.network.base import Attachment
@@ -67,6 +69,17 @@ class ObservedPod:
     """The health of the allocated devices, by container name."""
 
 
+class UpdateState(NamedTuple):
+    """What a pod worker needs to know about an update of its pod. `edgekube.node.updates` provides it."""
+
+    conditions: Mapping[str, tuple[bool, str, str]] = {}
+    """The status, reason and message of additional pod conditions, by type."""
+    image_ids: Mapping[str, str] = {}
+    """The IDs of the images to use without contacting a registry, by reference."""
+    is_candidate: bool = False
+    """Whether the pod is to replace another pod, and has not passed its trial yet."""
+
+
 @dataclass(slots=True)
 class WorkerState:
     """A pod worker's in-memory state.
@@ -79,6 +92,7 @@ class WorkerState:
     termination: TerminationReason | None = None
     shutdown_grace: float | None = None
     """The grace period in seconds while the pod is suspended, for example during a node shutdown."""
+    update: UpdateState | None = None
     attachment: Attachment | None = None
     detached: bool = False
     volumes_ready: bool = False

@@ -168,6 +168,8 @@ def _conditions(
         )
     if phase not in TERMINAL_PHASES:
         condition_values |= resize.conditions(snapshot)
+        if worker_state.update is not None:
+            condition_values.update(worker_state.update.conditions)
     old = {condition.type: condition for condition in previous_status.conditions}
     # Other components own the remaining conditions, such as PodScheduled and readiness gates.
     return tuple(

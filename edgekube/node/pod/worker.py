@@ -9,9 +9,11 @@ import asyncio
 import logging
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from edgekube.api.edge.pod_updates import ROLLED_BACK
 from edgekube.api.edge.resource_claims import unneeded_claims
 from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
@@ -44,6 +46,7 @@ from edgekube.node.pod.state import (
     Step,
     StopContainers,
     TerminationReason,
+    UpdateState,
     WorkerState,
 )
 from edgekube.node.pod.status_reports import StatusReports
@@ -61,10 +64,15 @@ MAX_CONSECUTIVE_PLANS = 200
 """The number of consecutive plans after which the worker assumes an endless loop and raises an error."""
 STEPS_ALLOWED_WHILE_ATTACHING = frozenset({MakeVolumes, EnsureImage, CreateContainer})
 """The steps that need the pod's IP address and network namespace, but not its interface."""
+INTERRUPTIONS = frozenset({"NodeOffline", "NodeShutdown", "Preempting", "Terminated"})
+"""The reasons for terminating a pod that do not count against a version that is on trial."""
 
 
 class PodWorker:
-    """Reconciles one pod with its spec until the pod is deleted."""
+    """Reconciles one pod with its spec until the pod is deleted.
+
+    It calls `on_status` each time that it has computed the pod's status.
+    """
 
     def __init__(  # noqa: PLR0913 - each argument is a separate dependency
         self,
@@ -80,6 +88,7 @@ class PodWorker:
         errors: ObjectErrors,
         timings: PodTimings,
         clock: Clock,
+        on_status: Callable[[], None],
     ) -> None:
         self.pod = pod
         self.finished = False
@@ -103,6 +112,7 @@ class PodWorker:
         self._allocations = allocations
         self._events = events
         self._clock = clock
+        self._on_status = on_status
         self._wake = asyncio.Event()
         self._terminating = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
@@ -200,6 +210,10 @@ class PodWorker:
         """
         if not self.active:
             return
+        is_candidate = self.state.update is not None and self.state.update.is_candidate
+        if is_candidate and termination.reason not in INTERRUPTIONS:
+            # The server would create the pod again after any other reason, with the same result.
+            termination = replace(termination, reason=ROLLED_BACK)
         existing = self.state.termination
         grace = (
             grace_of(self.pod)
@@ -250,6 +264,12 @@ class PodWorker:
         """Whether the pod's Ready condition is True."""
         conditions = self.state.status.conditions if self.state.status else ()
         return has_condition(conditions, "Ready")
+
+    def set_update_state(self, update: UpdateState | None) -> None:
+        """Replace the state of the pod's update to a new version. None means that there is no update."""
+        if update != self.state.update:
+            self.state.update = update
+            self.wake()
 
     def sources_changed(self) -> None:
         """Refresh volumes and retry failed containers after an object that the pod uses has changed."""
@@ -359,6 +379,7 @@ class PodWorker:
             self._timings.starts.observe(time.monotonic() - self._arrived_at)
         self.state.status = next_plan.status
         self.state.final = self.state.final or next_plan.final
+        self._on_status()
         if next_plan.status is self.pod.status or self.state.removed:
             self._reports.cancel_delayed_report()
         elif next_plan.steps and isinstance(next_plan.steps[0], AttachNetwork | RunContainer):

@@ -111,6 +111,7 @@ class ServiceProxy:
         self._cache.endpoint_slices.subscribe(self._slice_changed)
         self._cache.nodes.subscribe(self._node_changed)
         self._cache.pods.subscribe(self._pod_changed)
+        self._cache.standby_pods.subscribe(self._pod_changed)
         async with asyncio.TaskGroup() as group:
             group.create_task(self.health.run(), name="health-checks")
             group.create_task(self._sync_rules(), name="service-rules")
@@ -317,6 +318,8 @@ class ServiceProxy:
         addresses = {item.uid: item.addresses for item in attached}
         desired: dict[Key, tuple[core_v1.Pod, Rules]] = {}
         for pod in filter(_has_host_port, self._cache.pods):
+            if self._cache.standby_pods.get(key_of(pod)) is not None:
+                continue  # Its host ports belong to the version of the pod that runs.
             # Prefer the addresses that this node assigned, which it also knows while it is offline. For a
             # static pod, only the status has the address.
             status_ips = [item.ip for item in pod.status.pod_ips] or [pod.status.pod_ip]

@@ -19,10 +19,11 @@ UNNEEDED_MODULES = (
     "chardet",
     "charset_normalizer",
     "rich",
-    # Imported on demand to pull an image, run a gRPC probe or read manifests.
+    # Imported on demand to pull an image, update a pod, run a gRPC probe or read manifests.
     "edgekube.runtime.podman.images.pull",
     "edgekube.lib.formats.protobuf",
     "grpclib",
+    "edgekube.node.updates",
     "edgekube.node.volumes.network",
     "h2",
     "sqlite3",

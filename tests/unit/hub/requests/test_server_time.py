@@ -40,7 +40,10 @@ async def test_node_restores_the_time_last_synced_from_the_server_when_it_boots_
     file = tmp_path / "clock"
     async with cluster.hub_running(), cluster.node_running() as link:
         await until(lambda: cluster.settled("n1"))
-        await TimeSync(clock, link, file=file, marker=tmp_path / "marker").reconcile()
+        time_sync = TimeSync(clock, link, file=file, marker=tmp_path / "marker")
+        assert not time_sync.is_trusted()
+        await time_sync.reconcile()
+        assert time_sync.is_trusted()
         assert (tmp_path / "marker").exists() == (await link.requests.server_time()).is_synchronized
     assert abs(clock.offset) < 60
     clock = FakeClock(offset=-time.time())

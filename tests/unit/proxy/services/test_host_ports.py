@@ -118,6 +118,18 @@ class TestLoop:
             await asyncio.sleep(1)
             assert rules.rules[PORT].backends[0].address == "10.244.1.9"
 
+    async def test_host_port_skips_a_pod_that_is_on_standby_for_another_version(self):
+        cache = ClusterCache()
+        rules = MemoryServiceRules()
+        port = {"container_port": 80, "host_port": 8080}
+        first = pod(port, name="a", uid="a", address="10.244.1.8")
+        cache.pods.replace([first, pod(port, name="b", uid="b", address="10.244.1.9")])
+        async with running(cache, rules, MemoryPodNetwork("10.244.1.0/28")):
+            for standby, address in (([first], "10.244.1.9"), ([], "10.244.1.8")):
+                cache.standby_pods.replace(standby)
+                await asyncio.sleep(1)
+                assert rules.rules[PORT].backends[0].address == address
+
     async def test_pods_without_host_ports_cause_no_updates_of_service_proxy_rules(self):
         cache = ClusterCache()
         rules = MemoryServiceRules()
