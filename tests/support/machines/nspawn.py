@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
-from edgekube.lab import power
+from edgekube.lab import link_setup, power
 from edgekube.lab.disk import Disk
 from tests.support import cluster_logs
 from tests.support.machines import cgroups
@@ -25,6 +25,14 @@ from tests.support.paths import REPO_ROOT
 
 NETWORK = "10.60.0"
 LAPTOP = f"{NETWORK}.254"
+# All remote sites use the same private addresses, as the routers of one vendor do.
+SITE_ROUTER = "192.168.8.1"
+SITE_ADDRESS = "192.168.8.2"
+PORT_FORWARDING = f"""
+add chain inet nat forwarding {{ type nat hook prerouting priority -100; }}
+add rule inet nat forwarding iifname wan tcp dport 22 dnat ip to {SITE_ADDRESS}
+insert rule inet nat arriving ct status dnat accept
+"""
 NAMESPACES = Path("/run/netns")
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 # The exit code of systemd-nspawn when the machine requested a reboot.
@@ -135,6 +143,7 @@ class Lan:
         gateway: bool = True,
         repository: bool = True,
         unified: bool = False,
+        site: int = 0,
     ) -> "Machine":
         """Create a machine, but do not power it on.
 
@@ -148,6 +157,8 @@ class Lan:
             gateway: Whether it has a default route. The route ends at the laptop.
             repository: Whether it has the offline apt repository.
             unified: Whether to use cgroup v2 even on a cgroup v1 host. In that case it cannot run pods.
+            site: If it is not 0, the machine is at a remote site behind its own NAT router. The router takes
+                the machine's address on the LAN, and lets no connection in. The machine has SITE_ADDRESS.
         """
         machine = Machine(self, name)
         machine.directory.mkdir(parents=True)
@@ -169,7 +180,7 @@ class Lan:
             machine.path("/etc/fstab").write_text("/run/cmdline /proc/cmdline none bind 0 0\n")
         mounts = [f"--bind={host_path}:{machine_path}" for machine_path, host_path in (binds or {}).items()]
         mounts += [f"--bind-ro={host_path}:{machine_path}" for machine_path, host_path in read_only.items()]
-        settings = {"host": host, "mounts": mounts, "gateway": gateway, "unified": unified}
+        settings = {"host": host, "mounts": mounts, "gateway": gateway, "unified": unified, "site": site}
         (machine.directory / "settings.json").write_text(json.dumps(settings))
         return machine
 
@@ -210,7 +221,13 @@ class Machine:
 
     @property
     def address(self) -> str:
+        """The address on the LAN. At a remote site, it belongs to the machine's router."""
         return f"{NETWORK}.{self.settings['host']}"
+
+    @property
+    def router(self) -> str:
+        """The network namespace of the NAT router, which exists only for a machine at a remote site."""
+        return f"{self.namespace}.router"
 
     @property
     def cmdline(self) -> Path:
@@ -232,7 +249,22 @@ class Machine:
 
     def attempt(self, script: str, **options: Any) -> "subprocess.CompletedProcess[str]":
         """Run a shell command as root over ssh, without checking its exit code."""
-        return self.lan.attempt(["ssh", "-F", self.lan.ssh_config, self.address, script], **options)
+        return self.lan.attempt(self._ssh(script), **options)
+
+    def _ssh(self, script: str, *flags: str) -> list[object]:
+        """Return an ssh command line. For a remote site, it connects from the router, inside the site."""
+        ssh = ["ssh", "-F", self.lan.ssh_config, *flags]
+        if self.settings["site"]:
+            return ["nsenter", f"--net={NAMESPACES / self.router}", *ssh, SITE_ADDRESS, script]
+        return [*ssh, self.address, script]
+
+    def forward_ssh_port(self, *, enabled: bool) -> None:
+        """Add or remove a port forwarding on the router, with which the laptop reaches `address` on port 22.
+
+        Call this after the machine has been powered on for the first time.
+        """
+        rules = "flush ruleset\n" + link_setup.NAT + (PORT_FORWARDING if enabled else "")
+        run("nsenter", f"--net={NAMESPACES / self.router}", "nft", "-f", "-", stdin=rules)
 
     def run(self, script: str, **options: Any) -> str:
         return output_of(self.attempt(script, **options))
@@ -262,8 +294,8 @@ class Machine:
         showed. After each piece of output, `respond` receives everything shown so far and returns the keys to
         type.
         """
-        ssh = ["ssh", "-tt", "-F", self.lan.ssh_config, "-l", USER, self.address]
-        command = self.lan.command(["timeout", timeout, *ssh, f"TERM=dumb bash -lec {shlex.quote(script)}"])
+        ssh = self._ssh(f"TERM=dumb bash -lec {shlex.quote(script)}", "-tt", "-l", USER)
+        command = self.lan.command(["timeout", timeout, *ssh])
         screen = bytearray()
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, bufsize=0
@@ -318,6 +350,8 @@ class Machine:
             return
         self.disk.mount()
         self.disk.sync()
+        if self.settings["site"] and not (NAMESPACES / self.router).exists():
+            self._create_router()
         (self.directory / "powered").touch()
         command = [
             "setsid",
@@ -354,6 +388,9 @@ class Machine:
         # Shutting the disk down first saves the time that the kernel would need to write it.
         self.disk.shut_down()
         self._kill()
+        if (NAMESPACES / self.router).exists():
+            ip(self.router, "link delete wan")
+            run("ip", "netns", "delete", self.router)
         self.disk.delete()
         cluster_logs.CHECK.collect()
         remove(self.directory)
@@ -387,14 +424,29 @@ class Machine:
             time.sleep(0.05)
         self._release()
 
-    def _plug(self) -> None:
+    def _create_router(self) -> None:
+        run("ip", "netns", "add", self.router)
+        self._connect_to_lan(self.router, "wan")
+        run("nsenter", f"--net={NAMESPACES / self.router}", "sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
+        self.forward_ssh_port(enabled=False)
+
+    def _connect_to_lan(self, namespace: str, interface: str) -> None:
         host = self.settings["host"]
-        run("ip", "netns", "add", self.namespace)
-        peer = f"peer name eth0 address {mac(host)} netns {self.namespace}"
+        peer = f"peer name {interface} address {mac(host)} netns {namespace}"
         ip(self.lan.namespace, f"link add port{host} master lan up type veth {peer}")
-        ip(self.namespace, f"address add {self.address}/24 brd + dev eth0", "link set eth0 up")
+        ip(namespace, f"address add {self.address}/24 brd + dev {interface}", f"link set {interface} up")
         if self.settings["gateway"]:
-            ip(self.namespace, f"route add default via {LAPTOP}")
+            ip(namespace, f"route add default via {LAPTOP}")
+
+    def _plug(self) -> None:
+        run("ip", "netns", "add", self.namespace)
+        if not self.settings["site"]:
+            self._connect_to_lan(self.namespace, "eth0")
+            return
+        peer = f"peer name eth0 address {mac(self.settings['host'])} netns {self.namespace}"
+        ip(self.router, f"link add lan up type veth {peer}", f"address add {SITE_ROUTER}/24 dev lan")
+        ip(self.namespace, f"address add {SITE_ADDRESS}/24 brd + dev eth0", "link set eth0 up")
+        ip(self.namespace, f"route add default via {SITE_ROUTER}")
 
     def _unplug(self) -> None:
         subprocess.run(
