@@ -7,6 +7,7 @@ from functools import partial
 from aiohttp import web
 from msgspec.structs import replace
 
+from edgekube.api.edge import node_ssh
 from edgekube.api.errors import BadRequest, StatusError, Timeout
 from edgekube.apiserver.aggregation.controller import ApiServiceController, TrackedExtension
 from edgekube.apiserver.aggregation.extension_server import FrontProxy
@@ -55,6 +56,7 @@ class UpstreamRouter:
         self._dialer = dialer
         self._summaries = summaries
         self._front_proxy = front_proxy
+        self._gateway = gateway
         self._streaming = PodStreamHandler(handler, gateway)
 
     async def serve(
@@ -96,6 +98,8 @@ class UpstreamRouter:
             return None
         if address.subresource == "proxy" and address.plural in PROXIED_RESOURCES:
             return partial(self._serve_proxy, hold=hold)
+        if (address.plural, address.subresource, address.rest) == ("nodes", node_ssh.SUBRESOURCE, ""):
+            return self._serve_ssh
         is_stream = address.plural == "pods" and address.subresource in KINDS and not address.rest
         return self._streaming.serve if is_stream else None
 
@@ -105,6 +109,11 @@ class UpstreamRouter:
         from edgekube.apiserver.aggregation.proxy import AggregatedProxy  # noqa: PLC0415 - lazy import
 
         return await AggregatedProxy(extension, self._dialer, proxy=self._front_proxy).serve(raw, request)
+
+    async def _serve_ssh(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
+        from edgekube.apiserver.kubelet.ssh_streams import serve_ssh  # noqa: PLC0415 - lazy import
+
+        return await serve_ssh(raw, request, handler=self._handler, gateway=self._gateway)
 
     async def _serve_proxy(self, raw: web.BaseRequest, request: Request, *, hold: Hold) -> web.StreamResponse:
         from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints  # noqa: PLC0415

@@ -10,6 +10,7 @@ The commands are grouped into subpackages:
 - `machine` installs, runs and repairs edgekube on the local machine.
 - `cluster` administers the whole cluster.
 - `board` prepares boards and decides which of them may join.
+- `node` logs in to nodes with SSH through the agent's connection.
 - `status` diagnoses problems and suggests fixes.
 - `kube` has built-in versions of a few kubectl commands.
 

@@ -184,6 +184,7 @@ COMMANDS = (
         needs=NOTHING,
     ),
     Command(FLEET, "board", "list, approve, remove, prepare and check boards", "board", needs=NOTHING),
+    Command(FLEET, "node", "log in to nodes with SSH, even if they are behind NAT", "node"),
     Command(FLEET, "token", "create, list and delete join tokens for nodes", "cluster.token"),
     Command(
         FLEET, "user", "give a colleague access with a kubeconfig, list users and remove them", "cluster.user"
@@ -310,6 +311,9 @@ SUBCOMMANDS = (
         "list",
     ),
     Command(SUB, "mqtt ca", "print the CA certificate of the server's own MQTT broker", "cluster.mqtt", "ca"),
+    Command(SUB, "node ssh", "log in to a node through its connection to the server", "node.ssh", "ssh"),
+    Command(SUB, "node ssh-config", "print the settings for ssh, scp and rsync", "node.ssh", "config"),
+    Command(SUB, "node proxy", "connect standard input and output to a node's SSH server", "node.proxy"),
     Command(SUB, "token create", "create a join token and print it", "cluster.token", "create"),
     Command(SUB, "token list", "list the join tokens", "cluster.token", "list"),
     Command(SUB, "token delete", "delete a join token", "cluster.token", "delete"),

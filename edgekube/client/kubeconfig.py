@@ -143,6 +143,11 @@ def load(paths: Sequence[Path], *, context: str = "", cluster: str = "", user: s
     return _config(merged, chosen)
 
 
+def current_context(paths: Sequence[Path]) -> str:
+    """Return the name of the current context, or "". Raise KubeconfigError if a file cannot be read."""
+    return str(_merge(paths)["current-context"] or "")
+
+
 def _config(merged: Mapping[str, Any], chosen: Mapping[str, Any]) -> ClientConfig:
     cluster = _named(merged, "clusters", chosen.get("cluster", ""), "cluster")
     user = _named(merged, "users", chosen["user"], "user") if chosen.get("user") else {}

@@ -1,9 +1,10 @@
-"""Stream exec and attach sessions over a WebSocket (v5.channel.k8s.io, KEP-4006).
+"""Stream exec, attach and SSH sessions over a WebSocket (v5.channel.k8s.io, KEP-4006).
 
 A single thread reads and writes the connection, because a TLS connection is not thread-safe. Other threads
 pass their input through a queue. The code only uses `select` on sockets, so it also works on Windows.
 """
 
+import os
 import select
 import socket
 import ssl
@@ -34,12 +35,13 @@ ERROR = 3
 RESIZE = 4
 CLOSE = 255
 PROTOCOLS = ("v5.channel.k8s.io", "v4.channel.k8s.io")
+INPUT_BYTES = 1 << 15
 MAX_QUEUED_CHUNKS = 4
 """The maximum number of standard input chunks that may wait in the queue."""
 
 
 class CommandStream:
-    """An open exec or attach session. Iterate over it to get pairs of channel number and data."""
+    """An open exec, attach or SSH session. Iterate over it to get pairs of channel number and data."""
 
     def __init__(self, client: RestClient, path: str, query: Query) -> None:
         self._client = client
@@ -72,6 +74,19 @@ class CommandStream:
         """
         self._queue_slots.acquire()  # noqa: SIM115,RUF100 - released in _take_input
         self.post(bytes((STDIN,)) + data if data else bytes((CLOSE, STDIN)))
+
+    def write_from(self, descriptor: int) -> None:
+        """Send the contents of a file descriptor as standard input, and then close that input.
+
+        Run this in its own thread. A blocking read works for terminals, pipes and files alike.
+        """
+        data = b"-"
+        while data:
+            try:
+                data = os.read(descriptor, INPUT_BYTES)
+            except OSError:
+                data = b""
+            self.write(data)
 
     def post(self, message: bytes) -> None:
         """Queue a WebSocket message for sending, without blocking.

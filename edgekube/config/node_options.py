@@ -14,6 +14,7 @@ from edgekube.api import quantity
 from edgekube.api.edge.reserved_ports import KUBELET
 from edgekube.api.helpers.node_labels import HOSTNAME, forbidden_labels
 from edgekube.lib.formats.duration import parse_option_duration
+from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
 from edgekube.node.common.config import ImageGcSettings
 from edgekube.node.common.eviction_settings import BadThreshold, EvictionSettings, parse_amount
 
@@ -91,6 +92,14 @@ def reservations(options: NodeOptions, *, runs_server: bool) -> tuple[dict[str, 
 def cidrs(text: str) -> tuple[str, ...]:
     """Parse a comma-separated list of CIDRs or IP addresses. Raise ValueError if one is malformed."""
     return tuple(str(ip_network(item, strict=False)) for item in _split_list(text))
+
+
+def ports(text: str) -> tuple[int, ...]:
+    """Parse a comma-separated list of TCP ports, or `none`. Raise ValueError if a port is invalid."""
+    found = tuple(parse_unsigned(item, MAX_PORT) or 0 for item in _split_list(text) if text != "none")
+    if 0 in found:
+        raise ValueError(f"{text!r} should be `none` or a list of ports between 1 and {MAX_PORT}, such as 22")
+    return found
 
 
 def labels(text: str) -> dict[str, str]:

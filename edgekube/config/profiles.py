@@ -9,7 +9,7 @@ from edgekube.config.options import AgentOptions, ServerOptions
 
 HARDENED = "hardened"
 PROFILES = ("default", HARDENED)
-HARDENED_KUBELET = {"seccomp_default": True, "pod_max_pids": 4096}
+HARDENED_KUBELET = {"seccomp_default": True, "pod_max_pids": 4096, "ssh_ports": ()}
 """The KubeletConfig values of a hardened node."""
 
 

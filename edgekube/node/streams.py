@@ -16,11 +16,11 @@ from edgekube.lib.aio import cancel_and_wait, race
 from edgekube.lib.clock import Clock, parse_time
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
-from edgekube.network.netns import connect_in
 from edgekube.node.common import container_labels
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.common.pod_spec import container_named, every_container
+from edgekube.node.common.socket_relay import BLOCK_BYTES, connect_to_localhost, relay_socket
 from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.log.container_log import read_log
 from edgekube.node.log.files import logged_attempts
@@ -40,6 +40,7 @@ from edgekube.transport.base import (
     NODE_CONFIG,
     NODE_LOGS,
     NODE_METRICS,
+    NODE_SSH,
     RESIZE,
     STDERR,
     STDIN,
@@ -50,7 +51,6 @@ from edgekube.transport.base import (
 )
 
 SUCCESS: dict[str, object] = {"metadata": {}, "status": "Success"}
-BLOCK_BYTES = 32 * 1024
 PULL_FAILURES = {
     "ErrImagePull": "image can't be pulled",
     "ImagePullBackOff": "trying and failing to pull image",
@@ -139,6 +139,10 @@ class StreamServer:
                 await stream.send(STDOUT, await asyncio.to_thread(zlib.compress, report))
             elif request.kind == NODE_CONFIG:
                 await _send_config(stream, self._config)
+            elif request.kind == NODE_SSH:
+                from edgekube.node.ssh import serve_ssh  # noqa: PLC0415 - rarely used
+
+                await serve_ssh(request, stream, config=self._config)
             elif handler is None:
                 raise BadRequest(f"unknown stream type {request.kind}")
             else:
@@ -271,22 +275,14 @@ class StreamServer:
     async def _forward(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
         netns = await self._netns(pod)
         try:
-            reader, writer = await _localhost(netns, request.port)
+            reader, writer = await connect_to_localhost(netns, request.port)
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno else str(error)
             raise StatusError(
                 f"failed to connect to localhost:{request.port} inside namespace: {reason}"
             ) from error
-        try:
-            async with asyncio.TaskGroup() as group:
-                incoming = group.create_task(_to_socket(stream, writer))
-                while data := await reader.read(BLOCK_BYTES):
-                    await stream.send(STDOUT, data)
-                await stream.send(STDOUT, b"")
-                if not writer.is_closing():
-                    incoming.cancel()
-        finally:
-            writer.close()
+        with contextlib.closing(writer):
+            await relay_socket(stream, reader=reader, writer=writer)
 
     async def _netns(self, pod: core_v1.Pod) -> str:
         if pod.spec.host_network:
@@ -324,30 +320,6 @@ async def _send_output(stream: Stream, output: AsyncGenerator[tuple[int, bytes],
         async for _, data in output:
             for start in range(0, len(data), BLOCK_BYTES):
                 await stream.send(STDOUT, data[start : start + BLOCK_BYTES])
-
-
-async def _localhost(netns: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect to a port on 127.0.0.1 in a network namespace, and fall back to ::1 if it is refused."""
-    try:
-        return await connect_in(netns, "127.0.0.1", port)
-    except ConnectionRefusedError:
-        with contextlib.suppress(OSError):
-            return await connect_in(netns, "::1", port)
-        raise
-
-
-async def _to_socket(stream: Stream, writer: asyncio.StreamWriter) -> None:
-    while (frame := await stream.receive()) is not None:
-        channel, data = frame
-        if channel != STDIN:
-            continue
-        if not data:
-            if writer.can_write_eof():
-                writer.write_eof()
-            continue
-        writer.write(data)
-        await writer.drain()
-    writer.close()
 
 
 async def _relay(

@@ -105,6 +105,8 @@ NODE_LOGS = "nodelogs"
 """The kind of stream that reads the node's own logs, like the kubelet's `/logs` endpoint."""
 NODE_METRICS = "nodemetrics"
 """The kind of stream that reads the node's detailed statistics. Its `url` is a page such as `metrics`."""
+NODE_SSH = "nodessh"
+"""The kind of stream that connects to the node's SSH server. Its first frame holds the host keys."""
 NODE_CHECKS = "nodechecks"
 NODE_CONFIG = "nodeconfig"
 NODE_OBJECTS = "nodeobjects"
@@ -133,6 +135,8 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     stderr: bool = True
     tty: bool = False
     port: int = 0
+    user: str = ""
+    """For NODE_SSH, the API user who opened the stream. The agent only logs it."""
     follow: bool = False
     previous: bool = False
     timestamps: bool = False

@@ -34,7 +34,7 @@ NODES = Resource(
     t.Node,
     scope=CLUSTER,
     short_names=("no",),
-    subresources=("status", "proxy"),
+    subresources=("status", "proxy", "ssh"),
 )
 NAMESPACES = Resource(
     "",

@@ -43,6 +43,7 @@ SUBRESOURCES: Mapping[str, Subresource] = {
     "attach": Subresource(("create", "get"), "", "v1", "PodAttachOptions"),
     "portforward": Subresource(("create", "get"), "", "v1", "PodPortForwardOptions"),
     "proxy": Subresource(("create", "delete", "get", "patch", "update"), "", "v1", "ProxyOptions"),
+    "ssh": Subresource(("create", "get"), "", "v1", "NodeProxyOptions"),
     "binding": Subresource(("create",), "", "v1", "Binding"),
     "eviction": Subresource(("create",), "policy", "v1", "Eviction"),
     "ephemeralcontainers": Subresource(READ_WRITE_VERBS),

@@ -19,6 +19,7 @@ OPTION_KINDS: Mapping[tuple[str, str], str] = {
     ("pods", "proxy"): "PodProxyOptions",
     ("services", "proxy"): "ServiceProxyOptions",
     ("nodes", "proxy"): "NodeProxyOptions",
+    ("nodes", "ssh"): "NodeProxyOptions",
 }
 BOOLEAN_OPTIONS = ("stdin", "stdout", "stderr", "tty")
 TEXT_OPTIONS = ("container", "path")

@@ -18,7 +18,7 @@ from edgekube.api.types.rbac_v1 import (
 from edgekube.apiserver.rbac.component_roles import CLUSTER_ROLE_SUBJECTS, CLUSTER_ROLES, ROLE_SUBJECTS, ROLES
 from edgekube.apiserver.rbac.controller_roles import CONTROLLER_ROLES
 from edgekube.apiserver.rbac.rule_text import rules
-from edgekube.apiserver.rbac.user_facing_roles import ADMIN, EDIT, VIEW
+from edgekube.apiserver.rbac.user_facing_roles import ADMIN, EDIT, NODE_SSH, VIEW
 
 BOOTSTRAPPING_LABELS = {"kubernetes.io/bootstrapping": "rbac-defaults"}
 AUTO_UPDATE = "rbac.authorization.kubernetes.io/autoupdate"
@@ -78,6 +78,7 @@ def cluster_roles() -> tuple[ClusterRole, ...]:
         _aggregate_to_role("admin", ADMIN),
         _aggregate_to_role("edit", EDIT),
         _aggregate_to_role("view", VIEW),
+        _role("edgekube:node-ssh", rules(NODE_SSH)),
         *(_role(f"{CONTROLLER}{name}", rules(text)) for name, text in CONTROLLER_ROLES.items()),
     )
 

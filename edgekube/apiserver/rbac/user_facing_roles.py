@@ -1,4 +1,4 @@
-"""Defines the user-facing RBAC roles `view`, `edit` and `admin`.
+"""Defines the user-facing RBAC roles `view`, `edit` and `admin`, and edgekube's own roles for users.
 
 The rules use the short notation that the module `rule_text` describes. They follow bootstrappolicy/policy.go
 in Kubernetes.
@@ -44,3 +44,5 @@ ADMIN = """
 create authorization.k8s.io localsubjectaccessreviews
 ALL rbac.authorization.k8s.io rolebindings,roles
 """
+NODE_SSH = "create,get core nodes/ssh"
+"""The rules of `edgekube:node-ssh`. No other role includes them, because they lead to a login on the host."""

@@ -44,7 +44,7 @@ EXPIRY_GRACE_SECONDS = 0.5
 """The time that a watch gets to end normally after its credential has expired."""
 _GRANTING = (SERVICE_ACCOUNTS, SECRETS, *rbac_v1.RESOURCES)
 """The resources that can revoke a credential or a permission. Pods are omitted because they change often."""
-_SHELLS = frozenset({"exec", "attach", "portforward"})
+_SHELLS = frozenset({("pods", "exec"), ("pods", "attach"), ("pods", "portforward"), ("nodes", "ssh")})
 _IDENTITY_HEADERS = ("authorization", PROTOCOLS_HEADER, "impersonate-")
 MAX_ORIGIN_BYTES = 16 << 10
 
@@ -220,13 +220,13 @@ def _is_long_running(head: RequestHead) -> bool:
 def action_of(head: RequestHead) -> AccessRequest:
     """Return the authorization attributes of an API request, apart from its user.
 
-    Exec, attach and port-forward require the verb `create`, even with the HTTP method GET.
+    Exec, attach, port-forward and SSH require the verb `create`, even with the HTTP method GET.
 
     Raises:
         MethodNotAllowed: The HTTP method is not valid for the URL path.
     """
     request = head.to_request(ANONYMOUS)
     access = access_of(request, parse_path(head.path))
-    if (access.group, access.plural) == ("", "pods") and access.subresource in _SHELLS:
+    if not access.group and (access.plural, access.subresource) in _SHELLS:
         return replace(access, verb="create")
     return access

@@ -16,8 +16,6 @@ from edgekube.cli.session import open_session
 from edgekube.client.errors import Unreachable
 from edgekube.client.websocket import ERROR, RESIZE, STDERR, STDOUT, CommandStream, query_of
 
-CHUNK_BYTES = 1 << 15
-
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments to `parser`."""
@@ -57,7 +55,7 @@ def run(options: argparse.Namespace) -> int:
         stream = CommandStream(session.client, path, query)
         with contextlib.closing(stream), _raw_terminal(enabled=terminal):
             if options.stdin:
-                threading.Thread(target=_forward_stdin, args=(stream,), daemon=True).start()
+                threading.Thread(target=stream.write_from, args=(sys.stdin.fileno(),), daemon=True).start()
             if terminal:
                 _forward_terminal_size(stream)
             code = _print_output(stream)
@@ -76,21 +74,6 @@ def _print_output(stream: CommandStream) -> int:
             out.write(data)
             out.flush()
     raise Unreachable("the server closed the connection before the command ended")
-
-
-def _forward_stdin(stream: CommandStream) -> None:
-    """Forward standard input to the container.
-
-    This runs in a thread, because a blocking read works for terminals, pipes and files alike.
-    """
-    descriptor = sys.stdin.fileno()
-    data = b"-"
-    while data:
-        try:
-            data = os.read(descriptor, CHUNK_BYTES)
-        except OSError:
-            data = b""
-        stream.write(data)
 
 
 def _forward_terminal_size(stream: CommandStream) -> None:

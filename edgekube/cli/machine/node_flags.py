@@ -253,6 +253,23 @@ KUBELET_FLAGS: tuple[tuple[str, str, Parse, str, str], ...] = (
         "CIDR,...",
         "the addresses that may connect to the kubelet API in addition to the cluster's pods and nodes",
     ),
+    (
+        "--ssh-ports",
+        "ssh_ports",
+        node_options.ports,
+        "PORT,...",
+        (
+            "the loopback ports that `edgekube node ssh` and `edgekube node proxy` may connect to, or `none` "
+            "(default: 22, or none with the hardened profile)"
+        ),
+    ),
+    (
+        "--ssh-host-key-dir",
+        "ssh_host_key_dir",
+        lambda text: Path(text).absolute(),
+        "DIR",
+        "the directory with the SSH server's public keys, named `*host*key.pub` (default: /etc/ssh)",
+    ),
 )
 """For each flag, its names (the second is k3s's alias), KubeletConfig field, parser, example and help text.
 """
@@ -264,10 +281,11 @@ SUBJECTS = {
     "Container logs": "log",
     "Shutdown": "shutdown",
     "Pod security": "sysctls|pids|seccomp",
+    "SSH through the agent": "ssh",
     "Kubelet API and files": "",
 }
 """The groups of the help page. A flag belongs to the first group whose pattern occurs in its name."""
-REPEATABLE = frozenset({"labels", "taints", "unsafe_sysctls", "allowed_cidrs"})
+REPEATABLE = frozenset({"labels", "taints", "unsafe_sysctls", "allowed_cidrs", "ssh_ports"})
 
 
 def add(parser: argparse.ArgumentParser) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from edgekube.api.edge import node_ssh
 from edgekube.node.common.eviction_settings import EvictionSettings
 
 MOUNT_RECORDS = "network-volumes"
@@ -92,6 +93,9 @@ class KubeletConfig:
     """The TCP port of the kubelet API. Zero disables the API."""
     allowed_cidrs: tuple[str, ...] = ()
     """The CIDRs that may connect to the kubelet API in addition to the pods and the nodes."""
+    ssh_ports: tuple[int, ...] = (node_ssh.DEFAULT_PORT,)
+    """The loopback ports that API users can reach through the subresource `nodes/ssh`."""
+    ssh_host_key_dir: Path = Path("/etc/ssh")
     service_cidr: str = ""
     kubelet_version: str = "v1.37.0+edgekube"
     relist_period: float = 60.0

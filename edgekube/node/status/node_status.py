@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import msgspec
 
+from edgekube.api.edge import node_ssh
 from edgekube.api.edge.board_annotations import REBOOT_FAILURE_ANNOTATION
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX
 from edgekube.api.helpers.node_features import DECLARED_FEATURES
@@ -173,6 +174,7 @@ def node_labels(facts: BoardFacts, config: KubeletConfig) -> dict[str, str]:
         HOSTNAME: config.node_name,
         "kubernetes.io/arch": facts.architecture,
         "kubernetes.io/os": facts.operating_system or "linux",
+        **({node_ssh.PORT_LABEL: str(config.ssh_ports[0])} if config.ssh_ports else {}),
         **config.labels,
     }
 

@@ -1,0 +1,136 @@
+"""Implement `edgekube node proxy`, which OpenSSH runs as its ProxyCommand.
+
+OpenSSH reads its known_hosts file only after it has received the server's greeting. The command writes the
+node's host keys to that file before it relays the greeting, so OpenSSH can verify even the first connection.
+"""
+
+import argparse
+import contextlib
+import re
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from edgekube.api.edge import node_ssh
+from edgekube.api.errors import ServiceUnavailable, Timeout
+from edgekube.cli.parsing import UsageError, describe, duration, port_number
+from edgekube.cli.session import open_server_session
+from edgekube.client.errors import Unreachable
+from edgekube.client.rest import RestClient
+from edgekube.client.websocket import ERROR, STDERR, STDOUT, CommandStream
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.formats.decoding import decode_json
+
+HOST_KEY_ALIAS = "edgekube-node"
+"""The host name in the known_hosts files. Each node has its own file, so the name can be the same."""
+KNOWN_HOSTS_HEADER = b"# edgekube replaces this file at each connection.\n"
+NAME = re.compile(r"[a-z0-9][-a-z0-9.]{0,252}")
+RETRY_SECONDS = 1.0
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Add the command's arguments to `parser`."""
+    describe(
+        parser,
+        """
+        OpenSSH runs this command as its `ProxyCommand`. You rarely need to call it yourself, because
+        `edgekube node ssh-config` prints the complete settings, including those that verify the host key.
+        """,
+        examples="""
+        # Copy a file, and verify the host key with your own known_hosts file
+        scp -o ProxyCommand="edgekube node proxy %h" notes.txt pi@shop-17:
+        """,
+    )
+    parser.add_argument("name", help="the name of the node")
+    parser.add_argument(
+        "--port",
+        type=port_number,
+        default=node_ssh.DEFAULT_PORT,
+        metavar="PORT",
+        help="the loopback port on the node, which the node's `--ssh-ports` must list",
+    )
+    parser.add_argument(
+        "--suffix", default="", metavar="TEXT", help="a suffix to remove from the name (default: none)"
+    )
+    parser.add_argument(
+        "--known-hosts",
+        type=Path,
+        metavar="FILE",
+        help=f"write the node's host keys to this file, under the name `{HOST_KEY_ALIAS}` (default: none)",
+    )
+    add_wait(parser)
+
+
+def add_wait(parser: argparse.ArgumentParser) -> None:
+    """Add the option `--wait`."""
+    parser.add_argument(
+        "--wait",
+        type=duration,
+        default="0s",
+        metavar="DURATION",
+        help="how long to retry while the node, its SSH server or the API server is unreachable",
+    )
+
+
+def checked_name(name: str) -> str:
+    """Return a node name. Raise UsageError if it is invalid, because it becomes part of a command line."""
+    if not NAME.fullmatch(name):
+        raise UsageError(f"{name!r} is not a valid node name. To list the nodes, run: edgekube get nodes")
+    return name
+
+
+def run(options: argparse.Namespace) -> int:
+    """Relay standard input and output until the SSH server or the API server closes the connection."""
+    name = checked_name(options.name.removesuffix(options.suffix))
+    with open_server_session(options) as session:
+        stream = _open_stream(session.client, name, port=options.port, wait=options.wait)
+        with contextlib.closing(stream):
+            messages = iter(stream)
+            channel, data = next(messages, (ERROR, b""))
+            if channel != STDERR:
+                raise Unreachable("the server closed the connection before it sent the host keys")
+            if options.known_hosts:
+                _write_known_hosts(options.known_hosts, node_ssh.host_keys(data), node=name)
+            threading.Thread(target=stream.write_from, args=(sys.stdin.fileno(),), daemon=True).start()
+            _print_output(messages, name)
+    return 0
+
+
+def _open_stream(client: RestClient, name: str, *, port: int, wait: float) -> CommandStream:
+    deadline = time.monotonic() + wait
+    while True:
+        try:
+            return CommandStream(client, f"/api/v1/nodes/{name}/{node_ssh.SUBRESOURCE}", {"port": str(port)})
+        except (ServiceUnavailable, Timeout, Unreachable):
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(RETRY_SECONDS)
+
+
+def _write_known_hosts(file: Path, keys: list[str], *, node: str) -> None:
+    # A power cut may have left the file empty.
+    is_own = file.is_file() and file.read_bytes()[: len(KNOWN_HOSTS_HEADER)] in {KNOWN_HOSTS_HEADER, b""}
+    if file.exists() and not is_own:
+        raise UsageError(f"--known-hosts would replace {file}, which edgekube did not write. Use a new file")
+    if not keys:
+        raise EdgekubeError(
+            f"node {node} reported no SSH host key, so its SSH server cannot be verified. "
+            "Set --ssh-host-key-dir on the node to the directory with the public host keys"
+        )
+    write_unsynced(file, KNOWN_HOSTS_HEADER + "".join(f"{HOST_KEY_ALIAS} {key}\n" for key in keys).encode())
+
+
+def _print_output(messages: Iterator[tuple[int, bytes]], node: str) -> None:
+    for channel, data in messages:
+        if channel == STDOUT:
+            sys.stdout.buffer.write(data)
+            sys.stdout.buffer.flush()
+        elif channel == ERROR:
+            status = decode_json(data, dict)
+            if status.get("status") == "Success":
+                return
+            raise Unreachable(f"the connection to node {node} was lost: {status.get('message')}")
+    raise Unreachable(f"the server closed the connection to node {node}")
