@@ -37,4 +37,4 @@
     - name: Uninstall edgekube from the host
       ansible.builtin.include_role:
         name: edgekube.fleet.reset
-      when: reset_nodes | default(true) | bool and ansible_facts.edgekube is defined
+      when: not edgekube_tunnel and reset_nodes | default(true) | bool and ansible_facts.edgekube is defined

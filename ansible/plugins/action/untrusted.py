@@ -4,15 +4,21 @@ The result of any module can contain facts, and by default Ansible turns them in
 inventory. A compromised host could thereby choose the arguments of tasks on the server and on the control
 node. meta/runtime.yml therefore routes each action of this collection to this plugin. For example,
 `edgekube.fleet.copy` runs `ansible.builtin.copy` and discards the facts in its result.
+
+A connection through the agent ends when the agent restarts. An idempotent task can set the variable
+`edgekube_reconnect_seconds`. The plugin then repeats the task for that long while the host is unreachable.
 """
 
-from ansible.errors import AnsibleActionFail
+import time
+
+from ansible.errors import AnsibleActionFail, AnsibleConnectionFailure
 
 from ansible.plugins.action import ActionBase
 
 from ..plugin_utils.host_results import checked_facts, without_facts
 
 OWN_MODULES = {"board_facts", "prepare", "services", "wait"}
+RETRY_SECONDS = 2
 
 
 class ActionModule(ActionBase):
@@ -21,7 +27,7 @@ class ActionModule(ActionBase):
     def run(self, tmp=None, task_vars=None):
         """Return the result of the task's module, without the facts that the host has added."""
         name = self._task.action.rpartition(".")[2]
-        result = self._action(name).run(tmp, task_vars)
+        result = self._run_reconnecting(name, tmp, task_vars=task_vars)
         safe = without_facts(result)
         if name == "board_facts" and not result.get("failed"):
             try:
@@ -29,6 +35,22 @@ class ActionModule(ActionBase):
             except ValueError as error:
                 raise AnsibleActionFail(str(error)) from error
         return safe
+
+    def _run_reconnecting(self, name, tmp, *, task_vars):
+        seconds = float(self._templar.template(task_vars.get("edgekube_reconnect_seconds", 0)))
+        deadline = time.monotonic() + seconds
+        earlier = {}
+        while True:
+            try:
+                return self._action(name).run(tmp, task_vars) | earlier
+            except AnsibleConnectionFailure:
+                if time.monotonic() >= deadline:
+                    raise
+            # The interrupted attempt restarted the agent, so the next one finds nothing left to change.
+            earlier = {"changed": True} if name == "services" else {}
+            # The host may have removed the temporary directory of the interrupted attempt.
+            self._connection._shell.tmpdir = None
+            time.sleep(RETRY_SECONDS)
 
     def _action(self, name):
         """Return the action plugin that Ansible would have used for the module."""

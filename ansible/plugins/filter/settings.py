@@ -15,6 +15,9 @@ description:
 author: The edgekube authors
 options:
   _input: {description: Command lines and dictionaries., type: list, elements: raw, required: true}
+  kept:
+    description: A host's present settings, which apply unless the input names them. C(tls-san) accumulates.
+    type: dict
 """
 EXAMPLES = """
 # {"settings": {"node-interface": "eth0", "max-pods": "20"}, "ignored": ["write-kubeconfig-mode=644"]}
@@ -83,9 +86,11 @@ def flatten(source):
                 yield name, value
 
 
-def settings(sources):
+def settings(sources, kept=None):
     """Return a dictionary with the merged `settings` and the list of `ignored` flags."""
-    merged = {}
+    kept = dict(kept or {})
+    names = [value for _, value in flatten({"tls-san": kept.get("tls-san")})]
+    merged = {"tls-san": names} if names else {}
     ignored = []
     for source in sources:
         for flag, given in flatten(source):
@@ -98,7 +103,7 @@ def settings(sources):
                 merged[name] += f",{value}"
             else:
                 merged[name] = value
-    return {"settings": merged, "ignored": ignored}
+    return {"settings": kept | merged, "ignored": ignored}
 
 
 class FilterModule:

@@ -9,7 +9,8 @@ from ansible.utils.unsafe_proxy import wrap_var
 
 from ansible.plugins.inventory import BaseInventoryPlugin, Constructable
 
-from ..plugin_utils.node_claims import address_of, is_server, skip_reasons
+from ..plugin_utils.node_claims import address_of, conditions_of, is_server, skip_reasons, tunnel_port
+from ..plugin_utils.tunnel import Tunnel
 
 DOCUMENTATION = """
 name: cluster
@@ -20,9 +21,11 @@ description:
   - Creates the groups C(server) and C(agent) as children of C(k3s_cluster), and the groups C(ready) and
     C(not_ready).
   - Hosts have C(ansible_host), C(edgekube_labels), C(edgekube_conditions) and C(edgekube_node_info).
+  - Reaches nodes through their agents' connections to the server, so they may be behind NAT. Such a host has
+    C(edgekube_tunnel), and its IP address is in C(edgekube_address).
   - Skips a node with a warning if it reports another machine's address, if it has the name of a group or of
     a host outside the cluster, or if its labels would put it into the group C(server) or C(master).
-  - A host that an earlier inventory source defines keeps its address.
+  - A host that an earlier inventory source defines keeps its address, and is reached directly.
 author: The edgekube authors
 extends_documentation_fragment: ansible.builtin.constructed
 options:
@@ -33,6 +36,13 @@ options:
   kubeconfig: {description: The kubeconfig file. The default is the one that kubectl uses., type: path}
   context: {description: The kubeconfig context. The default is the current one., type: str}
   program: {description: The edgekube program., type: str, default: edgekube}
+  tunnel:
+    description:
+      - The nodes to reach through their agents. V(agents) excludes the nodes that run on a server.
+      - A node whose C(--ssh-ports) allows no port is always reached directly.
+    type: str
+    choices: [agents, all, none]
+    default: agents
 """
 EXAMPLES = """
 plugin: edgekube.fleet.cluster
@@ -66,35 +76,48 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
             inventory.add_group(group)
         for group in ("server", "agent"):
             inventory.add_child("k3s_cluster", group)
-        subsets = self._get("/api/v1/namespaces/default/endpoints/kubernetes").get("subsets", ())
+        endpoints = self._get("/api/v1/namespaces/default/endpoints/kubernetes")
+        subsets = endpoints.get("subsets", ())
         addresses = [address["ip"] for subset in subsets for address in subset.get("addresses", ())]
         servers = {str(ipaddress.ip_address(address)) for address in addresses}
         nodes = self._get("/api/v1/nodes")["items"]
         others = [name for name in inventory.hosts if not self._groups_of(name) & MEMBER_GROUPS]
         reserved = {*inventory.groups, *self.get_option("groups"), *others}
-        skipped = skip_reasons(nodes, servers, reserved=reserved)
+        tunneled = {node["metadata"]["name"] for node in nodes if self._uses_tunnel(node)}
+        skipped = skip_reasons(nodes, servers, reserved=reserved, tunneled=tunneled)
         for name, why in skipped.items():
             self.display.warning(f"node {name} is skipped: {why}")
         nodes = [node for node in nodes if node["metadata"]["name"] not in skipped]
+        tunnel = Tunnel(self._run, cluster=endpoints.get("metadata", {}).get("uid", ""))
         for node in nodes:
-            self._add_node(node, "server" if is_server(node) else "agent")
-        for address in sorted(servers - set(map(address_of, nodes))):
-            self._add(address, "server", variables={"ansible_host": address})
+            is_tunneled = node["metadata"]["name"] in tunneled
+            connection = tunnel.variables(node) if is_tunneled else {"ansible_host": address_of(node)}
+            self._add_node(node, "server" if is_server(node) else "agent", connection=connection)
+        for address in sorted(servers - set(map(address_of, filter(is_server, nodes)))):
+            self._add(address, "server", variables={"ansible_host": address, "edgekube_keep_settings": True})
+        if tunneled:
+            # A server that lost a name from its certificate would disconnect every remote site.
+            inventory.set_variable("server", "edgekube_keep_settings", value=True)
 
-    def _add_node(self, node, group):
+    def _uses_tunnel(self, node):
+        mode = self.get_option("tunnel")
+        is_selected = mode == "all" or (mode == "agents" and not is_server(node))
+        return is_selected and tunnel_port(node) and node["metadata"]["name"] not in self.inventory.hosts
+
+    def _add_node(self, node, group, *, connection):
         name = node["metadata"]["name"]
         status = node["status"]
-        conditions = {each["type"]: each["status"] for each in status.get("conditions", ())}
+        conditions = conditions_of(node)
         variables = {
-            "ansible_host": address_of(node),
             "edgekube_labels": node["metadata"].get("labels", {}),
             "edgekube_conditions": conditions,
             "edgekube_node_info": status.get("nodeInfo", {}),
         }
         may_be_server = group == "server"
         if name in self.inventory.hosts:
-            del variables["ansible_host"]
             may_be_server = may_be_server or self._groups_of(name) & SERVER_GROUPS
+        else:
+            variables |= {**connection, "edgekube_keep_settings": True}
         self._add(name, group, variables=wrap_var(variables))
         self.inventory.add_host(name, "ready" if conditions.get("Ready") == "True" else "not_ready")
         # A node chooses its own labels, and a host in these groups receives all keys of the cluster.
@@ -116,10 +139,13 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
         self._add_host_to_keyed_groups(self.get_option("keyed_groups"), variables, name, strict=strict)
 
     def _get(self, path):
+        return json.loads(self._run("get", "--raw", path))
+
+    def _run(self, *words):
         flags = [
             f"--{name}={value}" for name in ("kubeconfig", "context") if (value := self.get_option(name))
         ]
-        command = [self.get_option("program"), "get", "--raw", path, *flags]
+        command = [self.get_option("program"), *words, *flags]
         try:
             result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - the user configures the command
         except OSError as error:
@@ -128,4 +154,4 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
             ) from error
         if result.returncode:
             raise AnsibleParserError(result.stderr.strip())
-        return json.loads(result.stdout)
+        return result.stdout

@@ -9,6 +9,7 @@ from collections import Counter
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 """A node cannot set this label on itself, so the label can be trusted."""
+SSH_PORT = "edgekube.io/ssh-port"
 LOCAL_OR_ADDRESS = re.compile(r"localhost|[0-9.]+")
 
 
@@ -22,31 +23,45 @@ def address_of(node):
     return None
 
 
+def conditions_of(node):
+    """Return the status of each of a node's conditions, by type."""
+    return {each["type"]: each["status"] for each in node["status"].get("conditions", ())}
+
+
 def is_server(node):
     """Return whether a node runs on the same machine as a server."""
     return CONTROL_PLANE in node["metadata"].get("labels", {})
 
 
-def skip_reasons(nodes, servers, *, reserved):
+def tunnel_port(node):
+    """Return the port that a node's agent offers for SSH, or None if it offers no valid port."""
+    text = node["metadata"].get("labels", {}).get(SSH_PORT, "")
+    return int(text) if re.fullmatch(r"[1-9][0-9]{0,4}", text) and int(text) < 1 << 16 else None
+
+
+def skip_reasons(nodes, servers, *, reserved, tunneled=()):
     """Return the reason for skipping each unsafe node, by node name.
 
     Args:
         nodes: The Node objects of the cluster.
         servers: The IP addresses of the servers.
         reserved: The names of the inventory's groups, and of its hosts that are not in the cluster.
+        tunneled: The names of the nodes that are reached through their agents. Their addresses do not matter.
     """
     claimed = Counter(map(address_of, nodes))
     found = {}
     for node in nodes:
         name = node["metadata"]["name"]
         address = address_of(node)
-        if address is None:
+        if address is None and name not in tunneled:
             found[name] = "it has reported no address"
         elif is_server(node):
             continue
         elif name in reserved or LOCAL_OR_ADDRESS.fullmatch(name):
             # `hosts: server` or `delegate_to: localhost` would select this node and send it secrets.
             found[name] = "its name would be confused with a group or another host"
+        elif name in tunneled:
+            continue
         elif address in servers or claimed[address] > 1:
             found[name] = f"another machine also has the address {address}"
         elif _is_local(ipaddress.ip_address(address)):

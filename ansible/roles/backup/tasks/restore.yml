@@ -12,6 +12,12 @@
     fail_msg: This host belongs to a different cluster than the backup, or is an additional server. Run edgekube.fleet.reset on it first.
     quiet: true
 
+- name: Check that the server stays reachable while it is stopped
+  ansible.builtin.assert:
+    that: inventory_hostname != edgekube_primary or not edgekube_tunnel
+    fail_msg: "A restore stops the server and its tunnel. Set `tunnel: agents` for the inventory plugin."
+    quiet: true
+
 # A node that is still in the cluster keeps its volumes, because they are newer than the backup.
 - name: Verify the checksums of the backup files for this host
   ansible.builtin.stat:

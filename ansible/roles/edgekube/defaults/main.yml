@@ -3,6 +3,8 @@ edgekube_bundle: "{{ airgap_dir | default(inventory_dir | default('.', true) ~ '
 edgekube_version: ""
 edgekube_keyring: ""
 edgekube_settings: {}
+edgekube_keep_settings: false
+edgekube_tunnel: false
 edgekube_program: edgekube
 edgekube_timeout: 300
 edgekube_replace: false

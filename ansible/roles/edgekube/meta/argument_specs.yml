@@ -43,6 +43,16 @@ argument_specs:
         description: Settings for C(/etc/edgekube/config.yaml). They take precedence over the other variables.
         type: dict
         default: {}
+      edgekube_keep_settings:
+        description: >-
+          Keep the settings of an installed host that the inventory does not name, and leave the control node's kubeconfig
+          unchanged. The inventory plugin turns this on.
+        type: bool
+        default: false
+      edgekube_tunnel:
+        description: Whether the host is reached through its agent. The inventory plugin sets this variable.
+        type: bool
+        default: false
       edgekube_profile:
         description: >-
           The security profile of servers and agents. V(hardened) enforces the restricted Pod Security level by default,

@@ -24,12 +24,16 @@
     settings: "{{ edgekube_merged.settings }}"
     token: "{{ edgekube_token.stdout | default(edgekube_check_mode_token if edgekube_token_flags else omit) }}"
   vars:
-    edgekube_merged: "{{ ([edgekube_role_settings] + edgekube_sources) | edgekube.fleet.settings }}"
+    # The role derives these settings from the inventory's addresses, which a remote site may be unable to reach.
+    edgekube_derived: "{{ ['role', 'server', 'tls-san', 'node-name'] if edgekube_kept_settings else [] }}"
+    edgekube_base: "{{ edgekube_role_settings | dict2items | rejectattr('key', 'in', edgekube_derived) | items2dict }}"
+    edgekube_merged: "{{ ([edgekube_base] + edgekube_sources) | edgekube.fleet.settings(kept=edgekube_kept_settings) }}"
+    edgekube_reconnect_seconds: "{{ edgekube_timeout if edgekube_tunnel else 0 }}"
     # Check mode creates no token. This one names the cluster's first CA, if there is one yet, and contains no secret.
     edgekube_check_mode_token: "edge1::{{ edgekube_primary_facts.server_of or '0' * 64 }}"
 
 - name: Set up the node
-  when: edgekube_given.settings.role | default('') != 'server'
+  when: edgekube_runs_agent
   block:
     - name: Write the registry configuration
       edgekube.fleet.copy:

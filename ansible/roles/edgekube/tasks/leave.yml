@@ -1,5 +1,5 @@
 ---
-- name: Run the removal on a server that remains in the cluster
+- name: Drain the node from a server that remains in the cluster
   environment: "{{ edgekube_primary_environment }}"
   delegate_to: "{{ edgekube_primary }}"
   block:
@@ -28,6 +28,16 @@
       ansible.builtin.import_tasks: drain.yml
       when: edgekube_node_name in edgekube_member_names and not allow_ungraceful_removal | default(false) | bool
 
+# The tunnel ends when the node leaves the cluster.
+- name: Uninstall edgekube from a host that is reached through its agent
+  ansible.builtin.include_role:
+    name: edgekube.fleet.reset
+  when: edgekube_tunnel and reset_nodes | default(true) | bool and ansible_facts.edgekube is defined
+
+- name: Run the removal on a server that remains in the cluster
+  environment: "{{ edgekube_primary_environment }}"
+  delegate_to: "{{ edgekube_primary }}"
+  block:
     - name: Remove the board
       edgekube.fleet.command:
         argv: [edgekube, board, remove, "{{ edgekube_node_name }}"]

@@ -1,7 +1,7 @@
 ---
 - name: Wait until the host is healthy
   edgekube.fleet.wait:
-    node: "{{ omit if edgekube_given.settings.role | default('') == 'server' else edgekube_node_name }}"
+    node: "{{ edgekube_node_name if edgekube_runs_agent else omit }}"
     etcd: "{{ edgekube_needs_etcd }}"
     timeout: "{{ edgekube_timeout }}"
   environment: "{{ edgekube_own_environment if edgekube_is_server else edgekube_primary_environment }}"

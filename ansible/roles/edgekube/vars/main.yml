@@ -10,7 +10,8 @@ edgekube_installed_servers: >-
 # so that a first server with a freshly flashed SD card does not create a second cluster.
 edgekube_primary: "{{ (edgekube_installed_servers + edgekube_servers) | reject('in', edgekube_leaving | default([])) | first }}"
 edgekube_primary_facts: "{{ hostvars[edgekube_primary].ansible_facts.edgekube }}"
-edgekube_primary_address: "{{ hostvars[edgekube_primary].ansible_host | default(edgekube_primary) }}"
+edgekube_primary_address: >-
+  {{ hostvars[edgekube_primary].edgekube_address | default(hostvars[edgekube_primary].ansible_host) | default(edgekube_primary) }}
 edgekube_primary_port: "{{ api_port | default((edgekube_primary_facts.config | from_yaml or {}).port | default(6443)) | int }}"
 edgekube_primary_environment:
   KUBECONFIG: "{{ edgekube_primary_facts.data_dir }}/server/admin.kubeconfig"
@@ -18,12 +19,17 @@ edgekube_own_environment:
   KUBECONFIG: "{{ ansible_facts.edgekube.data_dir }}/server/admin.kubeconfig"
 
 edgekube_endpoint: >-
-  {{ api_endpoint | default(apiserver_endpoint) | default(hostvars[edgekube_servers[0]].ansible_host) | default(edgekube_servers[0]) }}
+  {{ api_endpoint | default(apiserver_endpoint) | default(hostvars[edgekube_servers[0]].edgekube_address)
+     | default(hostvars[edgekube_servers[0]].ansible_host) | default(edgekube_servers[0]) }}
 edgekube_url: "https://{{ edgekube_endpoint | regex_replace('^(.*:.*)$', '[\\1]') }}:{{ edgekube_primary_port }}"
 edgekube_primary_url: "https://{{ edgekube_primary_address | regex_replace('^(.*:.*)$', '[\\1]') }}:{{ edgekube_primary_port }}"
 edgekube_context: "{{ cluster_context | default('edgekube') }}"
 
 edgekube_present_settings: "{{ ansible_facts.edgekube.config | from_yaml or {} }}"
+# An agent that becomes a server cannot keep its settings, because they would leave it an agent.
+edgekube_keeps_role: "{{ edgekube_is_server == (edgekube_present_settings.role | default('agent') != 'agent') }}"
+edgekube_kept_settings: "{{ edgekube_present_settings if edgekube_keep_settings | bool and edgekube_keeps_role else {} }}"
+edgekube_runs_agent: "{{ edgekube_given.settings.role | default(edgekube_kept_settings.role) | default('') != 'server' }}"
 edgekube_sources:
   - "{{ {'profile': edgekube_profile} if edgekube_profile is defined else {} }}"
   - "{{ (server_config_yaml if edgekube_is_server else agent_config_yaml) | default('{}', true) | from_yaml }}"

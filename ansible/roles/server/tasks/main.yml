@@ -41,4 +41,5 @@
     tasks_from: kubeconfig
   when:
     - inventory_hostname == ansible_play_hosts_all[-1]
+    - not edgekube_kept_settings
     - ansible_facts.edgekube.server_of != '' or not ansible_check_mode
