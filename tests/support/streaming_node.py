@@ -69,14 +69,14 @@ def _exit_status(code):
 
 
 @contextlib.asynccontextmanager
-async def connected():
+async def connected(handler=serve_stream):
     """Yield an API server stream gateway that is connected to the fake node `pi-1`."""
     broker = MemoryBroker()
     hub = MemoryTransport(broker, client_id="hub")
     node = MemoryTransport(broker, client_id="pi-1", will=Message(TOPICS.node_will("pi-1"), b""))
     gateway = NodeStreamGateway(hub, TOPICS)
     async with tasks_of(
-        hub.run(), node.run(), gateway.run(), StreamServer(node, TOPICS, "pi-1", serve_stream).run()
+        hub.run(), node.run(), gateway.run(), StreamServer(node, TOPICS, "pi-1", handler).run()
     ):
         yield gateway
 

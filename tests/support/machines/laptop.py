@@ -19,6 +19,8 @@ from tests.support.paths import REPO_ROOT
 class Laptop:
     lan: Lan
     home: Path
+    inventory: str = "inventory.yml"
+    """The inventory that `play` uses."""
 
     @property
     def options(self) -> dict[str, Any]:
@@ -69,7 +71,7 @@ class Laptop:
         command = [
             "ansible-playbook",
             "-i",
-            "inventory.yml",
+            self.inventory,
             f"edgekube.fleet.{playbook}",
             "--become-password-file=sudo-password",
             "-e",

@@ -62,6 +62,11 @@ def test_explicit_settings_take_precedence_over_the_profile():
     assert found == ("baseline", {"a", "b"}, False, Path("/audit.log"), False, -1)
 
 
+def test_hardened_node_allows_ssh_streams_only_on_request():
+    assert options_from(profile="hardened")[1].node.kubelet["ssh_ports"] == ()
+    assert options_from(profile="hardened", ssh_ports=[2222, 22])[1].node.kubelet["ssh_ports"] == (2222, 22)
+
+
 def test_joining_server_inherits_the_profile_and_passes_it_to_the_api_server(tmp_path):
     first, _ = options_from(profile="hardened", pod_security_exempt_namespaces="a")
     state = MemberState(phase=Phase.MEMBER, address="127.0.0.1", settings=settings_of(first))
