@@ -26,7 +26,7 @@ class Tunnel:
         self._arguments = {}
 
     def variables(self, node):
-        """Return the connection variables of a node. A connection to a node that is not Ready fails at once."""
+        """Return the connection variables of a node. A connection waits only for a node that is Ready."""
         wait = RECONNECT_SECONDS if conditions_of(node).get("Ready") == "True" else 0
         name = node["metadata"]["name"]
         return {

@@ -132,5 +132,5 @@ def _print_output(messages: Iterator[tuple[int, bytes]], node: str) -> None:
             status = decode_json(data, dict)
             if status.get("status") == "Success":
                 return
-            raise Unreachable(f"the connection to node {node} was lost: {status.get('message')}")
-    raise Unreachable(f"the server closed the connection to node {node}")
+            raise EdgekubeError(f"the connection to node {node} was lost: {status.get('message')}")
+    raise EdgekubeError(f"the server closed the connection to node {node}")

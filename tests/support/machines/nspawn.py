@@ -427,7 +427,13 @@ class Machine:
     def _create_router(self) -> None:
         run("ip", "netns", "add", self.router)
         self._connect_to_lan(self.router, "wan")
-        run("nsenter", f"--net={NAMESPACES / self.router}", "sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
+        run(
+            "nsenter",
+            f"--net={NAMESPACES / self.router}",
+            "sh",
+            "-c",
+            "echo 1 >/proc/sys/net/ipv4/ip_forward",
+        )
         self.forward_ssh_port(enabled=False)
 
     def _connect_to_lan(self, namespace: str, interface: str) -> None:

@@ -39,7 +39,9 @@ def laptop(tmp_path_factory):
         audit = "--audit-log-path /var/log/audit.log"
         SERVER.run(f"edgekube install both --tls-san fleet.example.com {audit} --wait 5m")
         token = SERVER.run("edgekube token create")
-        join = f"cat >token && edgekube install agent --server {url} --token-file token --max-pods 30 --wait 5m"
+        join = (
+            f"cat >token && edgekube install agent --server {url} --token-file token --max-pods 30 --wait 5m"
+        )
         list(pool.map(lambda machine: machine.run(join, stdin=token), (SHOP1, SHOP2)))
 
         control_node = Laptop(LAN, tmp_path_factory.mktemp("laptop"), inventory="edgekube.yml")
@@ -69,7 +71,9 @@ def test_node_ssh_reaches_each_board_behind_nat_and_is_audited(laptop):
     direct = LAN.attempt(["ssh", "-F", LAN.ssh_config, SHOP1.address, "true"])
     assert "Connection refused" in direct.stderr
     for shop in (SHOP1, SHOP2):
-        name = laptop.run("edgekube", "node", "ssh", f"pi@{shop.name}", "--", "-F", LAN.ssh_config, "hostname")
+        name = laptop.run(
+            "edgekube", "node", "ssh", f"pi@{shop.name}", "--", "-F", LAN.ssh_config, "hostname"
+        )
         assert name == f"{shop.name}\n"
     SERVER.wait_until("grep nodes/shop2/ssh /var/log/audit.log | grep '\"code\":101'")
     SHOP2.wait_until("journalctl -u edgekube-agent | grep \"SSH stream of user 'kubernetes-admin'\"")

@@ -48,7 +48,17 @@ def sshd(tmp_path_factory):
     (folder / "layer").mkdir()
     run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key")
     port = free_port()
-    command = ["unshare", "--mount", "--pid", "--kill-child", "sh", "-ec", SSHD_SCRIPT, IMAGE.root(), str(port)]
+    command = [
+        "unshare",
+        "--mount",
+        "--pid",
+        "--kill-child",
+        "sh",
+        "-ec",
+        SSHD_SCRIPT,
+        IMAGE.root(),
+        str(port),
+    ]
     with subprocess.Popen(command, cwd=folder) as process:
         try:
             eventually(lambda: is_listening(port), "the SSH server listens")
@@ -68,7 +78,9 @@ async def node(schemas, tmp_path, sshd):
 
 async def node_ssh(node, sshd, script, **options):
     arguments = ("-F", "/dev/null", "-oBatchMode=yes", "-p", str(node.port), "-i", sshd[1], script)
-    return await node.cluster.run(EDGEKUBE, "node", "ssh", "root@pi-1", "--", *arguments, env=node.env, **options)
+    return await node.cluster.run(
+        EDGEKUBE, "node", "ssh", "root@pi-1", "--", *arguments, env=node.env, **options
+    )
 
 
 async def test_node_ssh_passes_on_input_output_and_exit_code(node, sshd):
@@ -123,7 +135,9 @@ async def test_inventory_plugin_reaches_nodes_that_share_an_address_and_reconnec
     # The first run of the script ends its own SSH session, as a restart of the agent would.
     script = "test -e ran || { touch ran; pkill -x sshd-session; }; echo finished"
     task = ("pi-1", *inventory, "-m", "edgekube.fleet.shell", "-a", script)
-    output = await cluster.run(BIN / "ansible", *task, "-e", "edgekube_reconnect_seconds=300", env=env, seconds=600)
+    output = await cluster.run(
+        BIN / "ansible", *task, "-e", "edgekube_reconnect_seconds=300", env=env, seconds=600
+    )
     assert ("finished" in output, node.agent.streams) == (True, 2)
     await node_ssh(node, sshd, "rm ran")
     assert "UNREACHABLE" in await cluster.run(BIN / "ansible", *task, env=env, code=4, seconds=600)

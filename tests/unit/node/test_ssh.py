@@ -10,6 +10,7 @@ from tests.support.node.streams import Pipe, serve
 
 
 async def test_kubelet_refuses_a_port_other_than_22_by_default(harness):
+    harness.start()
     pipe = Pipe()
     await serve(harness, pipe, kind="nodessh", port=10250)
     assert pipe.status()["code"] == 403
