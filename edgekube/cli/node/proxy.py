@@ -40,8 +40,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         `edgekube node ssh-config` prints the complete settings, including those that verify the host key.
         """,
         examples="""
-        # Copy a file, and verify the host key with your own known_hosts file
-        scp -o ProxyCommand="edgekube node proxy %h" notes.txt pi@shop-17:
+        # Check that a node's SSH server sends its greeting. Press Ctrl-C to exit
+        edgekube node proxy shop-17
         """,
     )
     parser.add_argument("name", help="the name of the node")

@@ -129,8 +129,8 @@ async def test_inventory_plugin_reaches_nodes_that_share_an_address_and_reconnec
         "ANSIBLE_PIPELINING": "true",
     }
     inventory = ("-i", tmp_path / "edgekube.yml")
-    found = json.loads(await cluster.run(BIN / "ansible-inventory", *inventory, "--list", env=env))
-    assert found["agent"]["hosts"] == ["pi-1", "pi-2"]
+    listed = await cluster.run(BIN / "ansible", "agent", *inventory, "--list-hosts", env=env)
+    assert listed.split()[-3:] == ["(2):", "pi-1", "pi-2"], listed
 
     # The first run of the script ends its own SSH session, as a restart of the agent would.
     script = "test -e ran || { touch ran; pkill -x sshd-session; }; echo finished"
