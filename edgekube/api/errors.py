@@ -200,6 +200,13 @@ class Timeout(StatusError):
     reason = "Timeout"
 
 
+class InsufficientStorage(StatusError):
+    """The server's disk is too full for an upload (507). Kubernetes has no such error."""
+
+    code = 507
+    reason = "InsufficientStorage"
+
+
 BY_REASON: dict[str, type[StatusError]] = {
     cls.reason: cls
     for cls in (
@@ -220,6 +227,7 @@ BY_REASON: dict[str, type[StatusError]] = {
         Quarantined,
         ServiceUnavailable,
         Timeout,
+        InsufficientStorage,
     )
 }
 

@@ -221,7 +221,7 @@ class ApiServer:
             middleware=middleware(self.services, self.caches) if middleware else None,
         )
         self.routes = self.handler.routes
-        upstreams = UpstreamRouter(
+        self.upstreams = UpstreamRouter(
             self.handler,
             self._aggregation,
             self._dialer,
@@ -232,7 +232,7 @@ class ApiServer:
         self.http = HttpServer(
             self.handler,
             self.services.authentication,
-            stream=upstreams.serve,
+            stream=self.upstreams.serve,
             metrics=self.metrics,
         )
 

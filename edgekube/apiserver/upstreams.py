@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge import node_ssh
 from edgekube.api.errors import BadRequest, StatusError, Timeout
+from edgekube.api.resource import AnyResource
 from edgekube.apiserver.aggregation.controller import ApiServiceController, TrackedExtension
 from edgekube.apiserver.aggregation.extension_server import FrontProxy
 from edgekube.apiserver.base.authorization import AccessRequest
@@ -58,6 +59,11 @@ class UpstreamRouter:
         self._front_proxy = front_proxy
         self._gateway = gateway
         self._streaming = PodStreamHandler(handler, gateway)
+        self._subresources: dict[tuple[str, str, str, str], Upstream] = {}
+
+    def add_subresource(self, resource: AnyResource, subresource: str, *, upstream: Upstream) -> None:
+        """Pass the authorized requests for a subresource, and for all paths below it, to `upstream`."""
+        self._subresources[resource.group, resource.version, resource.plural, subresource] = upstream
 
     async def serve(
         self, raw: web.BaseRequest, request: Request, hold: Hold
@@ -94,8 +100,10 @@ class UpstreamRouter:
         if (extension := self._aggregation.find(path)) is not None:
             return partial(self._serve_aggregated, extension=extension)
         address = parse_path(path)
-        if address is None or address.group:
+        if address is None:
             return None
+        if address.group:
+            return self._subresources.get((address.group, address.version, address.plural, address.subresource))
         if address.subresource == "proxy" and address.plural in PROXIED_RESOURCES:
             return partial(self._serve_proxy, hold=hold)
         if (address.plural, address.subresource, address.rest) == ("nodes", node_ssh.SUBRESOURCE, ""):

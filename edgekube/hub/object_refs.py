@@ -5,6 +5,7 @@ A node may receive these objects for its own pods, as with the Node authorizer o
 
 from typing import NamedTuple
 
+from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, pushed_image_names
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, pod_resource_claims
 from edgekube.api.helpers.pod_references import (
     persistent_volume_secrets,
@@ -50,7 +51,7 @@ def resource_path(resource: AnyResource) -> str:
 
 
 def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
-    """Return the ConfigMaps, Secrets, PVCs, ResourceClaims and trust bundles that a pod uses."""
+    """Return the ConfigMaps, Secrets, PVCs, ResourceClaims, trust bundles and PushedImages that a pod uses."""
     namespace = pod.metadata.namespace
     claims = (ObjectRef(CLAIMS, *key) for key, _ in pod_claims(pod))
     devices = (ObjectRef(RESOURCE_CLAIMS_PATH, *key) for key in pod_resource_claims(pod).values())
@@ -58,6 +59,7 @@ def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
         (
             *(ObjectRef(SECRETS, namespace, name) for name in pod_secret_names(pod)),
             *(ObjectRef(CONFIG_MAPS, namespace, name) for name in pod_config_map_names(pod)),
+            *(ObjectRef(PUSHED_IMAGES_PATH, namespace, name) for name in pushed_image_names(pod)),
             *claims,
             *devices,
             *(ObjectRef(TRUST_BUNDLES_PATH, "", source.name) for source in bundle_projections(pod)),

@@ -1,12 +1,14 @@
-"""The resources and types of the edgekube.io group, which describe the health of the cluster.
+"""The resources of the edgekube.io group that describe the health of the cluster, and its pushed images.
 
-All kinds are read-only and are not in the store. The server derives them from other objects and from metrics.
+The kinds that describe health are read-only and are not in the store. The server derives them from other
+objects and from metrics.
 """
 
 from typing import Literal
 
 import msgspec
 
+from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE, PushedImage
 from edgekube.api.resource import Durability, Resource, Scope
 from edgekube.api.types import meta_v1
 
@@ -232,5 +234,13 @@ SERVER_PROBLEMS = Resource(
     verbs=("get", "list"),
 )
 """This resource is built for each request and never stored, so it is not in RESOURCES."""
+PUSHED_IMAGES = Resource(
+    "edgekube.io",
+    "v1",
+    "PushedImage",
+    "pushedimages",
+    PushedImage,
+    subresources=("status", REGISTRY_SUBRESOURCE),
+)
 
-RESOURCES = (BOARDS, INTERRUPTIONS, WORKLOAD_PROBLEMS)
+RESOURCES = (BOARDS, INTERRUPTIONS, PUSHED_IMAGES, WORKLOAD_PROBLEMS)

@@ -44,6 +44,7 @@ SUBRESOURCES: Mapping[str, Subresource] = {
     "portforward": Subresource(("create", "get"), "", "v1", "PodPortForwardOptions"),
     "proxy": Subresource(("create", "delete", "get", "patch", "update"), "", "v1", "ProxyOptions"),
     "ssh": Subresource(("create", "get"), "", "v1", "NodeProxyOptions"),
+    "registry": Subresource(("create", "delete", "get", "patch", "update")),
     "binding": Subresource(("create",), "", "v1", "Binding"),
     "eviction": Subresource(("create",), "policy", "v1", "Eviction"),
     "ephemeralcontainers": Subresource(READ_WRITE_VERBS),

@@ -75,6 +75,7 @@ class NodeAuthorizer:
             ("", "nodes", "status"): _own_node,
             ("certificates.k8s.io", "certificatesigningrequests", ""): self._certificate_request,
             ("coordination.k8s.io", "leases", ""): _own_lease,
+            ("edgekube.io", "pushedimages", "registry"): self._referred,
             ("storage.k8s.io", "csinodes", ""): _own_csi_node,
             ("storage.k8s.io", "volumeattachments", ""): self._attachment,
         }
@@ -98,7 +99,7 @@ class NodeAuthorizer:
     def _referred(self, node: str, access: AccessRequest) -> bool:
         """Allow a node to read a named object that one of its pods refers to.
 
-        PersistentVolumeClaims and PersistentVolumes can be read only with the verb `get`.
+        Only Secrets and ConfigMaps can also be listed and watched.
         """
         verbs = READ if access.plural in {"secrets", "configmaps"} else {"get"}
         return access.verb in verbs and bool(access.name) and self._refers(node, access)

@@ -1,10 +1,11 @@
-"""Finds the Secrets, ConfigMaps, claims and volumes that a node's pods refer to.
+"""Finds the Secrets, ConfigMaps, claims, volumes and pushed images that a node's pods refer to.
 
 The Node authorizer allows a node to read only these objects.
 """
 
 import msgspec
 
+from edgekube.api.edge.pushed_images import pushed_image_names
 from edgekube.api.helpers.pod_references import (
     persistent_volume_secrets,
     pod_claims,
@@ -32,6 +33,7 @@ def pod_references(pod: core_v1.Pod) -> frozenset[Reference]:
     found.update(("secrets", name) for name in pod_secret_names(pod))
     found.update(("configmaps", name) for name in pod_config_map_names(pod))
     found.update(("persistentvolumeclaims", key.name) for key, _ in pod_claims(pod))
+    found.update(("pushedimages", name) for name in pushed_image_names(pod))
     for source in projected_sources(pod):
         if bundle := source.cluster_trust_bundle:
             found.add(("signers", bundle.signer_name))

@@ -18,6 +18,7 @@ READ batch cronjobs,cronjobs/status,jobs,jobs/status
 READ policy poddisruptionbudgets,poddisruptionbudgets/status
 READ networking.k8s.io ingresses,ingresses/status,networkpolicies
 READ resource.k8s.io resourceclaims,resourceclaims/status,resourceclaimtemplates
+READ edgekube.io pushedimages,pushedimages/status
 READ metrics.k8s.io pods,nodes
 READ edgekube.io boards,boards/history,interruptions,serverproblems,workloadproblems
 """
@@ -34,6 +35,8 @@ create core serviceaccounts/token
 WRITE apps daemonsets,deployments,deployments/rollback,deployments/scale,replicasets,replicasets/scale,\
 statefulsets,statefulsets/scale
 WRITE autoscaling horizontalpodautoscalers
+WRITE edgekube.io pushedimages
+create,delete,get,patch,update edgekube.io pushedimages/registry
 WRITE batch cronjobs,jobs
 WRITE policy poddisruptionbudgets
 WRITE networking.k8s.io ingresses,networkpolicies

@@ -20,6 +20,7 @@ from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.kinds.certificates_v1 import CLUSTER_TRUST_BUNDLES
+from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
 from edgekube.api.resource import AnyResource, Key, Object, key_of
 from edgekube.api.types import core_v1
@@ -61,6 +62,7 @@ PER_NODE_RESOURCES: tuple[AnyResource, ...] = (
     RESOURCE_CLAIMS,
     storage.VOLUME_ATTACHMENTS,
     CLUSTER_TRUST_BUNDLES,
+    PUSHED_IMAGES,
 )
 
 

@@ -16,6 +16,7 @@ import msgspec
 from edgekube.api.edge.devices import DRIVER, INVENTORY_ANNOTATION
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
 from edgekube.api.edge.pod_updates import SWITCHED, UPDATE_READY
+from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage, PushedImageSpec
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices, unneeded_claims
 from edgekube.api.helpers.device_taints import device_id, results_of
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
@@ -205,6 +206,17 @@ def _resource_claim(claim: resource_v1.ResourceClaim) -> ClaimedDevices:
     )
 
 
+def _pushed_image(pushed: PushedImage) -> PushedImage:
+    """Reduce a PushedImage to its identity, its image name and its digest."""
+    meta = pushed.metadata
+    return PushedImage(
+        metadata=meta_v1.ObjectMeta(
+            name=meta.name, namespace=meta.namespace, uid=meta.uid, resource_version=meta.resource_version
+        ),
+        spec=PushedImageSpec(image=pushed.spec.image, digest=pushed.spec.digest),
+    )
+
+
 SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     NODES: _node,
     "v1/services": _trim_metadata,
@@ -213,6 +225,7 @@ SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     NAMESPACES: _namespace,
     RESOURCE_CLAIMS_PATH: _resource_claim,
     TRUST_BUNDLES_PATH: _trust_bundle,
+    PUSHED_IMAGES_PATH: _pushed_image,
 }
 """For each resource path, the function that reduces an object to the fields that are sent."""
 VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {

@@ -1,0 +1,121 @@
+"""Defines the PushedImage kind, and the names by which pods and nodes refer to pushed images.
+
+`edgekube image push` uploads an image to a server and records its tag as a PushedImage. The pods of the same
+namespace then get this image instead of the registry's image with that name. The name of the object derives
+from the image name, so every component finds it without a search.
+"""
+
+import hashlib
+import re
+
+import msgspec
+
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
+from edgekube.api.types import core_v1, meta_v1
+
+PUSHED_IMAGES_PATH = "edgekube.io/v1/pushedimages"
+REGISTRY_SUBRESOURCE = "registry"
+"""The subresource that serves the OCI distribution API."""
+PUSHED_HOST = "pushed.edgekube.internal"
+"""The registry host in the names of pushed images on a node. It is never resolved."""
+MAX_PREVIOUS_DIGESTS = 2
+READABLE_NAME_LENGTH = 40
+_DEFAULT_PREFIX = re.compile(r"\A(?:localhost/|(?:index\.)?docker\.io/)?(?:library/(?=[^/]*\Z))?")
+
+
+class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
+    pass
+
+
+class PushedImageSpec(_Value, frozen=True, kw_only=True):
+    """The newest push of an image."""
+
+    image: str
+    """The name by which pods refer to the image, such as myapp:1."""
+    digest: str
+    """The digest of the image's OCI index."""
+    platforms: tuple[str, ...] = ()
+    """The platforms that the image supports, such as linux/arm64."""
+    size_bytes: int = 0
+    """The compressed size of all platforms together."""
+    pushed_at: str = ""
+    """The time of the push, in RFC 3339 format."""
+    previous_digests: tuple[str, ...] = ()
+    """The digests of up to two earlier pushes with this name, newest first. Servers keep their layers."""
+
+
+class ImageCopy(_Value, frozen=True, kw_only=True):
+    """The state of one server's copy of a pushed image."""
+
+    server: str
+    """The name of the server."""
+    observed_generation: int = 0
+    """The generation of the PushedImage that the server has checked."""
+    digest: str = ""
+    """The digest of the image that the server stores completely. It is empty if the server has no copy."""
+    error: str = ""
+    """The reason why the server could not copy the image from another server."""
+
+
+class PushedImageStatus(_Value, frozen=True, kw_only=True):
+    """The copies of a pushed image, and whether the image is in use."""
+
+    copies: tuple[ImageCopy, ...] = ()
+    """One entry for each server."""
+    unused_since: str = ""
+    """The time since which no pod, workload or revision has named the image. It is empty while one does."""
+
+
+class PushedImage(_Value, frozen=True, kw_only=True):
+    """A container image that the servers store for the pods of one namespace."""
+
+    api_version: str = msgspec.field(default_factory=lambda: "edgekube.io/v1")
+    kind: str = msgspec.field(default_factory=lambda: "PushedImage")
+    metadata: meta_v1.ObjectMeta
+    spec: PushedImageSpec
+    status: PushedImageStatus = PushedImageStatus()
+
+
+def short_image_name(image: str) -> str:
+    """Return the form in which image names are compared, or "" for a reference with a digest.
+
+    For example, `myapp`, `localhost/myapp` and `docker.io/library/myapp:latest` all become `myapp:latest`.
+    """
+    if not image or "@" in image:
+        return ""
+    name = _DEFAULT_PREFIX.sub("", image, count=1)
+    return name if ":" in name.rpartition("/")[2] else f"{name}:latest"
+
+
+def pushed_image_name(image: str) -> str:
+    """Return the name of the PushedImage for an image, or "" for a reference with a digest.
+
+    For example, `myapp:1` becomes `myapp-1-` followed by ten hexadecimal digits.
+    """
+    if not (name := short_image_name(image)):
+        return ""
+    readable = re.sub(r"[^a-z0-9]+", "-", name[-READABLE_NAME_LENGTH:].lower()).strip("-")
+    return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:10]}".lstrip("-")
+
+
+def pod_spec_images(spec: core_v1.PodSpec) -> set[str]:
+    """Return the images of all kinds of containers and of the image volumes."""
+    images = {container.image for container in (*spec.init_containers, *spec.containers)}
+    images.update(container.image for container in spec.ephemeral_containers)
+    return images | {volume.image.reference for volume in spec.volumes if volume.image is not None}
+
+
+def pushed_image_names(pod: core_v1.Pod) -> set[str]:
+    """Return the names of the PushedImages that a pod uses if they exist. Its node may download them.
+
+    A mirror pod uses none, because a stolen node could otherwise create one to get any image.
+    """
+    if is_mirror_pod(pod):
+        return set()
+    return set(map(pushed_image_name, pod_spec_images(pod.spec))) - {""}
+
+
+def local_reference(pushed: PushedImage) -> str:
+    """Return the name under which a node stores the newest push of an image."""
+    meta = pushed.metadata
+    return f"{PUSHED_HOST}/{meta.namespace}/{meta.name}:{pushed.spec.digest.replace(':', '-')}"
