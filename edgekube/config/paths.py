@@ -109,6 +109,11 @@ class ServerPaths:
         return self.root / "history"
 
     @property
+    def images(self) -> Path:
+        """The directory for the images that users have pushed to the cluster."""
+        return self.root / "images"
+
+    @property
     def remote_kubeconfig(self) -> Path:
         """The administrator's kubeconfig that connects to the control plane's virtual IP address.
 

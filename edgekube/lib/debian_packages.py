@@ -1,6 +1,7 @@
 """The commands that error messages suggest for installing a missing program."""
 
 UNWANTED_UNITS = {
+    "docker-registry": ("docker-registry",),
     "etcd-server": ("etcd",),
     "haproxy": ("haproxy",),
     "mosquitto": ("mosquitto",),

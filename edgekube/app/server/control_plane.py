@@ -9,8 +9,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, JOIN_USER
+from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE
 from edgekube.api.errors import NotFound, Quarantined
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, NAMESPACES, NODES, SECRETS
+from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import (
@@ -57,6 +59,7 @@ from edgekube.control.informer import Informers
 from edgekube.controllers.certificates.signers import JOIN_TOKEN
 from edgekube.controllers.nodes.health import is_node_ready
 from edgekube.dashboards.history_file import HistoryFile
+from edgekube.image_registry.service import ImageRegistry
 from edgekube.joining.server.discovery import serve_discovery
 from edgekube.joining.server.handler import JoinHandler
 from edgekube.lib.aio import keep_running
@@ -188,6 +191,15 @@ class ControlPlane:
             name, paths, server=self, others=replica.others if replica else None, problems=problems
         )
         self.api.routes.add(*self.rotation.routes)
+        self.images = ImageRegistry(
+            paths.images,
+            self.manager,
+            informers=self.informers,
+            server=name,
+            others=replica.others if replica else None,
+            problems=problems,
+        )
+        self.api.upstreams.add_subresource(PUSHED_IMAGES, REGISTRY_SUBRESOURCE, upstream=self.images.gateway.serve)
 
     def _routes(self, encryption: SecretsEncryption) -> Sequence[Route]:
         """Return the routes that every server has. `start` adds those whose handlers it creates."""
@@ -303,6 +315,7 @@ class ControlPlane:
         renewal = self._renewal
         group.create_task(renewal.run(), name="renewal")
         group.create_task(self.rotation.run(), name="ca-rotation")
+        group.create_task(self.images.run(), name="images")
         group.create_task(
             serve_discovery(self.joining, lambda: renewal.options, api=self.api.handler.answer),
             name="discovery",

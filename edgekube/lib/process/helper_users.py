@@ -122,7 +122,8 @@ RELAY_USER = HelperUser(65523)
 INGRESS_USER = HelperUser(65524)
 WIREGUARD_USER = HelperUser(65525)
 KUBELET_API_USER = HelperUser(65526)
-HELPER_IDS = range(NODE_BROKER_USER.id, KUBELET_API_USER.id + 1)
+REGISTRY_USER = HelperUser(65527)
+HELPER_IDS = range(NODE_BROKER_USER.id, REGISTRY_USER.id + 1)
 """The IDs of all helper users."""
 
 

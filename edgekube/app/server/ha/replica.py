@@ -129,6 +129,7 @@ class Replica:
             **forwarding_methods(plane.api.handler),
             **self._cell.methods,
             **plane.rotation.methods,
+            **plane.images.methods,
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
             "revocations": (None, lambda _peer, _nothing: asyncio.to_thread(read_records, options.data_dir)),
             "health": (None, lambda _peer, _nothing: self._health()),
@@ -260,8 +261,8 @@ class Replica:
     async def _follow_servers(self) -> None:
         """Update this server's configuration whenever the set of control plane servers changes.
 
-        This covers the MQTT broker's access list, the broker URLs that joining nodes receive, and the saved
-        addresses of the other servers.
+        This covers the MQTT broker's access list, the broker URLs that joining nodes receive, the copies of
+        pushed images, and the saved addresses of the other servers.
         """
         election = self._election
         plane = self._plane
@@ -271,6 +272,7 @@ class Replica:
             brokers = tuple(map(self._brokers.url_of, (election.identity, *others)))
             plane.joining.facts = msgspec.structs.replace(plane.joining.facts, brokers=brokers)
             plane.broker.set_servers([each.address for each in known])
+            plane.images.check_copies()
             self.state = save_state(self._paths, self.state, peers=tuple(each.address for each in others))
             await election.changed.until_changed(lambda: election.known, known)
 

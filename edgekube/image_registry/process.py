@@ -1,0 +1,211 @@
+"""Runs docker-registry while a server needs it.
+
+The registry has no authentication of its own. It listens on a Unix socket that only the server can reach, and
+runs as a helper user. It has one repository for each namespace, and no tags.
+
+See https://distribution.github.io/distribution/about/configuration/.
+"""
+
+import asyncio
+import logging
+import os
+from asyncio.subprocess import Process
+from collections.abc import AsyncIterable, AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import aiohttp
+
+from edgekube.api.errors import ServiceUnavailable
+from edgekube.lib.aio import Signal, race
+from edgekube.lib.debian_packages import install_command
+from edgekube.lib.filesystem.beneath import open_beneath
+from edgekube.lib.process.children import end_process
+from edgekube.lib.process.helper_users import REGISTRY_USER, helper_environment
+
+log = logging.getLogger(__name__)
+
+PROGRAM = "docker-registry"
+DATA = "data"
+"""The subdirectory that the registry owns."""
+SOCKET = "registry.sock"
+CONFIGURATION_FILE = "config.yml"
+CONFIGURATION = f"""\
+version: 0.1
+log:
+  level: error
+  accesslog:
+    disabled: true
+storage:
+  filesystem:
+    rootdirectory: {DATA}
+  maintenance:
+    uploadpurging:
+      enabled: false
+http:
+  net: unix
+  addr: {DATA}/{SOCKET}
+  relativeurls: true
+"""
+IDLE_SECONDS = 300.0
+START_TIMEOUT_SECONDS = 30.0
+START_POLL_SECONDS = 0.02
+RESTART_DELAY_SECONDS = 1.0
+RESPONSE_TIMEOUT_SECONDS = 600.0
+"""The time that the registry may take to respond, which includes syncing a large layer to an SD card."""
+MAX_MESSAGE_BYTES = 400
+
+
+class RegistryProcess:
+    """Starts the registry for the first request, and stops it after `idle_seconds` without a request.
+
+    Requests work only while `run` is running. `folder` holds the registry's configuration and data.
+    """
+
+    def __init__(self, folder: Path, *, idle_seconds: float = IDLE_SECONDS) -> None:
+        self._folder = folder
+        self._idle_seconds = idle_seconds
+        self._changed = Signal()
+        self._session: aiohttp.ClientSession | None = None
+        self._active_requests = 0
+        self._finished_requests = 0
+        self._failure: OSError | None = None
+
+    @asynccontextmanager
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        query: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
+        body: bytes | AsyncIterable[bytes] = b"",
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Send a request to the registry and yield its response, regardless of the status code.
+
+        Args:
+            path: A path such as `/v2/NAMESPACE/blobs/DIGEST`.
+
+        Raises:
+            ServiceUnavailable: The registry cannot be started, or the connection to it failed.
+        """
+        self._active_requests += 1
+        self._changed.notify()
+        try:
+            earlier_failure = self._failure
+            await self._changed.until(lambda: bool(self._session) or self._failure is not earlier_failure)
+            if self._session is None:
+                raise ServiceUnavailable(_describe(self._failure))
+            async with self._session.request(
+                method,
+                f"http://registry{path}",
+                params=query,
+                headers=headers,
+                data=body or None,
+                allow_redirects=False,
+            ) as response:
+                yield response
+        except aiohttp.ClientError as error:
+            raise ServiceUnavailable(f"the server's connection to {PROGRAM} failed: {error}") from error
+        finally:
+            self._active_requests -= 1
+            self._finished_requests += 1
+            self._changed.notify()
+
+    async def run(self) -> None:
+        """Run the registry whenever a request needs it, until canceled."""
+        while True:
+            await self._changed.until(lambda: self._active_requests > 0)
+            try:
+                await self._run_until_idle()
+            except OSError as error:
+                if str(error) != str(self._failure):
+                    log.warning("%s", _describe(error))
+                self._failure = error
+                self._changed.notify()
+                await asyncio.sleep(RESTART_DELAY_SECONDS)
+
+    async def _run_until_idle(self) -> None:
+        command = REGISTRY_USER.command(PROGRAM, "serve", CONFIGURATION_FILE)
+        await asyncio.to_thread(self._prepare_folder)
+        process = await asyncio.create_subprocess_exec(
+            *command,
+            cwd=self._folder,
+            env=helper_environment(),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.PIPE,
+        )
+        try:
+            await race(_raise_on_exit(process), self._serve_until_idle())
+        finally:
+            await end_process(process)
+
+    def _prepare_folder(self) -> None:
+        REGISTRY_USER.share(self._folder, {CONFIGURATION_FILE: CONFIGURATION.encode()})
+        data = self._folder / DATA
+        data.mkdir(mode=0o700, exist_ok=True)
+        (data / SOCKET).unlink(missing_ok=True)
+        REGISTRY_USER.give(data)
+
+    async def _serve_until_idle(self) -> None:
+        descriptor = await self._wait_for_socket()
+        try:
+            async with aiohttp.ClientSession(
+                connector=aiohttp.UnixConnector(f"/proc/self/fd/{descriptor}", force_close=True, limit=0),
+                timeout=aiohttp.ClientTimeout(total=None, sock_read=RESPONSE_TIMEOUT_SECONDS),
+                auto_decompress=False,
+            ) as session:
+                self._session = session
+                self._changed.notify()
+                try:
+                    await self._wait_until_idle()
+                finally:
+                    self._session = None
+        finally:
+            os.close(descriptor)
+
+    async def _wait_for_socket(self) -> int:
+        """Return a descriptor of the registry's socket when it accepts connections.
+
+        The socket's path could be too long to connect to, and the registry could replace it with a link.
+        """
+        for _ in range(int(START_TIMEOUT_SECONDS / START_POLL_SECONDS)):
+            await asyncio.sleep(START_POLL_SECONDS)
+            with suppress(FileNotFoundError, ConnectionRefusedError):
+                descriptor = open_beneath(self._folder / DATA, SOCKET)
+                try:
+                    _, writer = await asyncio.open_unix_connection(f"/proc/self/fd/{descriptor}")
+                    writer.close()
+                    return os.dup(descriptor)
+                finally:
+                    os.close(descriptor)
+        raise OSError(f"it did not start within {START_TIMEOUT_SECONDS:.0f} s")
+
+    async def _wait_until_idle(self) -> None:
+        finished = None
+        while self._active_requests or finished != self._finished_requests:
+            finished = self._finished_requests
+            await asyncio.sleep(self._idle_seconds)
+
+
+async def _raise_on_exit(process: Process) -> None:
+    """Wait until the registry exits, and raise OSError with the end of its output.
+
+    The rest of the output is discarded, because the registry logs every request for a missing layer.
+    """
+    assert process.stderr is not None
+    output = b""
+    while chunk := await process.stderr.read(1 << 16):
+        output = (output + chunk)[-MAX_MESSAGE_BYTES:]
+    last_line = output.decode(errors="replace").strip().rpartition("\n")[2]
+    raise OSError(f"it exited with code {await process.wait()}: {last_line}")
+
+
+def _describe(error: OSError | None) -> str:
+    if isinstance(error, FileNotFoundError) and error.filename == PROGRAM:
+        return (
+            f"the server needs the program {PROGRAM} to store pushed images. "
+            f"Install it on each server: {install_command(PROGRAM)}"
+        )
+    return f"the server cannot run {PROGRAM}: {error}"
