@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from edgekube.api.edge.budgets import OVER_BUDGET
 from edgekube.api.edge.offline_pods import stops_when_offline
 from edgekube.api.edge.pod_updates import takes_part_in_update
+from edgekube.api.edge.pushed_images import PushedImage, local_reference
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_references import pod_claims, pod_config_map_names, pod_secret_names
 from edgekube.api.helpers.trust_bundles import bundle_projections
@@ -42,6 +43,7 @@ from edgekube.node.images.commands import ImageCommands
 from edgekube.node.images.imported import ImportedImages
 from edgekube.node.images.manager import NodeImages
 from edgekube.node.images.pull_records import PulledImages
+from edgekube.node.images.pushed import PushedImages
 from edgekube.node.log.files import Rotation
 from edgekube.node.metrics.activity import KubeletActivity
 from edgekube.node.metrics.report import MetricsReporter
@@ -184,7 +186,7 @@ class Kubelet:
             on_loaded=self._images_loaded,
             problems=hooks.problems,
         )
-        self._images = NodeImages(runtime.images, pulled, imported=imported)
+        self._images = NodeImages(runtime.images, pulled, imported=imported, pushed=PushedImages(cache.pushed_images))
         self.devices = DeviceManager(config, self._plugins_changed, prepare_claimed=hooks.prepare_claimed)
         self._plugins = PluginManager(config, self.devices, changed=self._plugins_changed)
         self._pod_devices = PodDevices(
@@ -236,6 +238,7 @@ class Kubelet:
             images=runtime.images,
             imported=imported,
             pulled=pulled,
+            pushed=self._images.pushed,
             containers=self._containers,
             pods=self._pods_if_loaded,
             events=self.events,
@@ -639,6 +642,7 @@ class Kubelet:
             self._cache.config_maps.subscribe(self._config_map_changed)
             self._cache.resource_claims.subscribe(lambda _old, _new: self._plugins_changed())
             self._cache.secrets.subscribe(self._secret_changed)
+            self._cache.pushed_images.subscribe(self._pushed_image_changed)
             self._cache.claims.subscribe(self._claim_changed)
             self._cache.volumes.subscribe(self._persistent_volume_changed)
             self._cache.trust_bundles.subscribe(self._trust_bundle_changed)
@@ -897,6 +901,12 @@ class Kubelet:
             if worker.state.sandbox or worker.state.failures:
                 worker.sources_changed()
             worker.wake()
+
+    def _pushed_image_changed(self, old: PushedImage | None, _new: PushedImage | None) -> None:
+        if old is not None:
+            self._images.forget([local_reference(old)])
+        for worker in self._workers.values():
+            worker.retry_images()
 
     def _images_loaded(self) -> None:
         for worker in self._workers.values():

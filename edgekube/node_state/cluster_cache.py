@@ -6,6 +6,7 @@ control plane is unreachable.
 """
 
 from edgekube.api.edge.endpoints_on_demand import EndpointSample, EndpointSubscription
+from edgekube.api.edge.pushed_images import PushedImage
 from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.helpers.trust_bundles import TrustBundle
 from edgekube.api.resource import Key
@@ -34,6 +35,7 @@ class ClusterCache:
         self.config_maps = ObjectCache[core_v1.ConfigMap](errors=self.errors)
         self.secrets = ObjectCache[core_v1.Secret](errors=self.errors)
         self.trust_bundles = ObjectCache[TrustBundle](errors=self.errors)
+        self.pushed_images = ObjectCache[PushedImage](errors=self.errors)
         self.claims = ObjectCache[core_v1.PersistentVolumeClaim](errors=self.errors)
         self.volumes = ObjectCache[core_v1.PersistentVolume](errors=self.errors)
         """The volumes of this node's pods, and the volumes whose data this node must delete."""

@@ -6,7 +6,7 @@ Each container joins a network namespace that the network backend has created.
 The kubelet stores its own data in container labels, so that a restarted agent can adopt running containers.
 """
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
@@ -184,6 +184,17 @@ class ImageInfo:
     unsafe: str = ""
     """A description of an image setting that would give access outside the container, or "" if there is none.
     """
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterServers:
+    """The API servers from which a node pulls pushed images, and the node's TLS files for them."""
+
+    urls: Callable[[], Sequence[str]]
+    """Returns the URLs of the servers, starting with the one that is most likely to respond."""
+    authority: Path
+    certificate: Path
+    key: Path
 
 
 @dataclass(frozen=True, slots=True)

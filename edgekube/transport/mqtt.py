@@ -97,6 +97,8 @@ class MqttTransport:
         self._backoff = Backoff[str](first=0.1, limit=options.max_reconnect_seconds)
         self.last_error = ""
         """The reason why the last connection failed or ended, or "" while connected."""
+        self.connected_host = ""
+        """The host of the broker to which the transport is connected, or "" while it is disconnected."""
         self._jitter = jitter
         self._delivery = MessageDelivery()
         self._watch = BrokerWatch()
@@ -219,6 +221,7 @@ class MqttTransport:
             _raise_if_cancelled()
             self._watch.record_received()
             self._client = client
+            self.connected_host = address[1]
             self.last_error = ""
             self._notify_state(ConnectionState.CONNECTED)
             subscriber = asyncio.create_task(
@@ -229,6 +232,7 @@ class MqttTransport:
             finally:
                 subscriber.cancel()
                 self._client = None
+                self.connected_host = ""
                 self._cancel_publishes()
                 await self._publish_will(client)
                 self._notify_state(ConnectionState.DISCONNECTED)

@@ -32,7 +32,7 @@ from edgekube.board.linux import LinuxBoard
 from edgekube.board.system_files import SystemFiles
 from edgekube.config.membership import ClusterFacts, Membership
 from edgekube.config.node_options import reservations
-from edgekube.config.options import AgentOptions
+from edgekube.config.options import API_PORT, AgentOptions
 from edgekube.config.paths import AgentPaths, create_private_directories
 from edgekube.joining.node.credential_repair import CredentialRepair, repair_credentials, report_repairs
 from edgekube.joining.node.enroll_process import (
@@ -78,7 +78,7 @@ from edgekube.proxy.services.address_announcer import ServiceAddressAnnouncer
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.proxy.services.reserved_ports import PortGuard
 from edgekube.proxy.services.usage import ServiceUsage
-from edgekube.runtime.base import ContainerRuntime, RuntimeUnavailable
+from edgekube.runtime.base import ClusterServers, ContainerRuntime, RuntimeUnavailable
 from edgekube.runtime.podman.runtime import PodmanRuntime, open_runtime
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.runtime.registry.lan import Lan
@@ -197,7 +197,13 @@ async def serve(
         dns_address=facts.cluster_dns,
     )
     service = PodmanService(ServicePaths(paths.podman, options.run_dir), problems=problems)
-    runtime, images = _runtime(options, paths, podman=service, lan=network.lan(paths), problems=problems)
+    servers = ClusterServers(
+        urls=partial(_api_servers, member, transport),
+        authority=paths.api_authority,
+        certificate=paths.api_certificate,
+        key=paths.key,
+    )
+    runtime, images = _runtime(options, paths, podman=service, lan=network.lan(paths), servers=servers, problems=problems)
     rules = NftablesServiceRules(
         ClusterCidrs(
             service_cidr=facts.service_cidr,
@@ -378,7 +384,7 @@ def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
 
 
 def _runtime(
-    options: AgentOptions, paths: AgentPaths, *, podman: PodmanService, lan: Lan, problems: Problems
+    options: AgentOptions, paths: AgentPaths, *, podman: PodmanService, lan: Lan, servers: ClusterServers, problems: Problems
 ) -> tuple[ContainerRuntime, Path]:
     """Return the container runtime, and a directory on the disk that stores container images."""
     url = options.runtime or podman.url
@@ -391,6 +397,7 @@ def _runtime(
         url,
         registries=node.private_registry,
         lan=lan,
+        servers=servers,
         localhost_fallback=node.localhost_registry_fallback,
         problems=problems,
         is_idle=podman.is_idle,
@@ -476,6 +483,13 @@ def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
     port = urlsplit(facts.brokers[0]).port
     configured = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
     return tuple(dict.fromkeys((*facts.brokers, *configured)))
+
+
+def _api_servers(member: Membership, transport: MqttTransport) -> tuple[str, ...]:
+    """Return the URLs of the API servers, starting with the server whose broker the node is using."""
+    joined = urlsplit(member.server)
+    hosts = (transport.connected_host, joined.hostname, *sorted(transport.hosts()))
+    return tuple(dict.fromkeys(f"https://{url_host(host)}:{joined.port or API_PORT}" for host in hosts if host))
 
 
 def _servers(options: AgentOptions, facts: ClusterFacts) -> set[tuple[str, int]]:

@@ -6,11 +6,15 @@ from edgekube.api.types import core_v1
 SYSTEM_CRITICAL = 2_000_000_000
 
 
+def is_static(pod: core_v1.Pod) -> bool:
+    """Return whether a pod is defined by a file on the node."""
+    annotations = pod.metadata.annotations
+    return MIRROR_ANNOTATION in annotations or annotations.get(CONFIG_SOURCE_ANNOTATION, "api") != "api"
+
+
 def is_critical(pod: core_v1.Pod) -> bool:
     """Return whether a pod is static or has system-critical priority. Such pods are never evicted."""
-    annotations = pod.metadata.annotations
-    static = MIRROR_ANNOTATION in annotations or annotations.get(CONFIG_SOURCE_ANNOTATION, "api") != "api"
-    return static or priority_of(pod) >= SYSTEM_CRITICAL
+    return is_static(pod) or priority_of(pod) >= SYSTEM_CRITICAL
 
 
 def priority_of(pod: core_v1.Pod) -> int:

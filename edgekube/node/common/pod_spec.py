@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import msgspec
 
 from edgekube.api.edge.pod_updates import update_of
+from edgekube.api.edge.pushed_images import pod_spec_images
 from edgekube.api.helpers import qos
 from edgekube.api.types import core_v1
 
@@ -91,7 +92,4 @@ def port_number(container: core_v1.Container, port: int | str) -> int:
 def image_references(pod: core_v1.Pod) -> set[str]:
     """Return the images of a pod's containers of all kinds, of its image volumes and of its next version."""
     update = update_of(pod)
-    volumes = {volume.image.reference for volume in pod.spec.volumes if volume.image is not None}
-    return {container.image for container in every_container(pod)}.union(
-        volumes, update.images if update else ()
-    )
+    return pod_spec_images(pod.spec).union(update.images if update else ())

@@ -26,6 +26,7 @@ from edgekube.node.eviction.plan import Observation
 from edgekube.node.eviction.signals import image_disk
 from edgekube.node.images.imported import ImportedImages
 from edgekube.node.images.pull_records import PulledImages
+from edgekube.node.images.pushed import PushedImages
 from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, ImageManager, ImageNotFound
 from edgekube.runtime.registry.reference import local_names, parse_reference
 
@@ -140,6 +141,7 @@ class ImageGc:
         images: ImageManager,
         imported: ImportedImages,
         pulled: PulledImages,
+        pushed: PushedImages,
         containers: ContainerCache,
         pods: Callable[[], Iterable[core_v1.Pod] | None],
         events: EventRecorder,
@@ -152,6 +154,7 @@ class ImageGc:
         self._images = images
         self._imported = imported
         self._pulled = pulled
+        self._pushed = pushed
         self._containers = containers
         self._pods = pods
         self._events = events
@@ -225,7 +228,7 @@ class ImageGc:
             return []
         ids = {info.image_id.removeprefix("sha256:") for info in self._containers.all()}
         ids.update(self._imported.ids.values())
-        names: set[str] = set()
+        names = self._pushed.references()
         for pod in pods:
             with self._errors.isolate(pod, component="image-gc"):
                 names.update(image_references(pod))

@@ -1,12 +1,15 @@
 """Provide the images that pods need.
 
-This module handles imported images, pull policies, registry credentials and retries with backoff.
+This module handles pushed and imported images, pull policies, registry credentials and retries with backoff.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
+from msgspec.structs import replace
+
+from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.api.helpers.pull_policy import default_pull_policy
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import race
@@ -18,6 +21,7 @@ from edgekube.node.env.environment import secret_data
 from edgekube.node.images.imported import ImportedImages
 from edgekube.node.images.pull_queue import PullQueue
 from edgekube.node.images.pull_records import PulledImages, PullLogin
+from edgekube.node.images.pushed import PushedImages
 from edgekube.node.images.reference import invalid_reference_reason
 from edgekube.runtime.base import (
     ContainerRuntimeError,
@@ -65,10 +69,11 @@ def pull_policy(container: core_v1.Container) -> str:
 class NodeImages:
     """Provides images to the pod workers."""
 
-    def __init__(self, images: ImageManager, pulled: PulledImages, *, imported: ImportedImages) -> None:
+    def __init__(self, images: ImageManager, pulled: PulledImages, *, imported: ImportedImages, pushed: PushedImages) -> None:
         self._images = images
         self._pulled = pulled
         self.imported = imported
+        self.pushed = pushed
         self._pull_queue = PullQueue()
         self._deferral_reason = ""
         self._too_large: set[str] = set()
@@ -81,14 +86,15 @@ class NodeImages:
         logins: Sequence[PullLogin],
         report_event: Callable[[str, str], None],
         *,
-        before: Container[str] = (),
+        before: Collection[str] = (),
         namespace: str = "",
+        is_static: bool = False,
     ) -> ImageInfo:
         """Return the container's image, and pull it first if necessary.
 
-        An imported image is used regardless of the pull policy. Any other image is pulled if the policy
-        requires it, if it is missing, or if another pod pulled it with credentials that this pod does not
-        have.
+        The newest push of the image to the pod's namespace is used regardless of the pull policy. Without a
+        push, the same applies to an imported image. Any other image is pulled if the policy requires it, if
+        it is missing, or if another pod pulled it with credentials that this pod does not have.
 
         Args:
             container: The container whose `image` and `image_pull_policy` are used.
@@ -97,19 +103,83 @@ class NodeImages:
             before: The IDs of the images that this container has already run on this node. They are accepted
                 while the registry is unreachable, so that a node that boots offline can restart its pods.
             namespace: The pod's namespace. Pulls are queued fairly between namespaces.
+            is_static: Whether the pod is a static pod. It never uses a pushed image, because the users of its
+                namespace must not be able to change it.
 
         Raises:
             ImageUnavailable: The image cannot be provided now.
             RuntimeUnavailable: The container runtime does not respond.
         """
         image = container.image
-        policy = pull_policy(container)
-        if problem := invalid_reference_reason(image):
+        if problem := invalid_reference_reason(image) or _reserved_name_reason(image):
             message = (
                 f'Failed to apply default image tag "{image}": '
                 f'couldn\'t parse image name "{image}": {problem}'
             )
             raise ImageUnavailable("InvalidImageName", message, retry_after=INVALID_NAME_RETRY_SECONDS)
+        pushed_to = "" if is_static else namespace
+        found: ImageInfo | None = None
+        # A new push cancels the pull, which may be waiting for a registry that the node cannot reach.
+        while found is None:
+            if name := self.pushed.resolve(pushed_to, image):
+                work = self._ensure_pushed(
+                    container, name, report_event=report_event, before=before, namespace=namespace
+                )
+                found = await race(work, self.pushed.wait_for_change(pushed_to, image, resolved=name))
+            else:
+                found = await self._use_local(container, logins, report_event=report_event) or await race(
+                    self._from_registry(
+                        container, logins, report_event=report_event, before=before, namespace=namespace
+                    ),
+                    # A pull from an unreachable registry can take minutes to fail, so an import cancels it.
+                    self._wait_for_import(image, report_event),
+                    self.pushed.wait_for_change(pushed_to, image, resolved=""),
+                )
+        return found
+
+    async def _ensure_pushed(
+        self,
+        container: core_v1.Container,
+        name: str,
+        *,
+        report_event: Callable[[str, str], None],
+        before: Collection[str],
+        namespace: str,
+    ) -> ImageInfo:
+        """Return the pushed image with the local name `name`, or else one that the container ran before."""
+        image = container.image
+        if (found := await self._usable(name, ())) is not None:
+            report_event("Pulled", f'The pushed image "{image}" is already present on this node')
+            return found
+
+        def report_with_pod_name(reason: str, message: str) -> None:
+            report_event(reason, message.replace(f'image "{name}"', f'pushed image "{image}"'))
+
+        # The local name contains the digest, so a present image is always up to date.
+        resolved = replace(container, image=name, image_pull_policy="IfNotPresent")
+        try:
+            return await self._from_registry(
+                resolved, (), report_event=report_with_pod_name, before=(), namespace=namespace
+            )
+        except ImageUnavailable as error:
+            message = str(error).replace(name, f"pushed image {image}")
+            for image_id in sorted(before, key=lambda each: self._pulled.at(each) or 0.0, reverse=True):
+                if (found := await self._find_local(image_id)) is not None:
+                    text = f'Cannot pull the newest push of "{image}": {message}'
+                    report_event("Pulled", f"{text}. Using the image that the container ran before")
+                    return found
+            raise ImageUnavailable(error.reason, message, retry_after=error.retry_after) from error.__cause__
+
+    async def _use_local(
+        self,
+        container: core_v1.Container,
+        logins: Sequence[PullLogin],
+        *,
+        report_event: Callable[[str, str], None],
+    ) -> ImageInfo | None:
+        """Return the imported or present image that a container may use, or None if it needs a pull."""
+        image = container.image
+        policy = pull_policy(container)
         if (found := await self._use_imported(image, report_event)) is not None:
             return found
         if policy != "Always" and (found := await self._usable(image, logins)) is not None:
@@ -130,13 +200,7 @@ class NodeImages:
                     "the proper credentials to access the image"
                 )
             raise ImageUnavailable("ErrImageNeverPull", message, retry_after=10.0)
-        # A pull from an unreachable registry can take minutes to fail, so an import cancels it.
-        return await race(
-            self._from_registry(
-                container, logins, report_event=report_event, before=before, namespace=namespace
-            ),
-            self._wait_for_import(image, report_event),
-        )
+        return None
 
     async def _use_imported(self, image: str, report_event: Callable[[str, str], None]) -> ImageInfo | None:
         try:
@@ -165,7 +229,7 @@ class NodeImages:
         logins: Sequence[PullLogin],
         *,
         report_event: Callable[[str, str], None],
-        before: Container[str],
+        before: Collection[str],
         namespace: str,
     ) -> ImageInfo:
         image = container.image
@@ -295,6 +359,13 @@ class NodeImages:
         if image in self._too_large:
             raise PullTooLarge(image)
         return await self._images.pull(image, credentials, max_bytes=SMALL_PULL_BYTES)
+
+
+def _reserved_name_reason(image: str) -> str:
+    """Refuse the local name of a pushed image, because it could belong to another namespace."""
+    if parse_reference(image).host.lower() != PUSHED_HOST:
+        return ""
+    return f"{PUSHED_HOST} is reserved. Use the name under which the image was pushed"
 
 
 def logins_for(image: str, secrets: Iterable[core_v1.Secret]) -> list[PullLogin]:

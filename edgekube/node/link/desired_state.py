@@ -16,6 +16,7 @@ from edgekube.api.edge.endpoints_on_demand import (
     EndpointSample,
     EndpointSubscription,
 )
+from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
 from edgekube.api.helpers.trust_bundles import TRUST_BUNDLES_PATH, TrustBundle
 from edgekube.api.resource import Key
@@ -33,6 +34,7 @@ KINDS: dict[str, tuple[str, type[Any]]] = {
     "v1/configmaps": ("config_maps", core_v1.ConfigMap),
     "v1/secrets": ("secrets", core_v1.Secret),
     TRUST_BUNDLES_PATH: ("trust_bundles", TrustBundle),
+    PUSHED_IMAGES_PATH: ("pushed_images", PushedImage),
     "v1/persistentvolumeclaims": ("claims", core_v1.PersistentVolumeClaim),
     "v1/persistentvolumes": ("volumes", core_v1.PersistentVolume),
     "storage.k8s.io/v1/csidrivers": ("csi_drivers", storage_v1.CSIDriver),

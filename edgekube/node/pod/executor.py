@@ -20,6 +20,7 @@ from edgekube.lib.clock import Clock
 from edgekube.node.common.container_labels import CONTAINER_NAME, IMAGE, POD_RESTARTS, RESOURCES, attempt_of
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_priority import is_static
 from edgekube.node.common.pod_spec import container_named, full_name, grace_of, target_of
 from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.env.environment import ConfigError
@@ -147,6 +148,7 @@ class PodImages:
                     logins_for(image, secrets),
                     record_event,
                     namespace=pod.metadata.namespace,
+                    is_static=is_static(pod),
                 )
                 volume_image_ids[image] = info.id
             image = container.image
@@ -161,11 +163,13 @@ class PodImages:
                 record_event,
                 before=previous_image_ids,
                 namespace=pod.metadata.namespace,
+                is_static=is_static(pod),
             )
         except ImageUnavailable as error:
             hint = (
-                ". Import the image on the node with: sudo edgekube image import FILE"
-                if image.startswith("localhost/")
+                ". Push the image with `edgekube image push`, or import it on the node with: "
+                "sudo edgekube image import FILE"
+                if image.startswith("localhost/") and not self._images.pushed.resolve(pod.metadata.namespace, image)
                 else ""
             )
             pull_failure = ("Failed", f'Failed to pull image "{image}": {error}{hint}')

@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.lib.filesystem.files import sync_file_system, sync_folder, write_atomic, write_changed
 from edgekube.runtime.base import (
     ContainerRuntimeError,
@@ -125,6 +126,8 @@ class DockerImages:
             ImagePullError: The pull failed.
         """
         name = parse_reference(image).exact
+        if parse_reference(image).host == PUSHED_HOST:
+            raise ImagePullError(f"{name}: a node that uses Docker cannot pull pushed images. Use a registry instead")
         if max_bytes is not None:
             raise PullTooLarge(
                 f"cannot pull {name} now: a download limit applies, and the image's size is not known"

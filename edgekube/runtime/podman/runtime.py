@@ -5,7 +5,7 @@ from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 from edgekube.lib.problems import Problems
-from edgekube.runtime.base import ContainerManager, RuntimeInfo
+from edgekube.runtime.base import ClusterServers, ContainerManager, RuntimeInfo
 from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.podman.client import PodmanClientPool
 from edgekube.runtime.podman.connection import PodmanSocket
@@ -124,6 +124,7 @@ def open_runtime(
     *,
     registries: Path | None = None,
     lan: Lan | None = None,
+    servers: ClusterServers | None = None,
     localhost_fallback: str = "",
     problems: Problems | None = None,
     is_idle: Callable[[], bool] = lambda: False,
@@ -136,6 +137,7 @@ def open_runtime(
             `oci-runtime` (such as `crun`).
         registries: The registries.yaml file, which configures mirrors and credentials.
         lan: The nodes on the same LAN with which image layers are shared.
+        servers: The servers that store pushed images.
         localhost_fallback: An IP address to try when a registry on localhost refuses the connection.
         problems: Receives the repairs of images, and the errors that prevent them.
         is_idle: Returns whether podman's service has exited normally because it had no clients.
@@ -152,6 +154,7 @@ def open_runtime(
         registries=registries,
         localhost_fallback=localhost_fallback,
         lan=lan,
+        servers=servers,
     )
     return PodmanRuntime(
         Path(parts.path),

@@ -8,7 +8,7 @@ import base64
 import math
 import re
 import ssl
-from collections.abc import AsyncIterator, Hashable, Mapping
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -112,7 +112,10 @@ class RegistryResponse:
 
 
 class RegistryClient:
-    """A client for one repository in one registry."""
+    """A client for one repository in one registry.
+
+    If `tls` is set, it creates the TLS context of each connection, instead of the endpoint's settings.
+    """
 
     def __init__(
         self,
@@ -121,7 +124,9 @@ class RegistryClient:
         *,
         proxies: ProxySettings | None = None,
         rate_limits: RateLimits | None = None,
+        tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
+        self._own_tls = tls
         self._endpoint = endpoint
         self._credentials = credentials
         self._proxies = proxies or ProxySettings()
@@ -311,6 +316,8 @@ class RegistryClient:
         )
 
     def _tls(self, netloc: str) -> ssl.SSLContext:
+        if self._own_tls is not None:
+            return self._own_tls()
         context = verifying_context()
         # As in containerd, the setting also covers the registry's token server and blob storage. A registry
         # on the loopback interface is insecure by default, so other hosts are still verified in that case.

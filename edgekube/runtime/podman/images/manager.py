@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from edgekube.runtime.base import (
+    ClusterServers,
     ContainerRuntimeError,
     ImageInfo,
     ImageNotFound,
@@ -53,6 +54,8 @@ class PullOptions:
     """An IP address to try when a registry on localhost refuses the connection."""
     lan: Lan | None = None
     """The nodes on the same LAN with which layers are shared."""
+    servers: ClusterServers | None = None
+    """The servers that store pushed images."""
 
 
 class PodmanImages:
@@ -217,6 +220,7 @@ class PodmanImages:
             downloads=self._pull_options.downloads,
             registries=self._pull_options.registries,
             lan=self._pull_options.lan,
+            servers=self._pull_options.servers,
             localhost_fallback=self._pull_options.localhost_fallback,
         )
 

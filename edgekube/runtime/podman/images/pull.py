@@ -7,7 +7,7 @@ import logging
 import math
 import os
 from collections.abc import Collection, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,8 +15,10 @@ from urllib.parse import quote
 
 import msgspec
 
+from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.runtime.base import (
+    ClusterServers,
     ImageInfo,
     ImagePullError,
     PullTooLarge,
@@ -65,10 +67,12 @@ class ImagePuller:
         downloads: Path | None,
         registries: Path | None = None,
         lan: Lan | None = None,
+        servers: ClusterServers | None = None,
         localhost_fallback: str = "",
     ) -> None:
         self._localhost_fallback = localhost_fallback
         self._lan = lan
+        self._servers = servers
         self._exchange = _open_exchange(lan, downloads) if lan and downloads else None
         self._registries = registries
         """The path of registries.yaml, which is read again for each pull."""
@@ -100,9 +104,47 @@ class ImagePuller:
         """
         self._active_pulls += 1
         try:
+            if (reference := parse_reference(image)).host == PUSHED_HOST:
+                return await self._pull_pushed(reference, max_bytes)
             return await self._pull(image, credentials, max_bytes=max_bytes, local=local)
         finally:
             self._active_pulls -= 1
+
+    async def _pull_pushed(self, reference: ImageReference, max_bytes: int | None) -> str:
+        """Pull an image that was pushed to the cluster. Only the cluster's servers are contacted."""
+        from edgekube.runtime.registry.cluster_servers import server_clients  # noqa: PLC0415 - rarely needed
+
+        if self._servers is None or self._downloads is None:
+            raise ImagePullError(f"{reference.exact}: this container runtime cannot pull pushed images")
+        if not await asyncio.to_thread(allows_direct_pull):
+            raise ImagePullError(
+                f"{reference.exact}: pushed images have no signatures, and the node's "
+                "/etc/containers/policy.json does not accept all unsigned images"
+            )
+        relay = PullThroughRegistry(
+            reference,
+            server_clients(self._servers, reference),
+            self._downloads,
+            owner=owner_of(reference.repository, None),
+            exchange=self._lan_exchange(),
+        )
+        relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
+        async with relay:
+            try:
+                image_id = await self._pull_through_relay(relay, reference, raises=True)
+            except ImagePullError as error:
+                # A server refuses the node until it has received the pod and the push, which is temporary.
+                if relay.refusals:
+                    raise RegistryUnavailable(f"{reference.exact}: {'; '.join(relay.refusals)}") from error
+                raise type(error)(str(error).replace(relay.name, reference.exact)) from error
+            if not image_id:
+                raise RegistryUnavailable(f"{reference.exact}: the download has stalled")
+            await self._apply_real_name(relay, reference, None)
+            relay.blobs.remove()
+            return image_id
+
+    def _lan_exchange(self) -> LayerExchange | None:
+        return self._exchange if self._lan and self._lan.neighbors() else None
 
     async def _pull(
         self,
@@ -198,7 +240,7 @@ class ImagePuller:
         if not upstreams:
             return None
         owner = owner_of(reference.repository, credentials)
-        exchange = self._exchange if self._lan and self._lan.neighbors() else None
+        exchange = self._lan_exchange()
         return PullThroughRegistry(reference, upstreams, self._downloads, owner=owner, exchange=exchange)
 
     def _upstream(
@@ -224,8 +266,11 @@ class ImagePuller:
             rate_limits=self._rate_limits,
         )
 
-    async def _pull_through_relay(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
+    async def _pull_through_relay(self, relay: PullThroughRegistry, reference: ImageReference, *, raises: bool = False) -> str:
         """Pull an image through the local pull-through registry `relay`.
+
+        Args:
+            raises: Whether to raise podman's ImagePullError instead of returning "".
 
         Returns:
             The image ID, or "" if podman should pull directly from the real registry instead.
@@ -242,7 +287,7 @@ class ImagePuller:
                 raise PullTooLarge(reference.exact)
             if relay.connection_error:
                 raise RegistryUnavailable(f"{reference.exact}: {relay.connection_error}")
-            with suppress(ImagePullError):
+            with nullcontext() if raises else suppress(ImagePullError):
                 return pull.result() if pull.done() else ""
             return ""
         finally:

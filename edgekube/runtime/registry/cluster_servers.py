@@ -1,0 +1,34 @@
+"""Lets a node pull pushed images from the cluster's servers, with its own client certificate."""
+
+import ssl
+from urllib.parse import urlsplit
+
+from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE
+from edgekube.lib.net.tls import ignore_dates, verifying_context
+from edgekube.runtime.base import ClusterServers
+from edgekube.runtime.registry.client import RegistryClient
+from edgekube.runtime.registry.configuration import RegistryEndpoint
+from edgekube.runtime.registry.reference import ImageReference
+
+
+def server_clients(servers: ClusterServers, reference: ImageReference) -> list[RegistryClient]:
+    """Return a client for each server, in the order in which to try them. They use no HTTP proxy.
+
+    Args:
+        reference: The name of a pushed image on the node, whose path is `NAMESPACE/NAME`.
+    """
+    namespace, _, name = reference.path.partition("/")
+    path = f"namespaces/{namespace}/pushedimages/{name}/{REGISTRY_SUBRESOURCE}"
+
+    def tls() -> ssl.SSLContext:
+        # The files are read for each connection, because renewals and CA rotations replace them.
+        context = ignore_dates(verifying_context(cafile=servers.authority))
+        context.load_cert_chain(servers.certificate, servers.key)
+        return context
+
+    return [
+        RegistryClient(
+            RegistryEndpoint(urlsplit(url).netloc, path, url=f"{url}/apis/edgekube.io/v1"), None, tls=tls
+        )
+        for url in servers.urls()
+    ]
