@@ -141,10 +141,9 @@ COMMANDS = (
     Command(
         MACHINE,
         "image",
-        "import, list and remove the container images of this machine's node",
-        "machine.image",
+        "push container images to the cluster, or manage those of this machine's node",
+        "cluster.image",
         needs=NOTHING,
-        linux=True,
     ),
     Command(
         MACHINE,
@@ -217,7 +216,8 @@ COMMANDS = (
     Command(OTHER, "help", "show the full help of a command", "help_command", needs=NOTHING),
 )
 SUBCOMMANDS = (
-    Command(SUB, "image import", "import images from archives", "machine.image", "import", needs=NOTHING),
+    Command(SUB, "image push", "upload an image to the cluster, so that nodes need no registry", "cluster.image", "push"),
+    Command(SUB, "image import", "import images from archives", "machine.image", "import", needs=NOTHING, linux=True),
     Command(
         SUB,
         "image ls",
@@ -225,6 +225,7 @@ SUBCOMMANDS = (
         "machine.image",
         "ls",
         needs=NOTHING,
+        linux=True,
         aliases=("list",),
     ),
     Command(
@@ -234,6 +235,7 @@ SUBCOMMANDS = (
         "machine.image",
         "rm",
         needs=NOTHING,
+        linux=True,
         aliases=("remove",),
     ),
     Command(

@@ -117,7 +117,23 @@ class RestClient:
             limit: The maximum number of bytes to read, or None to read the whole body.
         """
         headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
-        response = self._get_response(method, path, query, body=body, headers=headers)
+        return self._read(self._get_response(method, path, query, body=body, headers=headers), limit)
+
+    def location_of(
+        self,
+        method: str,
+        path: str,
+        query: Query = (),
+        *,
+        body: bytes = b"",
+        headers: Mapping[str, str] | None = None,
+    ) -> str:
+        """Send a request and return the Location header of the successful response, or "" if it has none."""
+        response = self._get_response(method, path, query, body=body, headers=headers or {})
+        self._read(response, None)
+        return response.getheader("Location", "")
+
+    def _read(self, response: HTTPResponse, limit: int | None) -> bytes:
         try:
             data = response.read(limit)
             if limit is not None:

@@ -1,6 +1,6 @@
-"""Implement `edgekube image`, which imports, lists and removes container images.
+"""Implement the subcommands of `edgekube image` that import, list and remove container images.
 
-The command acts on this machine's node, or on all nodes of a test cluster that `edgekube lab` created.
+They act on this machine's node, or on all nodes of a test cluster that `edgekube lab` created.
 """
 
 import argparse
@@ -62,24 +62,6 @@ class Node:
     def prefix(self) -> str:
         """The text that starts each message about this node."""
         return f"{self.name}: " if self.name else ""
-
-
-def add(parser: argparse.ArgumentParser) -> None:
-    """Describe `edgekube image`."""
-    describe(
-        parser,
-        """
-        These commands let a node run images without a registry. They need root, and act on this machine's
-        node or on all nodes of a lab.
-        """,
-        examples="""
-        # Import an image that `podman save` wrote
-        sudo edgekube image import app.tar
-
-        # List the node's images
-        sudo edgekube image ls
-        """,
-    )
 
 
 def add_import(parser: argparse.ArgumentParser) -> None:
