@@ -10,6 +10,7 @@ import re
 
 import msgspec
 
+from edgekube.api.edge.pod_updates import in_place_update_of, update_of
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.types import core_v1, meta_v1
 
@@ -108,11 +109,17 @@ def pod_spec_images(spec: core_v1.PodSpec) -> set[str]:
 def pushed_image_names(pod: core_v1.Pod) -> set[str]:
     """Return the names of the PushedImages that a pod uses if they exist. Its node may download them.
 
+    They include the images of the pod's next version, and those to which its node may have to return.
     A mirror pod uses none, because a stolen node could otherwise create one to get any image.
     """
     if is_mirror_pod(pod):
         return set()
-    return set(map(pushed_image_name, pod_spec_images(pod.spec))) - {""}
+    images = pod_spec_images(pod.spec)
+    if update := update_of(pod):
+        images.update(update.images)
+    if trial := in_place_update_of(pod):
+        images.update(trial.previous_images.values())
+    return set(map(pushed_image_name, images)) - {""}
 
 
 def local_reference(pushed: PushedImage) -> str:
