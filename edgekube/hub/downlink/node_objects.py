@@ -171,7 +171,11 @@ class NodeObjects:
     def _references_of(self, pod: core_v1.Pod) -> frozenset[ObjectRef]:
         known, found = self._references.get(pod.metadata.uid, (None, frozenset()))
         if known is not pod:
-            if known is None or known.spec != pod.spec or pod.spec.resource_claims:
+            if (
+                known is None
+                or (known.spec, known.metadata.annotations) != (pod.spec, pod.metadata.annotations)
+                or pod.spec.resource_claims
+            ):
                 found = self._shared(pod_references(pod))
             self._references[pod.metadata.uid] = (pod, found)
         return found
