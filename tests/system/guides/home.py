@@ -21,6 +21,7 @@ SPARE = "pi4"
 SERVER_URL = f"https://{NETWORK}.{HOSTS['pi1']}:6443"
 TOOLS = (
     "curl",
+    "docker-registry",
     "e2fsprogs",
     "etcd-server",
     "git",
@@ -35,7 +36,7 @@ TOOLS = (
 )
 IMAGE = Image("trixie", (*RUNTIME, *TOOLS))
 # edgekube's package keeps these from being enabled, but here they were installed before it.
-DEBIAN_SERVICES = ("etcd", "haproxy", "mosquitto")
+DEBIAN_SERVICES = ("docker-registry", "etcd", "haproxy", "mosquitto")
 SSH_CONFIG = """\
 StrictHostKeyChecking no
 UserKnownHostsFile /dev/null
