@@ -50,9 +50,8 @@ UPLOADS = "_uploads"
 MAX_JSON_BYTES = 1 << 20
 MAX_REFERENCES = {INDEX_TYPE: 32, MANIFEST_TYPE: 256}
 """The maximum number of platforms in an index, and of blobs in a manifest."""
-RESERVED_FRACTION = 0.1
-MAX_RESERVED_BYTES = 5 << 30
-"""Images leave 10% of the disk free, or this much of a large disk, so that the store keeps working."""
+RESERVED_FRACTION = 0.06
+"""The part of the disk that images leave free for the store. By default, a node evicts pods below 5%."""
 VERIFIED_SECONDS = 3600.0
 """The time for which a verified blob is served without reading it again."""
 PROTECTED_SECONDS = 7200.0
@@ -187,7 +186,7 @@ class ImageStorage:
     def require_space(self, size_bytes: int) -> None:
         """Raise InsufficientStorage if storing this many bytes would leave too little of the disk free."""
         disk = shutil.disk_usage(next(each for each in (self._folder, *self._folder.parents) if each.exists()))
-        reserved_bytes = min(disk.total * RESERVED_FRACTION, MAX_RESERVED_BYTES)
+        reserved_bytes = disk.total * RESERVED_FRACTION
         if disk.free - size_bytes < reserved_bytes:
             raise InsufficientStorage(
                 f"the server's disk is too full to store the image. It has {disk.free / 1e6:.0f} MB free, and "

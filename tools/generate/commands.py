@@ -26,7 +26,7 @@ GUIDES = {
     "doctor": ("Troubleshooting", "../../troubleshooting/README.md"),
     "down": ("Run a local cluster", "../../how-to/local-cluster.md"),
     "etcd": ("Run three servers", "../../how-to/three-servers.md"),
-    "image": ("Deploy your own image", "../../how-to/deploy-your-image.md"),
+    "image": ("Push an image to the cluster", "../../how-to/push-an-image.md"),
     "install": ("Install edgekube", "../../how-to/install.md"),
     "lab": ("Test failures in a lab", "../../how-to/lab.md"),
     "mqtt": ("Connect Home Assistant", "../../how-to/home-assistant.md"),

@@ -56,7 +56,7 @@ release_apt update --error-on=any ||
 install -D -m 644 "$work/key.gpg" $KEYRING
 echo "deb [signed-by=$KEYRING] $location ./" > $SOURCE
 apt-get -qq update || echo "warning: some of this machine's apt sources could not be updated" >&2
-# Of the recommended packages, edgekube needs only haproxy, which serves Ingresses.
+# Of the recommended packages, every machine needs only haproxy, which serves Ingresses.
 command -v haproxy >/dev/null && haproxy= || haproxy=haproxy
 DEBIAN_FRONTEND=noninteractive apt-get -qq -oDPkg::Lock::Timeout=300 install --no-install-recommends \
     "$work"/download/edgekube_*.deb $haproxy </dev/null
