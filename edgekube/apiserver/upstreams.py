@@ -103,7 +103,9 @@ class UpstreamRouter:
         if address is None:
             return None
         if address.group:
-            return self._subresources.get((address.group, address.version, address.plural, address.subresource))
+            return self._subresources.get(
+                (address.group, address.version, address.plural, address.subresource)
+            )
         if address.subresource == "proxy" and address.plural in PROXIED_RESOURCES:
             return partial(self._serve_proxy, hold=hold)
         if (address.plural, address.subresource, address.rest) == ("nodes", node_ssh.SUBRESOURCE, ""):

@@ -216,8 +216,22 @@ COMMANDS = (
     Command(OTHER, "help", "show the full help of a command", "help_command", needs=NOTHING),
 )
 SUBCOMMANDS = (
-    Command(SUB, "image push", "upload an image to the cluster, so that nodes need no registry", "cluster.image", "push"),
-    Command(SUB, "image import", "import images from archives", "machine.image", "import", needs=NOTHING, linux=True),
+    Command(
+        SUB,
+        "image push",
+        "upload an image to the cluster, so that nodes need no registry",
+        "cluster.image",
+        "push",
+    ),
+    Command(
+        SUB,
+        "image import",
+        "import images from archives",
+        "machine.image",
+        "import",
+        needs=NOTHING,
+        linux=True,
+    ),
     Command(
         SUB,
         "image ls",

@@ -128,7 +128,9 @@ def _record(client: RestClient, pushed: PushedImage, *, query: dict[str, str]) -
         old = decode_json(client.request("GET", path), PushedImage).spec
     except NotFound:
         body = msgspec.json.encode(pushed)
-        return decode_json(client.request("POST", PUSHED_IMAGES.path(namespace), query, body=body), PushedImage)
+        return decode_json(
+            client.request("POST", PUSHED_IMAGES.path(namespace), query, body=body), PushedImage
+        )
     previous = [digest for digest in (old.digest, *old.previous_digests) if digest != pushed.spec.digest]
     spec = msgspec.to_builtins(pushed.spec) | {"previousDigests": previous[:MAX_PREVIOUS_DIGESTS]}
     body = msgspec.json.encode({"spec": spec})
@@ -153,7 +155,9 @@ def _upload(client: RestClient, blob: LayoutBlob, *, registry: str) -> Iterator[
                 end = file.tell()
                 headers = {"Content-Type": BINARY, "Content-Range": f"{end - len(chunk)}-{end - 1}"}
                 query = parse_qsl(upload.query)
-                upload = urlsplit(client.location_of("PATCH", upload.path, query, body=chunk, headers=headers))
+                upload = urlsplit(
+                    client.location_of("PATCH", upload.path, query, body=chunk, headers=headers)
+                )
                 yield len(chunk)
         client.request("PUT", upload.path, [*parse_qsl(upload.query), ("digest", blob.digest)])
     except StatusError:

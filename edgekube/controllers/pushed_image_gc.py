@@ -54,7 +54,9 @@ class ImagePlan:
     deletions: tuple[PushedImage, ...]
 
 
-def plan(images: Iterable[PushedImage], used: set[str], *, now: float, parse: ParseTime = parse_time) -> ImagePlan:
+def plan(
+    images: Iterable[PushedImage], used: set[str], *, now: float, parse: ParseTime = parse_time
+) -> ImagePlan:
     """Decide which PushedImages of a namespace to mark as used or unused, and which to delete.
 
     Args:
@@ -74,10 +76,13 @@ def plan(images: Iterable[PushedImage], used: set[str], *, now: float, parse: Pa
         after = "" if pushed.metadata.name in used else before or format_time(now)
         if after != before:
             updates.append(replace(pushed, status=replace(pushed.status, unused_since=after)))
-        elif after and _pushed_at(pushed) < newest[_repository(pushed)]:
+        elif (
+            after
+            and _pushed_at(pushed) < newest[_repository(pushed)]
             # A new push of an old tag gets the full period again.
-            if now - max(parse(after), _pushed_at(pushed)) >= RETENTION_SECONDS:
-                deletions.append(pushed)
+            and now - max(parse(after), _pushed_at(pushed)) >= RETENTION_SECONDS
+        ):
+            deletions.append(pushed)
     return ImagePlan(tuple(updates), tuple(deletions))
 
 

@@ -51,7 +51,7 @@ def resource_path(resource: AnyResource) -> str:
 
 
 def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
-    """Return the ConfigMaps, Secrets, PVCs, ResourceClaims, trust bundles and PushedImages that a pod uses."""
+    """Return the objects that a pod uses, such as its ConfigMaps, Secrets, PVCs and PushedImages."""
     namespace = pod.metadata.namespace
     claims = (ObjectRef(CLAIMS, *key) for key, _ in pod_claims(pod))
     devices = (ObjectRef(RESOURCE_CLAIMS_PATH, *key) for key in pod_resource_claims(pod).values())

@@ -54,7 +54,9 @@ WRITE_TIMEOUT_SECONDS = 300.0
 class RegistryGateway:
     """Checks the requests for pushed images, and passes them to the registry."""
 
-    def __init__(self, registry: RegistryProcess, storage: ImageStorage, *, images: Lister[PushedImage]) -> None:
+    def __init__(
+        self, registry: RegistryProcess, storage: ImageStorage, *, images: Lister[PushedImage]
+    ) -> None:
         self._registry = registry
         self._storage = storage
         self._images = images
@@ -68,7 +70,9 @@ class RegistryGateway:
             if names.label(address.namespace):
                 raise NotFound("the path of a pushed image must contain a valid namespace")
             with self._request_slot(request.user):
-                return await self._route(raw, request, key=Key(address.namespace, address.name), path=address.rest)
+                return await self._route(
+                    raw, request, key=Key(address.namespace, address.name), path=address.rest
+                )
         except (StatusError, OSError) as error:
             if raw.writer.output_size:
                 raise
@@ -76,7 +80,9 @@ class RegistryGateway:
                 return _error_response(error)
             return _error_response(InternalError(f"the server cannot access its pushed images: {error}"))
 
-    async def _route(self, raw: web.BaseRequest, request: Request, *, key: Key, path: str) -> web.StreamResponse:
+    async def _route(
+        self, raw: web.BaseRequest, request: Request, *, key: Key, path: str
+    ) -> web.StreamResponse:
         method = request.method
         query = {}
         if content := CONTENT_PATH.fullmatch(path):
@@ -111,7 +117,11 @@ class RegistryGateway:
             # A client that finds a blob does not upload it, so the blob must stay until its push ends.
             await storage.run(storage.protect, key.namespace, digest)
         if not await storage.run(storage.has, key.namespace, digest):
-            raise self._no_copy() if is_node else NotFound(f"the namespace {key.namespace} has no blob {digest}")
+            raise (
+                self._no_copy()
+                if is_node
+                else NotFound(f"the namespace {key.namespace} has no blob {digest}")
+            )
 
     async def _require_readable(self, user: User, key: Key, digest: str) -> None:
         """Raise an error if the user is a node and the digest is not a part of the image's newest push."""
@@ -169,9 +179,7 @@ class RegistryGateway:
     def _request_slot(self, user: User) -> Iterator[None]:
         """Limit the concurrent requests of one user, because API Priority and Fairness does not."""
         if self._requests[user.name] >= MAX_REQUESTS_PER_USER:
-            raise TooManyRequests(
-                f"{user.name} already has {MAX_REQUESTS_PER_USER} requests for images open, which is the limit"
-            )
+            raise TooManyRequests(f"{user.name} already has {MAX_REQUESTS_PER_USER} open requests for images")
         self._requests[user.name] += 1
         try:
             yield
@@ -193,4 +201,6 @@ def _unsupported(request: Request, path: str) -> StatusError:
 def _error_response(error: StatusError) -> web.Response:
     """Return an error that both Kubernetes clients and registry clients can decode."""
     errors = [{"code": ERROR_CODES.get(error.code, "UNAVAILABLE"), "message": error.message}]
-    return web.json_response(error.tree() | {"errors": errors}, status=error.code, headers={"Server": "edgekube"})
+    return web.json_response(
+        error.tree() | {"errors": errors}, status=error.code, headers={"Server": "edgekube"}
+    )

@@ -7,6 +7,7 @@ See https://distribution.github.io/distribution/about/configuration/.
 """
 
 import asyncio
+import io
 import logging
 import os
 from asyncio.subprocess import Process
@@ -101,7 +102,7 @@ class RegistryProcess:
                 f"http://registry{path}",
                 params=query,
                 headers=headers,
-                data=body or None,
+                data=io.BytesIO(body) if body and isinstance(body, bytes) else body or None,
                 allow_redirects=False,
             ) as response:
                 yield response

@@ -54,7 +54,9 @@ def peer_methods(storage: ImageStorage) -> PeerMethods:
     return {READ_METHOD: (_Read, read)}
 
 
-def plan_copies(copies: Sequence[ImageCopy], own: ImageCopy, *, others: Sequence[str]) -> tuple[ImageCopy, ...]:
+def plan_copies(
+    copies: Sequence[ImageCopy], own: ImageCopy, *, others: Sequence[str]
+) -> tuple[ImageCopy, ...]:
     """Return the new value of `status.copies`, which has one entry for each current server.
 
     Args:
@@ -100,7 +102,9 @@ class ImageCopier:
                 await self._copy_blob(server, namespace, blob=part)
         await storage.run(storage.protect, namespace, digest)
         path = f"/v2/{namespace}/manifests/{digest}"
-        async with self._registry.request("PUT", path, headers={"Content-Type": media_type}, body=data) as reply:
+        async with self._registry.request(
+            "PUT", path, headers={"Content-Type": media_type}, body=data
+        ) as reply:
             await _require_success(reply)
 
     async def _copy_blob(self, server: str, namespace: str, *, blob: Descriptor) -> None:
@@ -210,7 +214,9 @@ class CopyReconciler:
 
     def _report_problem(self) -> None:
         now = time.monotonic()
-        missing = sorted(name for since, name in self._missing.values() if now - since >= PROBLEM_AFTER_SECONDS)
+        missing = sorted(
+            name for since, name in self._missing.values() if now - since >= PROBLEM_AFTER_SECONDS
+        )
         if not missing:
             self._problems.clear("PushedImageMissing")
             return

@@ -132,7 +132,7 @@ class ImageStorage:
     def open_blob(self, digest: str) -> BinaryIO:
         """Open a blob for reading, without verifying it. Raise FileNotFoundError if it is missing."""
         with self._opened(f"{_blob_folder(digest)}/data") as descriptor:
-            return open(open_regular(descriptor), "rb")
+            return os.fdopen(open_regular(descriptor), "rb")
 
     def has(self, namespace: str, digest: str) -> bool:
         """Return whether a namespace has an intact blob or manifest. A damaged one is deleted."""
@@ -185,13 +185,15 @@ class ImageStorage:
 
     def require_space(self, size_bytes: int) -> None:
         """Raise InsufficientStorage if storing this many bytes would leave too little of the disk free."""
-        disk = shutil.disk_usage(next(each for each in (self._folder, *self._folder.parents) if each.exists()))
+        disk = shutil.disk_usage(
+            next(each for each in (self._folder, *self._folder.parents) if each.exists())
+        )
         reserved_bytes = disk.total * RESERVED_FRACTION
         if disk.free - size_bytes < reserved_bytes:
             raise InsufficientStorage(
-                f"the server's disk is too full to store the image. It has {disk.free / 1e6:.0f} MB free, and "
-                f"{reserved_bytes / 1e6:.0f} MB must stay free for the cluster's data. List the images with "
-                "`kubectl get pushedimages -A` and delete some, or free other space on the server"
+                f"the server's disk is too full to store the image. It has {disk.free / 1e6:.0f} MB free, "
+                f"and {reserved_bytes / 1e6:.0f} MB must stay free for the cluster's data. List the images "
+                "with `kubectl get pushedimages -A` and delete some, or free other space on the server"
             )
 
     def protect(self, namespace: str, digest: str) -> None:

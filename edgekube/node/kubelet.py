@@ -186,7 +186,9 @@ class Kubelet:
             on_loaded=self._images_loaded,
             problems=hooks.problems,
         )
-        self._images = NodeImages(runtime.images, pulled, imported=imported, pushed=PushedImages(cache.pushed_images))
+        self._images = NodeImages(
+            runtime.images, pulled, imported=imported, pushed=PushedImages(cache.pushed_images)
+        )
         self.devices = DeviceManager(config, self._plugins_changed, prepare_claimed=hooks.prepare_claimed)
         self._plugins = PluginManager(config, self.devices, changed=self._plugins_changed)
         self._pod_devices = PodDevices(

@@ -54,7 +54,9 @@ def stored_blobs(server_paths):
 
 
 def registry_path(namespace, image, path):
-    return f"/apis/edgekube.io/v1/namespaces/{namespace}/pushedimages/{pushed_image_name(image)}/registry/{path}"
+    return (
+        f"/apis/edgekube.io/v1/namespaces/{namespace}/pushedimages/{pushed_image_name(image)}/registry/{path}"
+    )
 
 
 @dataclass
@@ -93,7 +95,9 @@ class Server:
         return await self.call(push, user)
 
     async def read(self, path, image="app:1", *, namespace="default", user=""):
-        return await self.call(lambda client: client.request("GET", registry_path(namespace, image, path)), user)
+        return await self.call(
+            lambda client: client.request("GET", registry_path(namespace, image, path)), user
+        )
 
     async def pushed(self, image="app:1"):
         return await self.plane.manager.get(PUSHED_IMAGES, Key("default", pushed_image_name(image)))
@@ -109,7 +113,9 @@ class Server:
         accounts = self.plane.informers.of(SERVICE_ACCOUNTS)
         await until(lambda: accounts.get(Key("default", "default")))
         pod = core_v1.Pod(
-            metadata=meta_v1.ObjectMeta(namespace="default", generate_name="p-", annotations=annotations or {}),
+            metadata=meta_v1.ObjectMeta(
+                namespace="default", generate_name="p-", annotations=annotations or {}
+            ),
             spec=core_v1.PodSpec(node_name=node, containers=(core_v1.Container(name="main", image=image),)),
         )
         name = (await self.plane.manager.create(PODS, pod)).metadata.name
@@ -145,10 +151,14 @@ async def server_starter(folder, monkeypatch):
         address = f"{network}.{len(tasks) + 1}"
         if servers:
             body = json.dumps({"seconds": 600}).encode()
-            token = await servers[0].call(lambda client: client.request("POST", f"{SERVERS_PATH}/tokens", body=body))
+            token = await servers[0].call(
+                lambda client: client.request("POST", f"{SERVERS_PATH}/tokens", body=body)
+            )
             (folder / f"{name}.token").write_text(json.loads(token))
             changes |= {"server": servers[0].url, "token_file": folder / f"{name}.token"}
-        options = replace(common, data_dir=folder / name, node_name=name, advertise=address, bind=(address,), **changes)
+        options = replace(
+            common, data_dir=folder / name, node_name=name, advertise=address, bind=(address,), **changes
+        )
         tasks.append(asyncio.create_task(main.serve(options, Problems())))
         await until(lambda: tasks[-1].result() if tasks[-1].done() else not planes.empty(), seconds=60)
         servers.append(Server(planes.get_nowait(), tasks[-1]))

@@ -197,13 +197,14 @@ async def serve(
         dns_address=facts.cluster_dns,
     )
     service = PodmanService(ServicePaths(paths.podman, options.run_dir), problems=problems)
-    servers = ClusterServers(
-        urls=partial(_api_servers, member, transport),
-        authority=paths.api_authority,
-        certificate=paths.api_certificate,
-        key=paths.key,
+    runtime, images = _runtime(
+        options,
+        paths,
+        podman=service,
+        lan=network.lan(paths),
+        servers=_cluster_servers(member, paths, transport=transport),
+        problems=problems,
     )
-    runtime, images = _runtime(options, paths, podman=service, lan=network.lan(paths), servers=servers, problems=problems)
     rules = NftablesServiceRules(
         ClusterCidrs(
             service_cidr=facts.service_cidr,
@@ -384,7 +385,13 @@ def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
 
 
 def _runtime(
-    options: AgentOptions, paths: AgentPaths, *, podman: PodmanService, lan: Lan, servers: ClusterServers, problems: Problems
+    options: AgentOptions,
+    paths: AgentPaths,
+    *,
+    podman: PodmanService,
+    lan: Lan,
+    servers: ClusterServers,
+    problems: Problems,
 ) -> tuple[ContainerRuntime, Path]:
     """Return the container runtime, and a directory on the disk that stores container images."""
     url = options.runtime or podman.url
@@ -485,11 +492,22 @@ def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*facts.brokers, *configured)))
 
 
+def _cluster_servers(member: Membership, paths: AgentPaths, *, transport: MqttTransport) -> ClusterServers:
+    return ClusterServers(
+        urls=partial(_api_servers, member, transport),
+        authority=paths.api_authority,
+        certificate=paths.api_certificate,
+        key=paths.key,
+    )
+
+
 def _api_servers(member: Membership, transport: MqttTransport) -> tuple[str, ...]:
     """Return the URLs of the API servers, starting with the server whose broker the node is using."""
     joined = urlsplit(member.server)
     hosts = (transport.connected_host, joined.hostname, *sorted(transport.hosts()))
-    return tuple(dict.fromkeys(f"https://{url_host(host)}:{joined.port or API_PORT}" for host in hosts if host))
+    return tuple(
+        dict.fromkeys(f"https://{url_host(host)}:{joined.port or API_PORT}" for host in hosts if host)
+    )
 
 
 def _servers(options: AgentOptions, facts: ClusterFacts) -> set[tuple[str, int]]:

@@ -199,7 +199,9 @@ class ControlPlane:
             others=replica.others if replica else None,
             problems=problems,
         )
-        self.api.upstreams.add_subresource(PUSHED_IMAGES, REGISTRY_SUBRESOURCE, upstream=self.images.gateway.serve)
+        self.api.upstreams.add_subresource(
+            PUSHED_IMAGES, REGISTRY_SUBRESOURCE, upstream=self.images.gateway.serve
+        )
 
     def _routes(self, encryption: SecretsEncryption) -> Sequence[Route]:
         """Return the routes that every server has. `start` adds those whose handlers it creates."""

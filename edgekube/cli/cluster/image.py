@@ -101,7 +101,9 @@ def run_push(options: argparse.Namespace) -> int:
     with open_server_session(options) as session, tempfile.TemporaryDirectory(prefix="edgekube-") as name:
         folder = Path(name)
         archives = [_archive_path(file, folder) for file in options.archive]
-        archives = archives or [_export(image, folder, engines=[options.engine] if options.engine else ENGINES)]
+        archives = archives or [
+            _export(image, folder, engines=[options.engine] if options.engine else ENGINES)
+        ]
         with Progress("Compressing the layers"):
             try:
                 layout = build_layout(archives, folder, image=image)
@@ -117,10 +119,17 @@ def run_push(options: argparse.Namespace) -> int:
                 progress=lambda sent, total: progress.update(f"{sent / 1e6:.1f} of {total / 1e6:.1f} MB"),
             )
         uploaded_bytes = sum(blob.size for blob in result.uploaded)
-        print(f"Uploaded {uploaded_bytes / 1e6:.1f} of {result.pushed.spec.size_bytes / 1e6:.1f} MB.", flush=True)
+        print(
+            f"Uploaded {uploaded_bytes / 1e6:.1f} of {result.pushed.spec.size_bytes / 1e6:.1f} MB.",
+            flush=True,
+        )
         with Progress("Waiting for the servers to store the image"):
             wait_for_copies(session.client, result.pushed, deadline=deadline_after(options.timeout))
-    print(escape_controls(f"Pushed {image} ({', '.join(layout.platforms)}) to the namespace {session.namespace}."))
+    print(
+        escape_controls(
+            f"Pushed {image} ({', '.join(layout.platforms)}) to the namespace {session.namespace}."
+        )
+    )
     return 0
 
 
@@ -144,7 +153,9 @@ def _export(image: str, folder: Path, *, engines: Sequence[str]) -> Path:
         with Progress(f"Reading the image from {engine}"):
             if engine == "podman" and not _run([program, "manifest", "exists", image]):
                 # `podman save` would write only one architecture of a manifest list.
-                failure = _run([program, "manifest", "push", "--quiet", "--all", image, f"oci-archive:{archive}"])
+                failure = _run(
+                    [program, "manifest", "push", "--quiet", "--all", image, f"oci-archive:{archive}"]
+                )
             else:
                 with archive.open("wb") as file:
                     failure = _run([program, "save", image], stdout=file.fileno())
@@ -163,7 +174,9 @@ def _run(command: Sequence[str], *, stdout: int = subprocess.DEVNULL) -> str:
     )
     if not result.returncode:
         return ""
-    return result.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {result.returncode}"
+    return (
+        result.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {result.returncode}"
+    )
 
 
 def _warn_of_missing_architectures(session: Session, platforms: Sequence[str]) -> None:

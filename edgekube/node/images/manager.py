@@ -69,7 +69,9 @@ def pull_policy(container: core_v1.Container) -> str:
 class NodeImages:
     """Provides images to the pod workers."""
 
-    def __init__(self, images: ImageManager, pulled: PulledImages, *, imported: ImportedImages, pushed: PushedImages) -> None:
+    def __init__(
+        self, images: ImageManager, pulled: PulledImages, *, imported: ImportedImages, pushed: PushedImages
+    ) -> None:
         self._images = images
         self._pulled = pulled
         self.imported = imported

@@ -169,7 +169,8 @@ class PodImages:
             hint = (
                 ". Push the image with `edgekube image push`, or import it on the node with: "
                 "sudo edgekube image import FILE"
-                if image.startswith("localhost/") and not self._images.pushed.resolve(pod.metadata.namespace, image)
+                if image.startswith("localhost/")
+                and not self._images.pushed.resolve(pod.metadata.namespace, image)
                 else ""
             )
             pull_failure = ("Failed", f'Failed to pull image "{image}": {error}{hint}')

@@ -127,7 +127,9 @@ class DockerImages:
         """
         name = parse_reference(image).exact
         if parse_reference(image).host == PUSHED_HOST:
-            raise ImagePullError(f"{name}: a node that uses Docker cannot pull pushed images. Use a registry instead")
+            raise ImagePullError(
+                f"{name}: a node that uses Docker cannot pull pushed images. Use a registry instead"
+            )
         if max_bytes is not None:
             raise PullTooLarge(
                 f"cannot pull {name} now: a download limit applies, and the image's size is not known"

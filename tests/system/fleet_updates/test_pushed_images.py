@@ -97,13 +97,29 @@ def test_pod_reports_that_the_image_lacks_the_architecture_of_its_node(servers):
 
 @pytest.mark.attack("stolen board", "downloads the pushed image of another node")
 def test_node_certificate_gives_access_only_to_the_images_of_its_own_pods(servers):
-    (digest,) = [each["spec"]["digest"] for each in servers.call("server1", PUSHED_IMAGES)["items"] if each["spec"]["image"] == "app:1"]
+    (digest,) = [
+        each["spec"]["digest"]
+        for each in servers.call("server1", PUSHED_IMAGES)["items"]
+        if each["spec"]["image"] == "app:1"
+    ]
 
     def status_for(node):
         paths = AgentPaths(servers.lab.options.directory / node / "agent")
-        url = f"https://{servers.lab.address('server1')}:6443{registry_path('default', 'app:1', f'manifests/{digest}')}"
+        path = registry_path("default", "app:1", f"manifests/{digest}")
+        url = f"https://{servers.lab.address('server1')}:6443{path}"
         tls = ("--cacert", paths.api_authority, "--cert", paths.api_certificate, "--key", paths.key)
-        command = ["curl", "-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}", *map(str, tls), url]
+        command = [
+            "curl",
+            "-s",
+            "--noproxy",
+            "*",
+            "-o",
+            "/dev/null",
+            "-w",
+            "%{http_code}",
+            *map(str, tls),
+            url,
+        ]
         return servers.lab.run(node, command).stdout
 
     assert (status_for("node1"), status_for("node2")) == ("200", "403")
@@ -113,13 +129,17 @@ def test_offline_node_restarts_its_pushed_image_after_a_power_cut(servers):
     lab = servers.lab
     lab.cut_power("node1")
     lab.start_node("node1", plugged=False)
-    eventually(lambda: lab.run("node1", ["pgrep", "-cx", "sleep"]).stdout.strip() == "2", "both pods run", interval=1)
+    eventually(
+        lambda: lab.run("node1", ["pgrep", "-cx", "sleep"]).stdout.strip() == "2", "both pods run", interval=1
+    )
     lab.plug("node1")
 
 
 def test_node_pulls_an_image_after_the_server_that_received_it_has_lost_power(servers):
     push(servers, "server1", "app:2", version="third")
     servers.lab.cut_power("server1")
-    eventually(lambda: servers.attempt("server2", f"{CORE}/events?limit=1"), "there is a leader", 120, interval=1)
+    eventually(
+        lambda: servers.attempt("server2", f"{CORE}/events?limit=1"), "there is a leader", 120, interval=1
+    )
     create_pod(servers, "server2", "survivor", node="node2", image="app:2")
     wait_for_version(servers, "server2", "survivor", version="third")

@@ -114,11 +114,16 @@ async def test_command_pushes_from_archives_and_from_podman(start, tmp_path):
 
     for architecture in ("amd64", "arm64"):
         files = {"data": os.urandom(300_000)}
-        write_archive(tmp_path / architecture, f"localhost/app:{architecture}", files=files, architecture=architecture)
+        write_archive(
+            tmp_path / architecture, f"localhost/app:{architecture}", files=files, architecture=architecture
+        )
         await run(podman, "load", "--input", tmp_path / architecture)
 
     output = await push("app:1", "--archive", tmp_path / "amd64", "--archive", tmp_path / "arm64")
-    assert output == "Uploaded 0.6 of 0.6 MB.\nPushed app:1 (linux/amd64, linux/arm64) to the namespace default.\n"
+    assert (
+        output
+        == "Uploaded 0.6 of 0.6 MB.\nPushed app:1 (linux/amd64, linux/arm64) to the namespace default.\n"
+    )
     output = await push("app:amd64")
     assert "Uploaded 0.0 of 0.3 MB." in output
     assert "the cluster's arm64 nodes cannot run it" in output

@@ -18,8 +18,12 @@ TEMPLATE = {"spec": {"containers": [{"name": "main", "image": "app:1"}]}}
 def pushed(image, *, pushed_days, unused_days=None):
     return PushedImage(
         metadata=meta_v1.ObjectMeta(namespace="default", name=pushed_image_name(image)),
-        spec=PushedImageSpec(image=image, digest="sha256:" + "a" * 64, pushed_at=format_time(NOW - pushed_days * DAY)),
-        status=PushedImageStatus(unused_since="" if unused_days is None else format_time(NOW - unused_days * DAY)),
+        spec=PushedImageSpec(
+            image=image, digest="sha256:" + "a" * 64, pushed_at=format_time(NOW - pushed_days * DAY)
+        ),
+        status=PushedImageStatus(
+            unused_since="" if unused_days is None else format_time(NOW - unused_days * DAY)
+        ),
     )
 
 

@@ -38,7 +38,9 @@ async def test_only_editors_of_a_namespace_can_push_and_download_its_images(serv
     assert await server.read(own_layer, user="editor") == layer_of(own).path.read_bytes()
 
     def send(method, path, user, **options):
-        return server.call(lambda client: client.request(method, registry_path("default", "app:1", path), **options), user)
+        return server.call(
+            lambda client: client.request(method, registry_path("default", "app:1", path), **options), user
+        )
 
     with pytest.raises(Forbidden, match='cannot patch resource "pushedimages"'):
         await server.push(foreign, user="viewer")
@@ -54,14 +56,22 @@ async def test_only_editors_of_a_namespace_can_push_and_download_its_images(serv
     await send("POST", "blobs/uploads/", "editor", query={"mount": stolen, "from": "shop"})
     manifest = foreign.manifests[0]
     with pytest.raises(BadRequest, match="MANIFEST_BLOB_UNKNOWN"):
-        await send("PUT", f"manifests/{manifest.digest}", "editor", body=manifest.data, content_type=manifest.media_type)
+        await send(
+            "PUT",
+            f"manifests/{manifest.digest}",
+            "editor",
+            body=manifest.data,
+            content_type=manifest.media_type,
+        )
     with pytest.raises(NotFound, match="has no blob"):
         await server.read(f"blobs/{stolen}", user="editor")
     for path in (f"../shop/blobs/{stolen}", "manifests/latest", "tags/list"):
         with pytest.raises(NotFound, match="does not serve"):
             await server.read(path, user="editor")
     with pytest.raises(BadRequest, match="the manifest is invalid"):
-        await send("PUT", f"manifests/{manifest.digest}", "editor", body=b"[]", content_type=manifest.media_type)
+        await send(
+            "PUT", f"manifests/{manifest.digest}", "editor", body=b"[]", content_type=manifest.media_type
+        )
 
 
 @pytest.mark.attack("stolen board", "downloads the pushed image of another node")
@@ -76,11 +86,13 @@ async def test_node_can_download_only_the_images_of_its_own_pods(server, tmp_pat
     await server.bind_pod("node2", "other:1")
 
     for node, image in (("node1", "app:1"), ("node1", "app:2"), ("node2", "other:1")):
-        assert await server.read(layers[image], image, user=node) == layer_of(layouts[image]).path.read_bytes()
+        assert (
+            await server.read(layers[image], image, user=node) == layer_of(layouts[image]).path.read_bytes()
+        )
     with pytest.raises(Forbidden, match='cannot get resource "pushedimages/registry"'):
         await server.read(layers["other:1"], "other:1", user="node1")
     with pytest.raises(Forbidden, match="is not a part of the newest push of app:1"):
         await server.read(layers["other:1"], "app:1", user="node1")
+    path = registry_path("default", "app:1", "blobs/uploads/")
     with pytest.raises(Forbidden, match='cannot create resource "pushedimages/registry"'):
-        path = registry_path("default", "app:1", "blobs/uploads/")
         await server.call(lambda client: client.request("POST", path), "node1")

@@ -41,7 +41,9 @@ def _digest(text: str) -> list[str]:
 
 
 def _platform(text: str) -> list[str]:
-    return [] if re.fullmatch(r"[\w./-]{1,64}", text, re.ASCII) else ["must be a platform such as linux/arm64"]
+    return (
+        [] if re.fullmatch(r"[\w./-]{1,64}", text, re.ASCII) else ["must be a platform such as linux/arm64"]
+    )
 
 
 def _time(text: str) -> list[str]:

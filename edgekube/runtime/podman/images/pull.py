@@ -266,7 +266,9 @@ class ImagePuller:
             rate_limits=self._rate_limits,
         )
 
-    async def _pull_through_relay(self, relay: PullThroughRegistry, reference: ImageReference, *, raises: bool = False) -> str:
+    async def _pull_through_relay(
+        self, relay: PullThroughRegistry, reference: ImageReference, *, raises: bool = False
+    ) -> str:
         """Pull an image through the local pull-through registry `relay`.
 
         Args:

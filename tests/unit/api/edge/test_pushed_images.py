@@ -34,7 +34,12 @@ def test_pod_uses_the_images_of_all_its_containers_and_volumes_unless_it_is_a_mi
         "ephemeralContainers": [{"name": "c", "image": "c:1"}],
         "volumes": [{"name": "d", "image": {"reference": "d:1"}}],
     }
-    assert sorted(name[:4] for name in pushed_image_names(build_pod("p", spec))) == ["a-1-", "b-1-", "c-1-", "d-1-"]
+    assert sorted(name[:4] for name in pushed_image_names(build_pod("p", spec))) == [
+        "a-1-",
+        "b-1-",
+        "c-1-",
+        "d-1-",
+    ]
     assert not pushed_image_names(build_pod("p", spec, annotations={"kubernetes.io/config.mirror": "x"}))
 
 
@@ -54,7 +59,9 @@ def test_pod_uses_the_images_of_all_its_containers_and_volumes_unless_it_is_a_mi
 async def test_invalid_pushed_image_is_refused_with_the_name_of_the_field(api_transport, change, error):
     def create(spec):
         body = json.dumps({"metadata": {"name": pushed_image_name("app:1")}, "spec": spec}).encode()
-        return api_transport.do(ApiRequest(verb="create", resource=PUSHED_IMAGES, namespace="default", body=body))
+        return api_transport.do(
+            ApiRequest(verb="create", resource=PUSHED_IMAGES, namespace="default", body=body)
+        )
 
     valid = {"image": "app:1", "digest": DIGEST}
     with pytest.raises((Invalid, BadRequest), match=error):

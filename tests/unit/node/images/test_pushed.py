@@ -45,7 +45,9 @@ async def test_newest_push_is_pulled_once_regardless_of_the_pull_policy(harness,
 async def test_waiting_pod_starts_at_once_when_its_image_is_pushed(harness, pod_factory, policy):
     harness.machine.pull_errors[IMAGE] = "not found"
     harness.start()
-    pod = pod_factory({"containers": [{"name": "main", "image": IMAGE, "imagePullPolicy": policy}]}, namespace="shop")
+    pod = pod_factory(
+        {"containers": [{"name": "main", "image": IMAGE, "imagePullPolicy": policy}]}, namespace="shop"
+    )
     harness.put(pod)
     await harness.until(lambda: waits_for(harness, pod).startswith("ErrImage"))
     await asyncio.sleep(100)

@@ -28,7 +28,9 @@ def runtime_for(machine, server, folder):
         certificate=folder / "client.crt",
         key=folder / "client.key",
     )
-    return PodmanRuntime(machine.paths.socket, pulls=PullOptions(downloads=folder / "downloads", servers=servers))
+    return PodmanRuntime(
+        machine.paths.socket, pulls=PullOptions(downloads=folder / "downloads", servers=servers)
+    )
 
 
 def test_pushed_image_is_pulled_from_a_reachable_server(machine, tmp_path, monkeypatch):
@@ -50,7 +52,9 @@ def test_pushed_image_is_pulled_from_a_reachable_server(machine, tmp_path, monke
             with pytest.raises(RegistryUnavailable, match="has no blob"):
                 await images.pull(name.replace("/default/", "/other/"))
             foreign = await server.push(small_layout(tmp_path, architecture="s390x"))
-            with pytest.raises(ImagePullError, match="no image found in image index for architecture") as failure:
+            with pytest.raises(
+                ImagePullError, match="no image found in image index for architecture"
+            ) as failure:
                 await images.pull(local_reference(foreign.pushed))
             assert not isinstance(failure.value, RegistryUnavailable)
 
