@@ -166,7 +166,7 @@ class CopyReconciler:
         self._storage = storage
         self._copier = copier
         self._problems = problems
-        self._backoff = Backoff[Key](first=2.0, limit=120.0)
+        self._backoff = Backoff[Key](first=0.25, limit=120.0)
         self._missing: dict[Key, tuple[float, str]] = {}
         """The monotonic time since which each image has been missing, and its description."""
 

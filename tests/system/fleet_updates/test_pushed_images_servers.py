@@ -5,6 +5,7 @@ The tests use real etcd, docker-registry, podman and kubectl.
 
 import os
 import shutil
+import tempfile
 
 import pytest
 
@@ -33,6 +34,13 @@ def etcd(tmp_path):
 async def start(tmp_path, monkeypatch):
     async with server_starter(tmp_path, monkeypatch) as start:
         yield start
+
+
+@pytest.fixture
+def short_folder():
+    """Yield a folder for podman, which refuses paths of more than 50 characters."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield folder
 
 
 async def holders(server, image="app:1"):
@@ -92,12 +100,12 @@ async def test_push_reports_why_another_server_has_no_copy(etcd, start, tmp_path
     await until(has_two_copies, seconds=60, interval=0.1)
 
 
-async def test_command_pushes_from_archives_and_from_podman(start, tmp_path):
+async def test_command_pushes_from_archives_and_from_podman(start, tmp_path, short_folder):
     server = await start()
     node = meta_v1.ObjectMeta(name="pi", labels={"kubernetes.io/arch": "arm64"})
     await server.plane.manager.create(NODES, core_v1.Node(metadata=node))
     (tmp_path / "bin").mkdir()
-    storage = " ".join(f"--{name} {tmp_path}/podman-{name}" for name in ("root", "runroot", "tmpdir"))
+    storage = " ".join(f"--{name} {short_folder}/{name}" for name in ("root", "runroot", "tmpdir"))
     podman = tmp_path / "bin/podman"
     podman.write_text(f'#!/bin/sh\nexec {shutil.which("podman")} {storage} --storage-driver vfs "$@"\n')
     podman.chmod(0o755)

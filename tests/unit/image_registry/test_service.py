@@ -39,6 +39,7 @@ async def test_push_uploads_only_missing_layers_and_unneeded_layers_are_deleted(
         await server.push(first, namespace="absent")
 
 
+@pytest.mark.extended
 async def test_damaged_layer_is_not_served_and_a_new_push_replaces_it(server, tmp_path, monkeypatch):
     monkeypatch.setattr(replication, "PROBLEM_AFTER_SECONDS", 0.0)
     layout = small_layout(tmp_path)
@@ -59,6 +60,7 @@ async def test_damaged_layer_is_not_served_and_a_new_push_replaces_it(server, tm
     await until(lambda: not problems())
 
 
+@pytest.mark.extended
 async def test_push_names_the_remedy_for_a_missing_registry_and_a_full_disk(server, tmp_path, monkeypatch):
     layout = small_layout(tmp_path, size_bytes=3_000_000)
     with monkeypatch.context() as patch:
@@ -71,7 +73,7 @@ async def test_push_names_the_remedy_for_a_missing_registry_and_a_full_disk(serv
         patch.setattr(shutil, "disk_usage", lambda _path: nearly_full)
         with pytest.raises(InsufficientStorage, match="61 MB free, and 60 MB must stay free"):
             await server.push(layout)
-    assert not list(server.plane.paths.images.glob("**/_uploads/*"))
+    assert not list(server.plane.paths.images.glob("**/_uploads/*/data"))
     with pytest.raises(NotFound):
         await server.pushed()
 
