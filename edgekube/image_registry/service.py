@@ -32,7 +32,7 @@ RECHECK_PAUSE_SECONDS = 5.0
 
 def needed_digests(images: Iterable[PushedImage]) -> dict[str, set[str]]:
     """Return the index digests of the images that a server keeps, by namespace."""
-    digests = defaultdict(set)
+    digests = defaultdict[str, set[str]](set)
     for pushed in images:
         digests[pushed.metadata.namespace] |= {pushed.spec.digest, *pushed.spec.previous_digests}
     return digests

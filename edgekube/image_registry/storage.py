@@ -20,8 +20,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from io import BufferedReader
 from pathlib import Path
-from typing import BinaryIO, TypeVar, TypeVarTuple
+from typing import TypeVar, TypeVarTuple
 
 from edgekube.api.errors import InsufficientStorage
 from edgekube.lib.errors import EdgekubeError
@@ -129,7 +130,7 @@ class ImageStorage:
         """Let the storage's thread exit."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
-    def open_blob(self, digest: str) -> BinaryIO:
+    def open_blob(self, digest: str) -> BufferedReader:
         """Open a blob for reading, without verifying it. Raise FileNotFoundError if it is missing."""
         with self._opened(f"{_blob_folder(digest)}/data") as descriptor:
             return os.fdopen(open_regular(descriptor), "rb")
@@ -277,7 +278,7 @@ class ImageStorage:
                 verified_identity, verified_at = self._verified.get(digest, ((), 0.0))
                 if identity == verified_identity and self._clock() - verified_at < VERIFIED_SECONDS:
                     return True
-                if f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}" == digest:  # type: ignore[arg-type]
+                if f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}" == digest:
                     self._verified[digest] = (identity, self._clock())
                     return True
         except FileNotFoundError:

@@ -7,7 +7,7 @@ import logging
 import math
 import os
 from collections.abc import Collection, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -289,7 +289,7 @@ class ImagePuller:
                 raise PullTooLarge(reference.exact)
             if relay.connection_error:
                 raise RegistryUnavailable(f"{reference.exact}: {relay.connection_error}")
-            with nullcontext() if raises else suppress(ImagePullError):
+            with suppress(*(() if raises else (ImagePullError,))):
                 return pull.result() if pull.done() else ""
             return ""
         finally:
