@@ -18,6 +18,7 @@ from edgekube.api.kinds import (
     coordination_v1,
     core_v1,
     discovery_v1,
+    edgekube_rollouts_v1,
     edgekube_v1,
     events_v1,
     flowcontrol_v1,
@@ -57,6 +58,7 @@ BUILT_IN: tuple[AnyResource, ...] = (
     *storagemigration_v1.RESOURCES,
     *metrics_v1beta1.RESOURCES,
     *edgekube_v1.RESOURCES,
+    *edgekube_rollouts_v1.RESOURCES,
 )
 
 ALTERNATE_VERSIONS: Mapping[AnyResource, AnyResource] = {

@@ -132,7 +132,7 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The metadata.generation of the StagedRollout that this status describes."""
     policy: str = ""
     """The name of the RolloutPolicy."""
-    phase: Phase | Literal[""] = ""
+    phase: Literal[Phase, ""] = ""
     """Progressing, Paused, Blocked, Complete or RolledBack. It is empty until the first status is written."""
     reason: str = ""
     """The reason for the phase, in CamelCase."""

@@ -19,6 +19,7 @@ READ policy poddisruptionbudgets,poddisruptionbudgets/status
 READ networking.k8s.io ingresses,ingresses/status,networkpolicies
 READ resource.k8s.io resourceclaims,resourceclaims/status,resourceclaimtemplates
 READ edgekube.io pushedimages,pushedimages/status
+READ edgekube.io rolloutpolicies,stagedrollouts,stagedrollouts/status
 READ metrics.k8s.io pods,nodes
 READ edgekube.io boards,boards/history,interruptions,serverproblems,workloadproblems
 """
@@ -38,6 +39,7 @@ WRITE autoscaling horizontalpodautoscalers
 WRITE edgekube.io pushedimages
 create,delete,get,patch,update edgekube.io pushedimages/registry
 WRITE batch cronjobs,jobs
+WRITE edgekube.io rolloutpolicies,stagedrollouts
 WRITE policy poddisruptionbudgets
 WRITE networking.k8s.io ingresses,networkpolicies
 WRITE resource.k8s.io resourceclaims,resourceclaimtemplates

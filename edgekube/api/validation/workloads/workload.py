@@ -1,5 +1,7 @@
 """Validates the selectors, pod templates and status counters that workload kinds share."""
 
+from edgekube.api import names
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common import metadata
 from edgekube.api.validation.common.label_selector import label_selector, matches
@@ -39,6 +41,13 @@ def workload(tree: JsonObject, kind: str, errors: FieldErrors) -> None:
                 "`selector` does not match template `labels`",
             )
     pod_template(template, "spec.template", errors)
+    if policy := (tree.get("metadata", {}).get("annotations") or {}).get(POLICY_ANNOTATION):
+        errors.each(f"metadata.annotations[{POLICY_ANNOTATION}]", policy, names.subdomain(policy))
+    if POLICY_ANNOTATION in template.get("metadata", {}).get("annotations", {}):
+        errors.forbidden(
+            f"spec.template.metadata.annotations[{POLICY_ANNOTATION}]",
+            "has no effect in the pod template. Move it to the workload's own metadata.annotations",
+        )
     inner = template.get("spec", {})
     if inner.get("restartPolicy", "Always") != "Always":
         errors.unsupported("spec.template.spec.restartPolicy", inner["restartPolicy"], ("Always",))
