@@ -148,7 +148,14 @@ class Client:
         )
 
     async def create(
-        self, resource: Resource[T], obj: T, *, namespace: str = "", name: str = "", subresource: str = ""
+        self,
+        resource: Resource[T],
+        obj: T,
+        *,
+        namespace: str = "",
+        name: str = "",
+        subresource: str = "",
+        dry_run: bool = False,
     ) -> T:
         """Create an object and return it as it was stored.
 
@@ -158,6 +165,7 @@ class Client:
             namespace: The namespace, or "" to use the one in the object's metadata.
             name: The name of the parent object. It is only needed with a subresource.
             subresource: The subresource to post to, such as "binding".
+            dry_run: Run admission and validation, but do not store the object.
         """
         target_namespace = namespace or _meta(obj).namespace
         call = ApiRequest(
@@ -166,7 +174,7 @@ class Client:
             namespace=target_namespace,
             name=name,
             subresource=subresource,
-            query=self._write,
+            query=self._write | {"dryRun": "All"} if dry_run else self._write,
             body=msgspec.json.encode(obj),
         )
         return _decode(await self.transport.do(call), resource.type)

@@ -71,6 +71,32 @@ class RevisionHistory:
     """The other revisions, oldest first."""
 
 
+class RevisionTemplates:
+    """The pod templates of a workload's history, by the hash of their revision. Each is decoded on demand."""
+
+    def __init__(self, history: RevisionHistory) -> None:
+        revisions = (*history.old, history.current)
+        self._revisions = {each.metadata.labels.get(REVISION_LABEL, ""): each for each in revisions}
+        self._templates: dict[str, core_v1.PodTemplateSpec] = {}
+        self.current = history.current.metadata.labels.get(REVISION_LABEL, "")
+        self.numbers = {label: each.revision or 0 for label, each in self._revisions.items()}
+        """The number of each revision."""
+
+    def name(self, revision: str) -> str:
+        """Return the name of the ControllerRevision with a hash."""
+        return self._revisions[revision].metadata.name
+
+    def names(self, revisions: Iterable[str]) -> set[str]:
+        """Return the names of the ControllerRevisions that have any of these hashes."""
+        return {self.name(revision) for revision in revisions if revision in self._revisions}
+
+    def template(self, revision: str) -> core_v1.PodTemplateSpec:
+        """Return the pod template of the revision with a hash."""
+        if revision not in self._templates:
+            self._templates[revision] = revision_template(self._revisions[revision])
+        return self._templates[revision]
+
+
 def template_patch(template: core_v1.PodTemplateSpec) -> dict[str, Any]:
     """Return the strategic merge patch that restores a pod template.
 

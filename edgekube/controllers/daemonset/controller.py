@@ -1,7 +1,7 @@
 """Runs one pod of each DaemonSet on every eligible node, like Kubernetes' pkg/controller/daemon."""
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 import msgspec
@@ -24,10 +24,13 @@ from edgekube.controllers.controller_refs import (
     owner_or_adopter_keys,
     owner_or_namespace,
 )
-from edgekube.controllers.controller_revisions import REVISION_LABEL, ControllerRevisions
+from edgekube.controllers.controller_revisions import REVISION_LABEL, ControllerRevisions, RevisionTemplates
 from edgekube.controllers.daemonset.daemon_pods import new_pod
 from edgekube.controllers.daemonset.plan import ObservedDaemonSet, Plan, plan, status
+from edgekube.controllers.daemonset.rollout import at_revision, describe
 from edgekube.controllers.pod_creation import create_in_batches, reporting_refusal
+from edgekube.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
+from edgekube.controllers.rollouts.workload import policy_name, without_successors
 from edgekube.lib.backoff import Backoff
 
 KIND = "DaemonSet"
@@ -46,6 +49,7 @@ class DaemonSetReconciler:
         self.pods = context.informers.of(core.PODS)
         self.nodes = context.informers.of(core.NODES)
         self.revisions = ControllerRevisions(context)
+        self.rollouts = RolloutReconciler(context, KIND)
         self._writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
         self._clock = context.clock
@@ -71,6 +75,7 @@ class DaemonSetReconciler:
         """Create and delete one DaemonSet's pods, and update its status and revisions."""
         owner = self.sets.get(key)
         if owner is None or is_empty(owner.spec.selector):
+            self.rollouts.forget(key)
             return None
         candidates = (
             *self._by_owner.of(owner.metadata.uid),
@@ -83,29 +88,47 @@ class DaemonSetReconciler:
             return None
         previous_collisions = (owner.status.collision_count or 0) if owner.status else 0
         history, collisions = await self.revisions.sync(owner, previous_collisions, self._writer)
-        revision_hash = history.current.metadata.labels[REVISION_LABEL]
+        templates = RevisionTemplates(history)
+        directions = Directions()
+        if self.rollouts.concerns(owner):
+            nodes = self.nodes if policy_name(owner) else ()
+            workload = describe(owner, pods, templates=templates, nodes=nodes)
+            directions = await self.rollouts.reconcile(workload)
+            pods = self._by_owner.of(owner.metadata.uid)
+
+        def revision_on(node: str) -> str:
+            return directions.revision_for(node) if directions.rollout else templates.current
+
+        def owner_on(node: str) -> apps_v1.DaemonSet:
+            return at_revision(owner, templates, revision_on(node))
+
         observed = ObservedDaemonSet(
             owner=owner,
             nodes=tuple(self.nodes),
-            pods=pods,
-            revision_hash=revision_hash,
+            pods=without_successors(pods) if directions.rollout else pods,
+            revision_hash=templates.current,
             now=self._clock(),
             parse=self._times.parse,
+            held=directions.held,
+            staged_owner=owner_on if directions.rollout else None,
         )
         planned = plan(observed)
         async with reporting_refusal(lambda _error: self._write_status(owner, status(observed, collisions))):
-            backoff_delay = await self._apply_plan(owner, planned, revision_hash)
+            backoff_delay = await self._apply_plan(
+                owner, planned, lambda node: new_pod(owner_on(node), node, revision_on(node))
+            )
         if not planned.has_changes:
             await self._write_status(owner, status(observed, collisions))
             live = {pod.metadata.labels.get(REVISION_LABEL, "") for pod in pods}
-            names = {r.metadata.name for r in history.old if r.metadata.labels.get(REVISION_LABEL) in live}
-            await self.revisions.truncate(owner, history, names)
-        return min(
-            (wait for wait in (planned.requeue_after, backoff_delay) if wait is not None), default=None
-        )
+            await self.revisions.truncate(
+                owner, history, templates.names(live | directions.revisions_in_use())
+            )
+        return earliest(planned.requeue_after, backoff_delay, directions.requeue_after)
 
-    async def _apply_plan(self, owner: apps_v1.DaemonSet, planned: Plan, revision_hash: str) -> float | None:
-        """Delete and create the DaemonSet pods that `planned` lists.
+    async def _apply_plan(
+        self, owner: apps_v1.DaemonSet, planned: Plan, pod_for: Callable[[str], core_v1.Pod]
+    ) -> float | None:
+        """Delete and create the DaemonSet pods that `planned` lists. `pod_for` builds the pod for a node.
 
         Returns:
             The seconds until the next failed pod may be replaced, or None if no failed pod is waiting for its
@@ -118,7 +141,7 @@ class DaemonSetReconciler:
                     group.create_task(self._delete(owner, pod))
             await create_in_batches(
                 planned.create[:BURST],
-                lambda node: self._create(owner, node, revision_hash),
+                lambda node: self._create(owner, pod_for(node)),
                 owner=owner,
                 owners=self.sets,
             )
@@ -155,8 +178,8 @@ class DaemonSetReconciler:
             due.append(pod)
         return due, min(delays, default=None)
 
-    async def _create(self, owner: apps_v1.DaemonSet, node: str, revision_hash: str) -> None:
-        pod = await self._pod_writer.create(new_pod(owner, node, revision_hash))
+    async def _create(self, owner: apps_v1.DaemonSet, pod: core_v1.Pod) -> None:
+        pod = await self._pod_writer.create(pod)
         self._events.normal(owner, "SuccessfulCreate", f"Created pod: {pod.metadata.name}")
 
     async def _delete(self, owner: apps_v1.DaemonSet, pod: core_v1.Pod) -> None:
@@ -180,4 +203,5 @@ def build(context: ControllerContext) -> Controller[Key]:
         reconciler.nodes, lambda _node: reconciler.all_keys(), size=lambda _key: len(reconciler.nodes)
     )
     controller.watch(reconciler.revisions.reader, lambda revision: owner_keys(revision, KIND))
+    reconciler.rollouts.watch(controller)
     return controller

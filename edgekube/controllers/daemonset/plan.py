@@ -4,7 +4,7 @@ The functions in this module do no I/O.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
@@ -32,6 +32,13 @@ class ObservedDaemonSet:
     now: float
     parse: ParseTime = parse_time
     """Converts the timestamp at which a pod became ready to Unix seconds."""
+    held: Collection[str] = ()
+    """The UIDs of the pods that must not be replaced yet, because their nodes are downloading images."""
+    staged_owner: Callable[[str], apps_v1.DaemonSet] | None = None
+    """In a staged rollout, returns the DaemonSet with the template that a node must run.
+
+    The rollout then replaces the pods instead of the rolling update.
+    """
 
 
 @dataclass(slots=True)
@@ -80,7 +87,8 @@ def plan(observed: ObservedDaemonSet) -> Plan:
     # Pods that are bound to a deleted node are left to the pod garbage collector.
     planned.delete += [pod for pod in stranded if not pod.spec.node_name and target_node(pod)]
     strategy = observed.owner.spec.update_strategy
-    if not planned.has_changes and (strategy is None or strategy.type != ON_DELETE):
+    is_rolling = observed.staged_owner is None and (strategy is None or strategy.type != ON_DELETE)
+    if is_rolling and not planned.has_changes:
         _rolling_update(observed, planned, nodes)
     return planned
 
@@ -100,9 +108,12 @@ def _daemon_nodes(observed: ObservedDaemonSet) -> list[_DaemonNode]:
     by_node: dict[str, list[core_v1.Pod]] = defaultdict(list)
     for pod in observed.pods:
         by_node[target_node(pod)].append(pod)
+    owner_on = observed.staged_owner or (lambda _node: observed.owner)
     return [
         _DaemonNode(
-            node.metadata.name, node_fit(observed.owner, node), tuple(by_node.get(node.metadata.name, ()))
+            node.metadata.name,
+            node_fit(owner_on(node.metadata.name), node),
+            tuple(by_node.get(node.metadata.name, ())),
         )
         for node in observed.nodes
     ]
@@ -152,7 +163,10 @@ def _rolling_update(observed: ObservedDaemonSet, planned: Plan, nodes: Sequence[
     surge = _max_surge(observed, len(active))
     max_unavailable = _max_unavailable(observed, len(active))
     old = [
-        (node, pod) for node in active for pod in _non_terminating_pods(node) if not is_updated(observed, pod)
+        (node, pod)
+        for node in active
+        for pod in _non_terminating_pods(node)
+        if not is_updated(observed, pod) and pod.metadata.uid not in observed.held
     ]
     if surge:
         surging = sum(len(_non_terminating_pods(node)) > 1 for node in active)

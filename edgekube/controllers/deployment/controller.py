@@ -6,7 +6,8 @@ from functools import partial
 
 import msgspec
 
-from edgekube.api.errors import AlreadyExists, StatusError
+from edgekube.api.edge.pod_updates import UPDATE_ANNOTATION
+from edgekube.api.errors import AlreadyExists, StatusError, is_rejection
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import is_empty
 from edgekube.api.kinds import apps_v1 as apps
@@ -23,12 +24,15 @@ from edgekube.controllers.controller_refs import (
     owner_or_adopter_keys,
     owner_or_namespace,
 )
-from edgekube.controllers.deployment.plan import plan
+from edgekube.controllers.deployment import staged
+from edgekube.controllers.deployment.plan import UNSTAGED, Staging, find_new_replica_set, plan
 from edgekube.controllers.deployment.replica_counts import REVISION
 from edgekube.controllers.deployment.rollout import is_recreate
 from edgekube.controllers.deployment.status import PROGRESSING, Conditions
-from edgekube.controllers.pod_creation import reporting_refusal
+from edgekube.controllers.pod_creation import create_in_batches, reporting_refusal
 from edgekube.controllers.pods import desired_replicas
+from edgekube.controllers.rollouts.reconciler import REJECTION_RETRY_SECONDS, RolloutReconciler, earliest
+from edgekube.controllers.rollouts.workload import policy_name
 from edgekube.controllers.template_hash import is_same_template
 
 WORKERS = 4
@@ -41,6 +45,8 @@ class DeploymentReconciler:
         self.deployments = context.informers.of(apps.DEPLOYMENTS)
         self.sets = context.informers.of(apps.REPLICA_SETS)
         self.pods = context.informers.of(core.PODS)
+        self.rollouts = RolloutReconciler(context, "Deployment")
+        self._pod_writer = ObjectWriter(context.client, self.pods)
         self._writer = ObjectWriter(context.client, self.deployments)
         self._set_writer = ObjectWriter(context.client, self.sets)
         self._clock = context.clock
@@ -57,21 +63,32 @@ class DeploymentReconciler:
         )
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Yield the key of a pod's Deployment if the Deployment uses the Recreate strategy.
+        """Yield the key of a pod's Deployment if the Deployment must react to the pod's changes.
 
-        That strategy waits for old pods to terminate, so it must react to pod changes.
+        The Recreate strategy waits for old pods to terminate. Staged rollouts and downloads wait for the
+        conditions of pods.
         """
         reference = get_controller_of(pod)
         rs = self.sets.get(Key(pod.metadata.namespace, reference.name)) if reference else None
         for key in self.keys_of_set(rs) if rs else ():
             deployment = self.deployments.get(key)
-            if deployment is not None and is_recreate(deployment):
+            if deployment is not None and (
+                is_recreate(deployment)
+                or policy_name(deployment)
+                or UPDATE_ANNOTATION in pod.metadata.annotations
+            ):
                 yield key
+
+    def staged_size(self, key: Key) -> int:
+        """Return the number of pods that a reconcile reads if the Deployment has a policy, or else 0."""
+        deployment = self.deployments.get(key)
+        return desired_replicas(deployment) if deployment is not None and policy_name(deployment) else 0
 
     async def reconcile(self, key: Key) -> float | None:
         """Advance one Deployment's rollout by one step and update its status."""
         deployment = self.deployments.get(key)
         if deployment is None:
+            self.rollouts.forget(key)
             return None
         if is_empty(deployment.spec.selector):
             self._events.warning(
@@ -87,12 +104,14 @@ class DeploymentReconciler:
             owners=self._writer,
             objects=self._set_writer,
         )
+        staging, rollout_delay = await self._advance_rollout(deployment, sets)
         planned = plan(
             deployment,
             sets,
             self._running_pod_counts(deployment, sets),
             self._clock(),
             parse=self._times.parse,
+            staging=staging,
         )
         if planned.create is not None and not await self._create(deployment, planned.create):
             return None
@@ -102,7 +121,50 @@ class DeploymentReconciler:
         await self._write_status(deployment, planned.status, revision=planned.revision)
         for rs in planned.delete:
             await self._set_writer.delete(rs, propagation="Background")
-        return planned.requeue_after
+        return earliest(planned.requeue_after, rollout_delay)
+
+    async def _advance_rollout(
+        self, deployment: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet]
+    ) -> tuple[Staging, float | None]:
+        """Advance a staged rollout or a download, and return its constraints and its requeue delay."""
+        if deployment.metadata.deletion_timestamp or not sets or not self.rollouts.concerns(deployment):
+            return UNSTAGED, None
+        directions = await self.rollouts.reconcile(staged.describe(deployment, sets, pods=self._pods(sets)))
+        if directions.rollout is None:
+            return Staging(is_held=bool(directions.held)), directions.requeue_after
+        scaling = staged.plan_scaling(
+            deployment, sets, pods=self._pods(sets), directions=directions, now=self._clock()
+        )
+        retry = await self._scale(deployment, scaling)
+        status = directions.rollout.status
+        has_failed = status.phase == "RolledBack" and find_new_replica_set(deployment, sets) is not None
+        staging = Staging(
+            sizes=scaling.sizes,
+            kept={rs.metadata.name for rs in sets if staged.revision_of(rs) in directions.revisions_in_use()},
+            failure=status.message if has_failed else "",
+        )
+        return staging, earliest(directions.requeue_after, retry)
+
+    async def _scale(self, deployment: apps_v1.Deployment, scaling: staged.Scaling) -> float | None:
+        """Create and delete pods during a staged rollout. Return a retry delay if a pod is rejected."""
+
+        async def create(pod: core_v1.Pod) -> None:
+            await self._pod_writer.create(pod)
+
+        for pod in scaling.delete:
+            await self._pod_writer.delete(pod)
+        try:
+            await create_in_batches(scaling.create, create, owner=deployment, owners=self.deployments)
+        except ExceptionGroup as group:
+            error = group.exceptions[0]
+            if not is_rejection(error):
+                raise error from group
+            self._events.warning(deployment, "FailedCreate", f"Error creating: {error}")
+            return REJECTION_RETRY_SECONDS
+        return None
+
+    def _pods(self, sets: Sequence[apps_v1.ReplicaSet]) -> list[core_v1.Pod]:
+        return [pod for rs in sets for pod in self._pods_of.of(rs.metadata.uid)]
 
     async def _write_status(
         self, deployment: apps_v1.Deployment, status: apps_v1.DeploymentStatus, *, revision: str
@@ -187,5 +249,6 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller = Controller("deployment", reconciler, workers=WORKERS)
     controller.watch(reconciler.deployments, lambda d: [key_of(d)])
     controller.watch(reconciler.sets, reconciler.keys_of_set)
-    controller.watch(reconciler.pods, reconciler.keys_of_pod)
+    controller.watch(reconciler.pods, reconciler.keys_of_pod, size=reconciler.staged_size)
+    reconciler.rollouts.watch(controller)
     return controller

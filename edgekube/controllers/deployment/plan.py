@@ -3,7 +3,7 @@
 The functions in this module do no I/O.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -35,6 +35,23 @@ class Plan:
     """The seconds until `progressDeadlineSeconds` expires, or None if no deadline is running."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Staging:
+    """The constraints that a staged rollout, or a download on metered nodes, puts on a Deployment's plan."""
+
+    is_held: bool = False
+    """Whether the rollout must not continue, because metered nodes are downloading the images."""
+    sizes: Mapping[str, int] | None = None
+    """The sizes of the ReplicaSets by name, if a staged rollout decides them."""
+    kept: Collection[str] = ()
+    """The names of the ReplicaSets that must not be deleted."""
+    failure: str = ""
+    """The reason why the staged rollout of the current template was rolled back, or ""."""
+
+
+UNSTAGED = Staging()
+
+
 @dataclass(frozen=True, slots=True)
 class _Step:
     """The ReplicaSet changes in one step of a Deployment's rollout.
@@ -54,6 +71,7 @@ def plan(
     now: float,
     *,
     parse: ParseTime = parse_time,
+    staging: Staging = UNSTAGED,
 ) -> Plan:
     """Plan the next step of a Deployment's rollout.
 
@@ -63,6 +81,7 @@ def plan(
         running: The number of unterminated pods by ReplicaSet UID. Only the Recreate strategy uses it.
         now: The current time in Unix seconds.
         parse: Converts a timestamp to Unix seconds.
+        staging: The constraints of a staged rollout or of a download.
     """
     new = find_new_replica_set(deployment, sets)
     olds = [rs for rs in replica_counts.oldest_first(sets) if rs is not new]
@@ -72,12 +91,13 @@ def plan(
         return Plan(None, (), (), "", counts, None)
     status.update_paused_condition(deployment, conditions)
     paused = bool(deployment.spec.paused)
-    resizing = paused or rollout.is_scaling(deployment, sets)
-    step = (
-        _Step(rollout.scale_proportionally(deployment, new, olds))
-        if resizing
-        else _next_step(deployment, new, olds, running)
-    )
+    resizing = paused or staging.is_held or (staging.sizes is None and rollout.is_scaling(deployment, sets))
+    if staging.sizes is not None:
+        step = _Step(staging.sizes, create=None if new or paused else 0)
+    elif resizing:
+        step = _Step(rollout.scale_proportionally(deployment, new, olds))
+    else:
+        step = _next_step(deployment, new, olds, running)
     number = max([replica_counts.revision_number(rs) for rs in olds], default=0) + 1
     created = None if step.create is None else new_replica_set(deployment, step.create, number)
     if new is not None:
@@ -90,20 +110,26 @@ def plan(
         (rs, desired_sets[rs.metadata.name]) for rs in sets if desired_sets[rs.metadata.name] != rs
     )
     planned = [*desired_sets.values(), *([created] if created else [])]
-    _update_progressing(deployment, new, created, conditions)
+    waits = not paused and _report_waiting(olds, staging=staging, conditions=conditions)
+    if not waits:
+        _update_progressing(deployment, new, created, conditions)
     desired = _status(
         deployment,
         desired_sets[new.metadata.name] if new else created,
         planned,
         conditions,
-        rolling=not resizing,
+        rolling=not (resizing or waits),
     )
     done = paused or (not resizing and not updates and status.is_complete(deployment, desired))
     remaining = status.seconds_left(deployment, conditions)
     return Plan(
         create=created,
         updates=updates,
-        delete=_replica_sets_to_delete(deployment, olds) if done else (),
+        delete=_replica_sets_to_delete(
+            deployment, [rs for rs in olds if rs.metadata.name not in staging.kept]
+        )
+        if done
+        else (),
         revision=str(number) if new or created else "",
         status=desired,
         requeue_after=None
@@ -206,6 +232,28 @@ def _replica_annotations(deployment: apps_v1.Deployment) -> dict[str, str]:
         replica_counts.DESIRED_REPLICAS: str(target),
         replica_counts.MAX_REPLICAS: str(target + replica_counts.max_surge(deployment)),
     }
+
+
+def _report_waiting(olds: Sequence[apps_v1.ReplicaSet], *, staging: Staging, conditions: Conditions) -> bool:
+    """Set the Progressing condition if the rollout waits on purpose, and return whether it does.
+
+    A soak, a maintenance window or a deferred download must not exceed `progressDeadlineSeconds`. A rollback
+    is reported as an exceeded deadline, because that is what kubectl, Helm and Flux recognize as a failure.
+    """
+    if staging.failure:
+        conditions.set(status.PROGRESSING, "False", status.TIMED_OUT, staging.failure)
+    elif staging.sizes is not None and any(map(replica_counts.status_replicas, olds)):
+        conditions.set(status.PROGRESSING, "True", status.STAGED, "A staged rollout is replacing the pods.")
+    elif staging.is_held:
+        message = "Waiting until the metered nodes have downloaded the new images."
+        conditions.set(status.PROGRESSING, "True", status.DOWNLOADING_FIRST, message)
+    else:
+        current = conditions.get(status.PROGRESSING)
+        if current is not None and current.reason in status.WITHOUT_DEADLINE:
+            # The deadline starts again.
+            conditions.drop(status.PROGRESSING)
+        return False
+    return True
 
 
 def _update_progressing(

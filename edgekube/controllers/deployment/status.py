@@ -20,6 +20,10 @@ AVAILABLE = "Available"
 FAILURE = "ReplicaFailure"
 COMPLETE = "NewReplicaSetAvailable"
 TIMED_OUT = "ProgressDeadlineExceeded"
+STAGED = "StagedRollout"
+DOWNLOADING_FIRST = "DownloadingFirst"
+WITHOUT_DEADLINE = frozenset({STAGED, DOWNLOADING_FIRST})
+"""The reasons of the Progressing condition during which `progressDeadlineSeconds` does not run."""
 NO_DEADLINE = 2**31 - 1
 
 
@@ -187,7 +191,11 @@ def has_timed_out(deployment: apps_v1.Deployment, conditions: Conditions) -> boo
 def seconds_left(deployment: apps_v1.Deployment, conditions: Conditions) -> float | None:
     """Return the seconds until a rollout times out, or None if no deadline is running."""
     current = conditions.get(PROGRESSING)
-    if current is None or not has_deadline(deployment) or current.reason in {COMPLETE, TIMED_OUT}:
+    if (
+        current is None
+        or not has_deadline(deployment)
+        or current.reason in {COMPLETE, TIMED_OUT, *WITHOUT_DEADLINE}
+    ):
         return None
     return (deployment.spec.progress_deadline_seconds or 0) - conditions.age(current)
 

@@ -6,7 +6,7 @@ plain map, so `ReplicaSetAdapter` converts it and the same code handles both.
 
 import asyncio
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -26,6 +26,8 @@ from edgekube.controllers.controller_refs import (
     claim_objects,
     count_owned,
     get_controller_of,
+    is_controlled_by,
+    owner_keys,
     owner_or_adopter_keys,
     owner_or_namespace,
 )
@@ -38,6 +40,7 @@ from edgekube.controllers.replicaset.plan import (
     with_replica_failure,
     without_replica_failure,
 )
+from edgekube.controllers.rollouts.workload import policy_name
 
 WORKERS = 4
 
@@ -65,6 +68,7 @@ class ReplicaSetReconciler(Generic[T]):
     def __init__(self, context: ControllerContext, adapter: ReplicaSetAdapter[T]) -> None:
         self.sets = context.informers.of(adapter.resource)
         self.pods = context.informers.of(core.PODS)
+        self.deployments = context.informers.subset(apps.DEPLOYMENTS, _has_policy)
         self._adapter = adapter
         self._set_writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
@@ -103,6 +107,8 @@ class ReplicaSetReconciler(Generic[T]):
         planned = plan(
             replica_set, pods, self._related_pods(replica_set), self._clock(), parse=self._times.parse
         )
+        if self._is_staged(replica_set):
+            planned = replace(planned, create=0, delete=())
         try:
             await self._apply_plan(replica_set, planned)
         except ExceptionGroup as group:
@@ -114,6 +120,15 @@ class ReplicaSetReconciler(Generic[T]):
         if not (planned.create or planned.delete):
             await self._write_status(stored, without_replica_failure(planned.status))
         return planned.requeue_after
+
+    def keys_of_deployment(self, deployment: apps_v1.Deployment) -> Iterable[Key]:
+        """Return the keys of a Deployment's ReplicaSets."""
+        return [key_of(replica_set) for replica_set in self._sets_by_owner.of(deployment.metadata.uid)]
+
+    def _is_staged(self, replica_set: apps_v1.ReplicaSet) -> bool:
+        """Return whether the Deployment controller manages a ReplicaSet's pods, in a staged rollout."""
+        owners = (self.deployments.get(key) for key in owner_keys(replica_set, "Deployment"))
+        return any(owner is not None and is_controlled_by(replica_set, owner) for owner in owners)
 
     def _related_pods(self, owner: apps_v1.ReplicaSet) -> Iterable[core_v1.Pod]:
         """Return the pods of all ReplicaSets that have the same controller as this one."""
@@ -150,6 +165,10 @@ class ReplicaSetReconciler(Generic[T]):
             await self._set_writer.update(self._adapter.status(owner, status), subresource="status")
 
 
+def _has_policy(deployment: apps_v1.Deployment) -> bool:
+    return bool(policy_name(deployment))
+
+
 def _set_status(owner: apps_v1.ReplicaSet, status: apps_v1.ReplicaSetStatus) -> apps_v1.ReplicaSet:
     return msgspec.structs.replace(owner, status=status)
 
@@ -171,6 +190,7 @@ def _build_controller(context: ControllerContext, adapter: ReplicaSetAdapter[T])
     controller.watch(
         reconciler.pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned)
     )
+    controller.watch(reconciler.deployments, reconciler.keys_of_deployment)
     return controller
 
 

@@ -26,9 +26,15 @@ from edgekube.controllers.controller_refs import (
     owner_or_namespace,
     references_patch,
 )
-from edgekube.controllers.controller_revisions import ControllerRevisions, RevisionHistory, revision_template
+from edgekube.controllers.controller_revisions import (
+    ControllerRevisions,
+    RevisionHistory,
+    RevisionTemplates,
+    revision_template,
+)
 from edgekube.controllers.pod_creation import create_in_batches, reporting_refusal
 from edgekube.controllers.pods import desired_replicas
+from edgekube.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
 from edgekube.controllers.statefulset.plan import ObservedStatefulSet, Plan, plan, revision_of, status
 from edgekube.controllers.statefulset.pods import (
     claim_owners,
@@ -38,6 +44,7 @@ from edgekube.controllers.statefulset.pods import (
     pods_by_ordinal,
     start_ordinal,
 )
+from edgekube.controllers.statefulset.rollout import describe, staged_pod, updated_ordinals
 
 KIND = "StatefulSet"
 WORKERS = 2
@@ -51,6 +58,7 @@ class StatefulSetReconciler:
         self.pods = context.informers.of(core.PODS)
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
         self.revisions = ControllerRevisions(context)
+        self.rollouts = RolloutReconciler(context, KIND)
         self._writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
         self._claim_writer = ObjectWriter(context.client, self.claims)
@@ -80,6 +88,7 @@ class StatefulSetReconciler:
         """Create or delete one StatefulSet's next pods, and update its claims, status and revisions."""
         owner = self.sets.get(key)
         if owner is None or is_empty(owner.spec.selector):
+            self.rollouts.forget(key)
             return None
         pods = await claim_objects(
             owner, owner.spec.selector, self._candidates(owner), owners=self._writer, objects=self._pod_writer
@@ -88,17 +97,23 @@ class StatefulSetReconciler:
             return None
         old = owner.status or apps_v1.StatefulSetStatus(replicas=0)
         history, collisions = await self.revisions.sync(owner, old.collision_count or 0, self._writer)
-        observed = self._observe(owner, pods, history)
+        templates = RevisionTemplates(history)
+        directions = Directions()
+        if self.rollouts.concerns(owner):
+            directions = await self.rollouts.reconcile(describe(owner, pods, templates=templates))
+            pods = self._by_owner.of(owner.metadata.uid)
+        observed = self._observe(owner, pods, history, directions=directions)
         planned = plan(observed)
         await self._sync_claim_owners(owner, pods)
         for pod in planned.delete:
             await self._delete(owner, pod)
         async with reporting_refusal(lambda _error: self._write_status(owner, status(observed, collisions))):
-            await self._create(owner, planned, history)
+            await self._create(owner, planned, history, directions=directions)
         if not planned.has_changes:
             await self._write_status(owner, status(observed, collisions))
-            await self.revisions.truncate(owner, history, _revisions_in_use(observed))
-        return planned.requeue_after
+            in_use = _revisions_in_use(observed) | templates.names(directions.revisions_in_use())
+            await self.revisions.truncate(owner, history, in_use)
+        return earliest(planned.requeue_after, directions.requeue_after)
 
     def _candidates(self, owner: apps_v1.StatefulSet) -> Sequence[core_v1.Pod]:
         orphans = self._by_owner.of(owner.metadata.namespace)
@@ -107,7 +122,12 @@ class StatefulSetReconciler:
         return (*self._by_owner.of(owner.metadata.uid), *named)
 
     def _observe(
-        self, owner: apps_v1.StatefulSet, pods: Sequence[core_v1.Pod], history: RevisionHistory
+        self,
+        owner: apps_v1.StatefulSet,
+        pods: Sequence[core_v1.Pod],
+        history: RevisionHistory,
+        *,
+        directions: Directions,
     ) -> ObservedStatefulSet:
         update = history.current.metadata.name
         running = owner.status.current_revision if owner.status else ""
@@ -119,15 +139,22 @@ class StatefulSetReconciler:
             update_revision=update,
             now=self._clock(),
             parse=self._times.parse,
+            held=directions.held,
+            is_staged=directions.rollout is not None,
         )
 
-    async def _create(self, owner: apps_v1.StatefulSet, planned: Plan, history: RevisionHistory) -> None:
+    async def _create(
+        self, owner: apps_v1.StatefulSet, planned: Plan, history: RevisionHistory, *, directions: Directions
+    ) -> None:
         revisions = {r.metadata.name: r for r in (history.current, *history.old)}
 
         def create(request: tuple[int, str]) -> Coroutine[Any, Any, None]:
             ordinal, revision = request
-            template = revision_template(revisions[revision])
-            return self._create_one(owner, ordinal, new_pod(owner, ordinal, revision, template))
+            if directions.rollout and ordinal in updated_ordinals(owner):
+                pod = staged_pod(owner, ordinal, templates=RevisionTemplates(history), directions=directions)
+            else:
+                pod = new_pod(owner, ordinal, revision, revision_template(revisions[revision]))
+            return self._create_one(owner, ordinal, pod)
 
         try:
             await create_in_batches(planned.create, create, owner=owner, owners=self.sets)
@@ -229,4 +256,5 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller.watch(pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned))
     controller.watch(reconciler.revisions.reader, lambda revision: owner_keys(revision, KIND))
     controller.watch(reconciler.claims, reconciler.keys_of_claim)
+    reconciler.rollouts.watch(controller)
     return controller

@@ -11,9 +11,9 @@ With the OrderedReady policy, the first two steps handle one pod at a time and w
 continue. With Parallel, they handle all pods at once. The functions in this module do no I/O.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, takewhile
 
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.intstr import scaled
@@ -48,6 +48,10 @@ class ObservedStatefulSet:
     now: float
     parse: ParseTime = parse_time
     """Converts the timestamp at which a pod became ready to Unix seconds."""
+    held: Collection[str] = ()
+    """The UIDs of the pods that must not be replaced yet, because their nodes are downloading images."""
+    is_staged: bool = False
+    """Whether a staged rollout replaces the pods instead of the rolling update."""
 
 
 @dataclass(slots=True)
@@ -104,6 +108,14 @@ def partition(owner: apps_v1.StatefulSet) -> int:
     strategy = owner.spec.update_strategy
     rolling = strategy.rolling_update if strategy else None
     return (rolling.partition or 0) if rolling else 0
+
+
+def max_unavailable(owner: apps_v1.StatefulSet) -> int:
+    """Return how many of a StatefulSet's pods may be unavailable during an update."""
+    strategy = owner.spec.update_strategy
+    rolling = strategy.rolling_update if strategy else None
+    desired = rolling.max_unavailable if rolling else None
+    return max(1, scaled(1 if desired is None else desired, desired_replicas(owner), round_up=True))
 
 
 def is_available(observed: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
@@ -217,13 +229,9 @@ def _scale_down(
 def _rolling_update(observed: ObservedStatefulSet, planned: Plan, pods: Sequence[core_v1.Pod]) -> None:
     """Plan to delete pods of older revisions. A later reconcile recreates them with the new revision."""
     strategy = observed.owner.spec.update_strategy
-    if strategy is not None and strategy.type == ON_DELETE:
+    if observed.is_staged or (strategy is not None and strategy.type == ON_DELETE):
         return
-    rolling = strategy.rolling_update if strategy else None
-    desired = rolling.max_unavailable if rolling else None
-    allowed = max(
-        1, scaled(1 if desired is None else desired, desired_replicas(observed.owner), round_up=True)
-    )
+    allowed = max_unavailable(observed.owner)
     targets = list(reversed(pods[partition(observed.owner) :]))
     unavailable = (
         sum(not is_healthy(observed, pod) for pod in pods) + desired_replicas(observed.owner) - len(pods)
@@ -231,7 +239,7 @@ def _rolling_update(observed: ObservedStatefulSet, planned: Plan, pods: Sequence
     # An unhealthy pod of an old revision is replaced without increasing `unavailable`, because waiting for it
     # could block the rollout forever. With maxUnavailable 1, the rollout also waits for each updated pod to
     # become healthy.
-    for pod in targets:
+    for pod in takewhile(lambda pod: pod.metadata.uid not in observed.held, targets):
         if pod.metadata.deletion_timestamp:
             continue
         if revision_of(pod) == observed.update_revision:

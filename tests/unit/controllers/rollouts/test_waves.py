@@ -1,0 +1,43 @@
+"""Tests how nodes are assigned to waves."""
+
+import pytest
+
+from edgekube.api.kinds.edgekube_rollouts_v1 import Wave
+from edgekube.api.types import meta_v1
+from edgekube.controllers.rollouts.waves import Candidate, assign_waves
+
+WAVES = (Wave(name="canary", nodes=1), Wave(name="early", nodes="30%"), Wave(name="rest"))
+
+
+def fleet(**changes):
+    plain = Candidate(name="", labels={}, is_usable=True, has_started=False, wave="")
+    return [plain._replace(name=name, **changes.get(name, {})) for name in "abcde"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "current", "expected"),
+    [
+        pytest.param({}, 0, "ceerr", id="percentage rounds up"),
+        pytest.param(
+            {"a": {"is_usable": False, "wave": "canary"}}, 0, "rceer", id="offline member is replaced"
+        ),
+        pytest.param({"a": {"is_usable": False, "has_started": True}}, 0, "ceerr", id="started member stays"),
+        pytest.param({"e": {"wave": "canary"}}, 0, "eerrc", id="member keeps its place"),
+        pytest.param(
+            {"d": {"has_started": True}, "e": {"has_started": True}}, 0, "eercc", id="updated nodes join"
+        ),
+        pytest.param({}, 1, "eerrr", id="finished wave takes no new member"),
+        pytest.param({"b": {"wave": "canary"}}, 3, "rcrrr", id="complete rollout"),
+    ],
+)
+def test_assignment(changes, current, expected):
+    assigned = assign_waves(WAVES, fleet(**changes), current=current)
+    assert "".join(assigned[name][0] for name in "abcde") == expected
+
+
+def test_percentage_refers_to_the_selected_nodes():
+    selector = meta_v1.LabelSelector(match_labels={"ring": "lab"})
+    waves = (Wave(name="lab", node_selector=selector, nodes="50%"), Wave(name="rest"))
+    nodes = fleet(**{name: {"labels": {"ring": "lab"}} for name in "de"})
+    assigned = assign_waves(waves, nodes, current=0)
+    assert [name for name, wave in assigned.items() if wave == "lab"] == ["d"]
