@@ -184,6 +184,12 @@ COMMANDS = (
     ),
     Command(FLEET, "board", "list, approve, remove, prepare and check boards", "board", needs=NOTHING),
     Command(FLEET, "node", "log in to nodes with SSH, even if they are behind NAT", "node"),
+    Command(
+        FLEET,
+        "staged-rollout",
+        "show, pause, resume or abort the rollout of a workload that has a RolloutPolicy",
+        "cluster.staged_rollout",
+    ),
     Command(FLEET, "token", "create, list and delete join tokens for nodes", "cluster.token"),
     Command(
         FLEET, "user", "give a colleague access with a kubeconfig, list users and remove them", "cluster.user"
@@ -387,6 +393,44 @@ SUBCOMMANDS = (
         "machine.store",
         "migrate",
         needs=NOTHING,
+    ),
+    Command(
+        SUB,
+        "staged-rollout status",
+        "show the progress of a rollout by wave and node",
+        "cluster.staged_rollout",
+        "status",
+    ),
+    Command(
+        SUB,
+        "staged-rollout pause",
+        "stop a rollout from updating further nodes",
+        "cluster.staged_rollout",
+        "pause",
+    ),
+    Command(
+        SUB,
+        "staged-rollout resume",
+        "continue a paused rollout, or retry one that has failed",
+        "cluster.staged_rollout",
+        "resume",
+    ),
+    Command(
+        SUB, "staged-rollout abort", "roll an unfinished rollout back", "cluster.staged_rollout", "abort"
+    ),
+    Command(
+        SUB,
+        "staged-rollout pin",
+        "keep a node on one revision of a workload",
+        "cluster.staged_rollout",
+        "pin",
+    ),
+    Command(
+        SUB,
+        "staged-rollout unpin",
+        "let a pinned node follow the rollouts again",
+        "cluster.staged_rollout",
+        "unpin",
     ),
     Command(
         SUB,

@@ -1,0 +1,98 @@
+"""Tests `edgekube staged-rollout` and kubectl against the controllers.
+
+The fake node declares no features, so a rollout stays blocked until a command changes it.
+"""
+
+import asyncio
+
+import pytest
+
+from edgekube.api.kinds import apps_v1 as apps
+from edgekube.api.resource import Key
+from edgekube.cli.main import run
+from edgekube.client.typed import STRATEGIC_MERGE_PATCH
+from edgekube.lib.errors import EdgekubeError
+from tests.support.served_api import controlled, serving
+
+POLICY = """
+apiVersion: edgekube.io/v1
+kind: RolloutPolicy
+metadata: {name: careful}
+spec:
+  waves: [{name: canary, nodes: 1}]
+  maintenanceWindow: {hours: "02:00-05:00", days: [Sat, Sun]}
+"""
+WORKLOAD = """
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: app, annotations: {edgekube.io/rollout-policy: careful}}
+spec:
+  selector: {matchLabels: {app: app}}
+  template:
+    metadata: {labels: {app: app}}
+    spec: {containers: [{name: main, image: "app:1"}]}
+"""
+
+
+@pytest.fixture
+async def cluster(schemas, tmp_path):
+    async with serving(schemas, tmp_path) as served, controlled(served):
+        yield served
+
+
+@pytest.mark.extended
+async def test_kubectl_validates_explains_and_lists_policies(cluster):
+    mistyped = POLICY.replace("waves", "wavez")
+    assert 'unknown field "spec.wavez"' in await cluster.kubectl("apply", "-f", "-", stdin=mistyped, code=1)
+    await cluster.kubectl("apply", "--server-side", "-f", "-", stdin=POLICY)
+    assert "canary,rest 300s 0 Sat,Sun 02:00-05:00" in " ".join(
+        (await cluster.kubectl("get", "rolloutpolicies")).split()
+    )
+    assert "must stay ready" in await cluster.kubectl("explain", "rolloutpolicy.spec.soakSeconds")
+
+
+async def test_command_shows_and_controls_a_rollout(cluster, capsys, monkeypatch):
+    monkeypatch.setattr("edgekube.cli.cluster.staged_rollout.POLL_SECONDS", 0.02)
+
+    async def command(line, code=0):
+        arguments = ["staged-rollout", *line.split(), "--kubeconfig", str(cluster.config)]
+        assert await asyncio.to_thread(run, arguments) == code
+        return " ".join(capsys.readouterr().out.split())
+
+    async def is_ready():
+        status = (await cluster.client.get(apps.DAEMON_SETS, Key("default", "app"))).status
+        return status and status.number_ready
+
+    await cluster.kubectl("apply", "-f", "-", stdin=f"{POLICY}---{WORKLOAD}")
+    await cluster.eventually(is_ready)
+    assert (await command("status ds/app --watch")).startswith("Complete: ")
+    with pytest.raises(EdgekubeError, match="kubectl rollout undo"):
+        await command("abort ds/app")
+
+    patch = {"spec": {"template": {"spec": {"containers": [{"name": "main", "image": "app:2"}]}}}}
+    await cluster.client.patch(apps.DAEMON_SETS, Key("default", "app"), patch, kind=STRATEGIC_MERGE_PATCH)
+    output = await command("status ds/app")
+    assert "Images: app:2" in output and "canary Updating 1 0 0 1" in output
+    assert "pi-1 canary Offline" in output and "agent does not support" in output
+    assert "daemonset-app Blocked canary 0/1 0 1" in " ".join(
+        (await cluster.kubectl("get", "stagedrollouts")).split()
+    )
+    with pytest.raises(EdgekubeError, match="timed out"):
+        await command("status ds/app --watch --timeout 1ms")
+
+    await command("pause ds/app")
+    assert "Paused: " in await command("status ds/app")
+    await command("abort ds/app")
+    assert "was aborted" in await command("status ds/app --watch", code=1)
+    assert "retried" in await command("resume ds/app")
+    assert "Blocked: " in await command("status ds/app")
+    assert "daemonset/app careful Blocked" in await command("status")
+
+    with pytest.raises(EdgekubeError, match=r"Its revisions are: 1 \(\w+\), 2 "):
+        await command("pin ds/app pi-1 --revision 3")
+    await command("pin ds/app pi-1 --revision 1")
+    assert "pi-1 - Pinned" in await command("status ds/app")
+    await command("unpin ds/app pi-1")
+    assert "Pinned" not in await command("status ds/app")
+    with pytest.raises(EdgekubeError, match="is not pinned"):
+        await command("unpin ds/app pi-1")
