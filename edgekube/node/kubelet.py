@@ -907,8 +907,7 @@ class Kubelet:
     def _pushed_image_changed(self, old: PushedImage | None, _new: PushedImage | None) -> None:
         if old is not None:
             self._images.forget([local_reference(old)])
-        for worker in self._workers.values():
-            worker.retry_images()
+        self._images_loaded()
 
     def _images_loaded(self) -> None:
         for worker in self._workers.values():
