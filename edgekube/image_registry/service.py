@@ -81,6 +81,7 @@ class ImageRegistry:
         self._folder = folder
         self._spec_changed = asyncio.Event()
         images.subscribe(self._image_changed)
+        images.on_quarantine_end(self._spec_changed.set)
 
     async def run(self) -> None:
         """Run the registry on demand, copy missing images and delete unneeded data, until canceled."""

@@ -1,6 +1,7 @@
 """Builds small images, and runs real servers in the test process to which they can be pushed."""
 
 import asyncio
+import hashlib
 import json
 import random
 import tempfile
@@ -46,6 +47,17 @@ def small_layout(folder, image="app:1", *, seed=0, size_bytes=1000, **settings):
 
 def layer_of(layout):
     return max(layout.blobs, key=lambda blob: blob.size)
+
+
+def store_layer(folder, namespace, data):
+    """Write a layer as docker-registry does, and return its digest, its file and its link file."""
+    name = hashlib.sha256(data).hexdigest()
+    blob = folder / f"docker/registry/v2/blobs/sha256/{name[:2]}/{name}/data"
+    link = folder / f"docker/registry/v2/repositories/{namespace}/_layers/sha256/{name}/link"
+    for file, content in ((blob, data), (link, f"sha256:{name}".encode())):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(content)
+    return f"sha256:{name}", blob, link
 
 
 def stored_blobs(server_paths):

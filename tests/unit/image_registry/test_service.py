@@ -5,8 +5,14 @@ import shutil
 import pytest
 
 from edgekube.api.errors import InsufficientStorage, NotFound, ServiceUnavailable
+from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.resource import Key
+from edgekube.control.informer import Informers
 from edgekube.image_registry import process, replication
-from tests.support.pushed_images import layer_of, small_layout
+from edgekube.image_registry.service import ImageRegistry
+from edgekube.lib.problems import Problems
+from tests.support.pushed_images import layer_of, small_layout, store_layer
+from tests.support.tasks import running
 from tests.support.waiting import until
 
 
@@ -78,3 +84,23 @@ async def test_push_names_the_remedy_for_a_missing_registry_and_a_full_disk(serv
         await server.pushed()
 
     assert (await server.push(layout)).uploaded == (layer_of(layout),)
+
+
+@pytest.mark.parametrize("cause", ["not synced", "quarantined"])
+async def test_no_layer_is_deleted_while_the_list_of_pushed_images_is_incomplete(api_client, tmp_path, cause):
+    _, blob, _ = store_layer(tmp_path / "data", "default", b"layer")
+    informers = Informers(api_client)
+    images = informers.of(PUSHED_IMAGES)
+    if cause == "quarantined":
+        images.quarantined = frozenset({Key("default", "app")})
+        images.synced.set()
+    registry = ImageRegistry(
+        tmp_path, api_client, informers=informers, server="a", others=None, problems=Problems()
+    )
+    async with running(registry.run()):
+        for _ in range(10):
+            # The storage has one thread, so this call waits for any collection that has started.
+            await registry._storage.run(lambda: None)
+        assert blob.exists()
+        async with running(informers.run()):
+            await until(lambda: not blob.exists())

@@ -1,6 +1,5 @@
 """Tests the garbage collection and the checks of a registry's directory."""
 
-import hashlib
 import os
 import time
 
@@ -8,26 +7,16 @@ import pytest
 
 from edgekube.image_registry.storage import ImageStorage
 from edgekube.lib.filesystem.beneath import PathEscapes
+from tests.support.pushed_images import store_layer
 
 THREE_HOURS = 3 * 3600
-
-
-def store(folder, namespace, data):
-    """Write a layer as docker-registry does, and return its digest, its file and its link file."""
-    name = hashlib.sha256(data).hexdigest()
-    blob = folder / f"docker/registry/v2/blobs/sha256/{name[:2]}/{name}/data"
-    link = folder / f"docker/registry/v2/repositories/{namespace}/_layers/sha256/{name}/link"
-    for file, content in ((blob, data), (link, f"sha256:{name}".encode())):
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(content)
-    return f"sha256:{name}", blob, link
 
 
 def test_layer_of_an_unfinished_push_is_kept_for_a_limited_time(tmp_path):
     now = 0.0
     storage = ImageStorage(tmp_path, clock=lambda: now)
-    digest, blob, _ = store(tmp_path, "a", b"layer")
-    store(tmp_path, "b", b"layer")
+    digest, blob, _ = store_layer(tmp_path, "a", b"layer")
+    store_layer(tmp_path, "b", b"layer")
     storage.protect("a", digest)
     storage.collect_garbage({})
     assert (storage.has("a", digest), storage.has("b", digest)) == (True, False)
@@ -47,7 +36,7 @@ def test_only_abandoned_uploads_are_deleted(tmp_path):
 
 
 def test_link_that_a_power_cut_has_emptied_counts_as_missing(tmp_path):
-    digest, _, link = store(tmp_path, "a", b"layer")
+    digest, _, link = store_layer(tmp_path, "a", b"layer")
     assert ImageStorage(tmp_path).has("a", digest)
     link.write_bytes(b"")
     assert not ImageStorage(tmp_path).has("a", digest)
@@ -56,7 +45,7 @@ def test_link_that_a_power_cut_has_emptied_counts_as_missing(tmp_path):
 def test_silently_damaged_layer_is_found_when_its_verification_has_expired(tmp_path):
     now = 0.0
     storage = ImageStorage(tmp_path, clock=lambda: now)
-    digest, blob, _ = store(tmp_path, "a", b"layer")
+    digest, blob, _ = store_layer(tmp_path, "a", b"layer")
     assert storage.has("a", digest)
     before = blob.stat()
     blob.write_bytes(b"lAyer")
@@ -67,7 +56,7 @@ def test_silently_damaged_layer_is_found_when_its_verification_has_expired(tmp_p
 
 
 def test_garbage_collection_does_not_follow_links_out_of_the_registry(tmp_path):
-    _, blob, _ = store(tmp_path / "registry", "a", b"layer")
+    _, blob, _ = store_layer(tmp_path / "registry", "a", b"layer")
     (tmp_path / "tls").mkdir()
     (tmp_path / "tls/ca.key").touch()
     (blob.parents[2] / "zz").symlink_to(tmp_path / "tls")
