@@ -34,6 +34,13 @@ cp key.pub layer/root/etc/ssh/authorized_keys && cd layer/root
 mount --rbind /dev dev && mount -t proc proc proc && mkdir -p run/sshd
 exec chroot . /usr/sbin/sshd -D -e -o ListenAddress=127.0.0.1:$1 -o UsePAM=no
 """
+# The first run of this script ends its own SSH session, as a restart of the agent would.
+DISCONNECT_ONCE = """
+session=$$
+until grep -q ^sshd /proc/$session/comm; do session=$(($(ps -o ppid= -p $session))); done
+test -e ran || { touch ran; kill -KILL $session; }
+echo finished
+"""
 
 
 def is_listening(port):
@@ -132,9 +139,7 @@ async def test_inventory_plugin_reaches_nodes_that_share_an_address_and_reconnec
     listed = await cluster.run(BIN / "ansible", "agent", *inventory, "--list-hosts", env=env)
     assert listed.split()[-3:] == ["(2):", "pi-1", "pi-2"], listed
 
-    # The first run of the script ends its own SSH session, as a restart of the agent would.
-    script = "test -e ran || { touch ran; pkill -x sshd-session; }; echo finished"
-    task = ("pi-1", *inventory, "-m", "edgekube.fleet.shell", "-a", script)
+    task = ("pi-1", *inventory, "-m", "edgekube.fleet.shell", "-a", json.dumps({"cmd": DISCONNECT_ONCE}))
     output = await cluster.run(
         BIN / "ansible", *task, "-e", "edgekube_reconnect_seconds=300", env=env, seconds=600
     )
