@@ -54,6 +54,14 @@ def test_ansible_filter_converts_k3s_flags_to_edgekube_settings():
     }
 
 
+def test_ansible_filter_keeps_unnamed_settings_and_all_certificate_names():
+    settings = load("filter/settings")["settings"]
+    present = {"server": "https://fleet:6443", "node-labels": "a=b", "tls-san": "fleet"}
+    expected = {"server": "https://fleet:6443", "node-labels": "a=c", "tls-san": ["fleet", "lan"]}
+    for kept in (present, expected):
+        assert settings(["--node-label a=c --tls-san lan"], kept=kept)["settings"] == expected
+
+
 def test_every_setting_converted_from_k3s_flags_exists_in_edgekube():
     tables = load("filter/settings")
     names = {

@@ -45,3 +45,15 @@ def test_approve_command_never_treats_arguments_after_a_double_dash_as_options()
     assert parser.parse(["--replace", "--", "7AYU-7XXK"]).boards == ["7AYU-7XXK"]
     with pytest.raises(UsageError):
         parser.parse(["a", "--", "--replace"])
+
+
+def test_ansible_inventory_ignores_the_address_of_a_tunneled_node_but_not_its_name():
+    nodes = [node(name, "192.168.8.2") for name in ("shop1", "shop2", "localhost", "direct")]
+    tunneled = {"shop1", "shop2", "localhost"}
+    skipped = CLAIMS["skip_reasons"](nodes, set(), reserved=set(), tunneled=tunneled)
+    assert skipped.keys() == {"localhost", "direct"}
+
+
+@pytest.mark.parametrize(("label", "port"), [("2222", 2222), ("0", None), ("65536", None), ("22.x", None)])
+def test_ansible_inventory_accepts_only_a_port_number_in_the_ssh_label(label, port):
+    assert CLAIMS["tunnel_port"](node("shop1", "", **{"edgekube.io/ssh-port": label})) == port
