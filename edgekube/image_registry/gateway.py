@@ -8,11 +8,13 @@ See https://github.com/opencontainers/distribution-spec/blob/main/spec.md.
 """
 
 import asyncio
+import os
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
+import msgspec
 from aiohttp import web
 
 from edgekube.api import names
@@ -33,8 +35,10 @@ from edgekube.apiserver.base.request_info import parse_path
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.identity import node_of
 from edgekube.control.object_cache import Lister
+from edgekube.image_registry.deltas import DeltaCache
 from edgekube.image_registry.process import RegistryProcess
 from edgekube.image_registry.storage import ImageStorage, MissingContent, references_of
+from edgekube.lib.aio import open_in_thread
 from edgekube.lib.formats.decoding import MalformedData
 from edgekube.runtime.registry.manifests import INDEX_TYPE, MANIFEST_TYPE
 
@@ -42,6 +46,8 @@ DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 CONTENT_PATH = re.compile(r"(blobs|manifests)/sha256[:-]([0-9a-f]{64})")
 """The path of a blob or a manifest. Nodes write a digest with a hyphen, which makes it a valid tag."""
 UPLOAD_PATH = re.compile(r"blobs/uploads/[0-9a-f-]{36}")
+DELTA_PATH = re.compile(rf"deltas/({DIGEST.pattern})(?:/({DIGEST.pattern}))?")
+"""The path of a list of deltas or of one delta, which `edgekube.runtime.registry.deltas` describes."""
 REQUEST_HEADERS = ("content-type", "content-range", "range")
 RESPONSE_HEADERS = ("Content-Type", "Content-Length", "Content-Range", "Range", "Docker-Content-Digest")
 ERROR_CODES = {400: "MANIFEST_INVALID", 403: "DENIED", 404: "BLOB_UNKNOWN", 429: "TOOMANYREQUESTS"}
@@ -55,8 +61,14 @@ class RegistryGateway:
     """Checks the requests for pushed images, and passes them to the registry."""
 
     def __init__(
-        self, registry: RegistryProcess, storage: ImageStorage, *, images: Lister[PushedImage]
+        self,
+        registry: RegistryProcess,
+        storage: ImageStorage,
+        *,
+        images: Lister[PushedImage],
+        deltas: DeltaCache,
     ) -> None:
+        self._deltas = deltas
         self._registry = registry
         self._storage = storage
         self._images = images
@@ -85,6 +97,13 @@ class RegistryGateway:
     ) -> web.StreamResponse:
         method = request.method
         query = {}
+        if method == "GET" and (delta := DELTA_PATH.fullmatch(path)):
+            await self._require_readable(request.user, key, delta[1])
+            if delta[2]:
+                return await self._send_delta(raw, key.namespace, layer=delta[1], digest=delta[2])
+            bases = DIGEST.findall(request.query.get("from", ""))
+            found = await self._deltas.list_deltas(key.namespace, delta[1], bases=bases)
+            return web.Response(body=msgspec.json.encode(found), content_type="application/json")
         if content := CONTENT_PATH.fullmatch(path):
             digest = f"sha256:{content[2]}"
             path = f"{content[1]}/{digest}"
@@ -108,6 +127,28 @@ class RegistryGateway:
         else:
             raise _unsupported(request, path)
         return await self._forward(raw, request, key=key, path=path, query=query)
+
+    async def _send_delta(
+        self, raw: web.BaseRequest, namespace: str, *, layer: str, digest: str
+    ) -> web.StreamResponse:
+        """Send a delta, or the rest of it if the request has the header `Range: bytes=START-`."""
+        path = self._deltas.find(namespace, layer, digest=digest)
+        if path is None:
+            # This error makes the node request the list again. After a 404, it would pull the whole layer.
+            raise ServiceUnavailable("this server has not created the delta, or the delta has expired")
+        with await open_in_thread(lambda: path.open("rb")) as file:
+            size = file.seek(0, os.SEEK_END)
+            resumed = re.fullmatch(r"bytes=([0-9]{1,18})-", raw.headers.get("Range", ""))
+            start = file.seek(int(resumed[1]) if resumed and int(resumed[1]) < size else 0)
+            response = web.StreamResponse(status=206 if start else 200, headers={"Server": "edgekube"})
+            response.content_length = size - start
+            if start:
+                response.headers["Content-Range"] = f"bytes {start}-{size - 1}/{size}"
+            await response.prepare(raw)
+            while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+                async with asyncio.timeout(WRITE_TIMEOUT_SECONDS):
+                    await response.write(chunk)
+            return response
 
     async def _prepare_read(self, request: Request, key: Key, *, digest: str) -> None:
         storage = self._storage

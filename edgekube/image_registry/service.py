@@ -14,6 +14,7 @@ from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
+from edgekube.image_registry.deltas import DeltaCache
 from edgekube.image_registry.gateway import RegistryGateway
 from edgekube.image_registry.process import DATA, RegistryProcess
 from edgekube.image_registry.replication import CopyReconciler, ImageCopier, peer_methods
@@ -65,7 +66,8 @@ class ImageRegistry:
         self._images = images = informers.of(PUSHED_IMAGES)
         self._registry = registry = RegistryProcess(folder)
         self._storage = storage = ImageStorage(folder / DATA)
-        self.gateway = RegistryGateway(registry, storage, images=images)
+        self._deltas = DeltaCache(storage, folder / "deltas")
+        self.gateway = RegistryGateway(registry, storage, images=images, deltas=self._deltas)
         self.methods = peer_methods(storage)
         reconciler = CopyReconciler(
             images,
@@ -88,6 +90,7 @@ class ImageRegistry:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(keep_running(self._registry.run, "image-registry"), name="image-registry")
+                group.create_task(keep_running(self._deltas.run, "image-deltas"), name="image-deltas")
                 group.create_task(self._copies.run(), name="image-copies")
                 group.create_task(self._replace_lost_content(), name="image-repair")
                 group.create_task(keep_running(self._collect_garbage, "image-cleanup"), name="image-cleanup")

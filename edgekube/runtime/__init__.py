@@ -8,5 +8,5 @@ first.
 - `engine` holds the HTTP and streaming code that both backends share.
 - `registry` parses image references and downloads images from registries.
 
-The remaining modules read cgroup files, write CRI logs, and read and write image archives.
+The remaining modules read cgroup files, write CRI logs, and read, write and convert image archives.
 """

@@ -4,10 +4,12 @@ import hashlib
 import io
 import json
 import tarfile
+import tempfile
 from pathlib import Path
 from random import Random
 
 from edgekube.lib.architecture import goarch
+from edgekube.runtime.image_layout import build_layout
 
 DATA_BYTES = 1 << 20
 
@@ -64,3 +66,10 @@ def data_of(version, *, size=DATA_BYTES, seed=0):
 def busybox_layer():
     links = {f"bin/{name}": "busybox" for name in ("sh", "sleep", "sha256sum")}
     return tar({"bin/busybox": Path("/bin/busybox").read_bytes()} | links)
+
+
+def layout_of(folder, image, layers):
+    """Return an image in the form in which it is pushed."""
+    folder = Path(tempfile.mkdtemp(dir=folder))
+    write_image(folder / "image.tar", image, layers)
+    return build_layout([folder / "image.tar"], folder, image=image)

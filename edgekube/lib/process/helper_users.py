@@ -123,7 +123,8 @@ INGRESS_USER = HelperUser(65524)
 WIREGUARD_USER = HelperUser(65525)
 KUBELET_API_USER = HelperUser(65526)
 REGISTRY_USER = HelperUser(65527)
-HELPER_IDS = range(NODE_BROKER_USER.id, REGISTRY_USER.id + 1)
+DELTA_USER = HelperUser(65528)
+HELPER_IDS = range(NODE_BROKER_USER.id, DELTA_USER.id + 1)
 """The IDs of all helper users."""
 
 

@@ -6,5 +6,6 @@ real registry (`client`).
 
 `reference` parses image names. `configuration`, `registries_yaml` and `keyring` read mirror and credential
 settings. The client uses `http_proxy` to connect through a proxy, and `rate_limits` to honor Retry-After.
+`manifests` defines the documents that describe an image, and `deltas` the differences between two layers.
 `cluster_servers` creates the clients for images that were pushed to the cluster.
 """

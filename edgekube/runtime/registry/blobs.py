@@ -2,13 +2,14 @@
 
 import asyncio
 import hashlib
+import hmac
 import logging
 import math
 import re
 import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, closing
 from itertools import takewhile
 from pathlib import Path
 
@@ -112,6 +113,8 @@ class BlobCache:
     ) -> None:
         self._exchange = exchange
         self._tickets: dict[str, BlobTicket] = {}
+        self._sources: dict[str, str] = {}
+        """The registry path of each blob that is not below `blobs/`, by digest."""
         self._folder = folder
         self._upstreams = upstreams
         self._owner = owner
@@ -138,6 +141,36 @@ class BlobCache:
         """
         self._tickets |= tickets_of(repository, manifest)
 
+    def add_delta(self, layer: str, digest: str, *, size: int) -> None:
+        """Register a delta for a layer of a registered manifest, so that `read` can download and share it."""
+        self._sources[digest] = f"deltas/{layer}/{digest}"
+        if ticket := self._tickets.get(layer):
+            secret = hmac.digest(ticket.secret, digest.encode(), "sha256")
+            self._tickets[digest] = BlobTicket(digest, size, secret)
+
+    def path(self, digest: str) -> Path:
+        """Return the file that caches a blob. It may not exist yet, and `remove` deletes it.
+
+        Raises:
+            RegistryRefusal: The digest is malformed.
+        """
+        # The digest becomes a file name, and podman forwards it from the manifest without validating it.
+        if not DIGEST.fullmatch(digest):
+            raise RegistryRefusal(f"the image blob ID {digest[:80]!r} is not a digest")
+        path = self._folder / f"{self._owner}-{digest.replace(':', '-')}"
+        self._blob_paths.add(path)
+        return path
+
+    async def has(self, digest: str) -> bool:
+        """Return whether the cached file of a blob matches its digest. If it does not, delete the file."""
+        path = self.path(digest)
+        with closing(await open_in_thread(lambda: _PartialBlob(path, digest))) as file:
+            while await asyncio.to_thread(file.read):
+                pass
+            if not file.is_valid():
+                await asyncio.to_thread(file.delete)
+            return file.is_valid()
+
     async def read(self, digest: str) -> AsyncGenerator[bytes]:
         """Yield the contents of a blob in chunks.
 
@@ -145,11 +178,7 @@ class BlobCache:
             RegistryConnectionError: The last download attempt failed.
             RegistryRefusal: The registry refused the request, or the contents do not match the digest.
         """
-        # The digest becomes a file name, and podman forwards it from the manifest without validating it.
-        if not DIGEST.fullmatch(digest):
-            raise RegistryRefusal(f"the image blob ID {digest[:80]!r} is not a digest")
-        path = self._folder / f"{self._owner}-{digest.replace(':', '-')}"
-        self._blob_paths.add(path)
+        path = self.path(digest)
         self._delivered[digest] = None
         async with aclosing(self._read(digest, path)) as chunks:
             async for chunk in chunks:
@@ -171,14 +200,14 @@ class BlobCache:
         async with AsyncExitStack() as stack:
             stack.callback(file.close)
             if self._exchange is not None and (ticket := self._tickets.get(digest)):
-                search = self._exchange.find(ticket, file.fileno(), progress=self._record_progress)
+                search = self._exchange.find(ticket, file.fileno(), progress=self.record_progress)
                 if shared := await stack.enter_async_context(search):
                     while chunk := await asyncio.to_thread(shared.read, CHUNK_BYTES):
-                        self._record_progress()
+                        self.record_progress()
                         yield chunk
                     return
             while chunk := await asyncio.to_thread(file.read):
-                self._record_progress()
+                self.record_progress()
                 yield chunk
             if not (file.length and file.is_valid()):
                 async for chunk in await stack.enter_async_context(
@@ -199,7 +228,8 @@ class BlobCache:
                 f"({ticket.size} bytes)"
             )
 
-    def _record_progress(self) -> None:
+    def record_progress(self) -> None:
+        """Restart the time that `idle_seconds` returns."""
         self._last_transfer = time.monotonic()
 
     async def _download_remainder(self, digest: str, file: _PartialBlob) -> AsyncGenerator[bytes]:
@@ -209,7 +239,7 @@ class BlobCache:
             try:
                 async for chunk in self._download_from(digest, file.length):
                     await asyncio.to_thread(file.add, chunk)
-                    self._record_progress()
+                    self.record_progress()
                     backoff.forget("")
                     yield chunk
             except RegistryConnectionError as error:
@@ -234,7 +264,9 @@ class BlobCache:
         for upstream in self._upstreams:
             has_started = False
             try:
-                async with upstream.request(f"blobs/{digest}", headers) as response:
+                async with upstream.request(
+                    self._sources.get(digest, f"blobs/{digest}"), headers
+                ) as response:
                     self._charge(digest, response, start=start)
                     async for chunk in _body_from_offset(response, start):
                         has_started = True

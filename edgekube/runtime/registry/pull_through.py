@@ -37,9 +37,10 @@ MANIFEST_DEADLINE_SECONDS = 10.0
 """No manifest request is retried after this time, because an unresponsive registry delays pulls from others.
 """
 MAX_MANIFEST_BYTES = 4 << 20
+OCI_MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 MANIFEST_TYPES = (
     "application/vnd.oci.image.index.v1+json",
-    "application/vnd.oci.image.manifest.v1+json",
+    OCI_MANIFEST_TYPE,
     "application/vnd.docker.distribution.manifest.list.v2+json",
     "application/vnd.docker.distribution.manifest.v2+json",
 )
@@ -73,6 +74,7 @@ class PullThroughRegistry:
         """The error message from each registry, if none of them returned the manifest."""
         self.failed = asyncio.Event()
         """An event that is set together with `connection_error`, when the pull can no longer succeed."""
+        self._replacement: bytes | None = None
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -116,10 +118,29 @@ class PullThroughRegistry:
         """
         name = self._reference.digest or self._reference.tag
         request = Request("HEAD", "", {"accept": ", ".join(MANIFEST_TYPES)})
-        status, headers, _ = await self._fetch_manifest(request, name)
+        status, headers, _ = await self._fetch_manifest(request, f"manifests/{name}")
         if status != 200:
             return ""
         return self._reference.digest or headers.get("docker-content-digest", "")
+
+    async def fetch(self, path: str) -> bytes:
+        """Return a manifest or another small document, given its path within the repository.
+
+        Raises:
+            RegistryConnectionError: The registry is unreachable or busy.
+            RegistryRefusal: No registry returned the document.
+        """
+        request = Request("GET", "", {"accept": ", ".join(MANIFEST_TYPES)})
+        status, _, body = await self._fetch_manifest(request, path)
+        if status != 200:
+            refusals, self.refusals = self.refusals, []
+            raise RegistryRefusal("; ".join(refusals), status)
+        return body
+
+    def replace_manifest(self, manifest: bytes | None) -> None:
+        """Serve this OCI manifest in the next pull, or the registry's own manifest if it is None."""
+        self._replacement = manifest
+        self.blobs.record_progress()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -144,8 +165,11 @@ class PullThroughRegistry:
         kind, _, name = target.removeprefix(ROOT).partition("/")
         if request.headers.get("authorization") != basic_authorization(self.credentials):
             await connection.respond(401, HEADERS | {"WWW-Authenticate": 'Basic realm="edgekube"'})
+        elif kind == "manifests" and self._replacement is not None:
+            headers = {"content-type": OCI_MANIFEST_TYPE, "content-length": str(len(self._replacement))}
+            await connection.respond(200, HEADERS | headers, self._replacement)
         elif kind == "manifests" and target.startswith(ROOT):
-            status, headers, body = await self._fetch_manifest(request, name)
+            status, headers, body = await self._fetch_manifest(request, f"manifests/{name}")
             await connection.respond(status, HEADERS | headers, body)
         elif kind == "blobs" and target.startswith(ROOT) and request.method == "GET":
             await connection.start_response(200, HEADERS)
@@ -156,20 +180,20 @@ class PullThroughRegistry:
         else:
             await connection.respond(200 if target == "/v2/" else 404, HEADERS)
 
-    async def _fetch_manifest(self, request: Request, name: str) -> tuple[int, dict[str, str], bytes]:
+    async def _fetch_manifest(self, request: Request, path: str) -> tuple[int, dict[str, str], bytes]:
         """Fetch a manifest, retrying after connection errors so that one lost response is not fatal."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + MANIFEST_DEADLINE_SECONDS
         for _ in range(MANIFEST_ATTEMPTS - 1):
             try:
-                return await self._fetch_manifest_once(request, name)
+                return await self._fetch_manifest_once(request, path)
             except RegistryConnectionError:
                 if loop.time() >= deadline:
                     raise
             await asyncio.sleep(MANIFEST_RETRY_SECONDS)
-        return await self._fetch_manifest_once(request, name)
+        return await self._fetch_manifest_once(request, path)
 
-    async def _fetch_manifest_once(self, request: Request, name: str) -> tuple[int, dict[str, str], bytes]:
+    async def _fetch_manifest_once(self, request: Request, path: str) -> tuple[int, dict[str, str], bytes]:
         """Try once to fetch a manifest, from the first registry or mirror that has it.
 
         Return the HTTP status, the headers and the body.
@@ -180,7 +204,7 @@ class PullThroughRegistry:
         refusals = []
         for upstream in self._upstreams:
             try:
-                async with upstream.request(f"manifests/{name}", accept, method=request.method) as response:
+                async with upstream.request(path, accept, method=request.method) as response:
                     headers = {
                         key: response.headers[key] for key in FORWARDED_HEADERS if key in response.headers
                     }

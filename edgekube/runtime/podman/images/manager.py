@@ -221,6 +221,7 @@ class PodmanImages:
             registries=self._pull_options.registries,
             lan=self._pull_options.lan,
             servers=self._pull_options.servers,
+            storage=self._keeper.paths if self._keeper else None,
             localhost_fallback=self._pull_options.localhost_fallback,
         )
 

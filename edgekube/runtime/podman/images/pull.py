@@ -27,6 +27,7 @@ from edgekube.runtime.base import (
 )
 from edgekube.runtime.engine.connection import EngineApiError, pull_error
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
+from edgekube.runtime.podman.storage.paths import StoragePaths
 from edgekube.runtime.registry.blobs import remove_older_than
 from edgekube.runtime.registry.client import RegistryClient, RegistryConnectionError
 from edgekube.runtime.registry.configuration import (
@@ -56,7 +57,7 @@ class ImagePuller:
     """Pulls images into podman's storage.
 
     `insecure` lists the registries whose TLS certificates are not verified. `downloads` is the directory for
-    partially downloaded blobs.
+    partially downloaded blobs. If `storage` is None, pushed images are pulled without deltas.
     """
 
     def __init__(
@@ -68,11 +69,13 @@ class ImagePuller:
         registries: Path | None = None,
         lan: Lan | None = None,
         servers: ClusterServers | None = None,
+        storage: StoragePaths | None = None,
         localhost_fallback: str = "",
     ) -> None:
         self._localhost_fallback = localhost_fallback
         self._lan = lan
         self._servers = servers
+        self._storage = storage
         self._exchange = _open_exchange(lan, downloads) if lan and downloads else None
         self._registries = registries
         """The path of registries.yaml, which is read again for each pull."""
@@ -131,7 +134,8 @@ class ImagePuller:
         relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
         async with relay:
             try:
-                image_id = await self._pull_through_relay(relay, reference, raises=True)
+                image_id = await self._pull_with_deltas(relay, reference, is_metered=max_bytes is not None)
+                image_id = image_id or await self._pull_through_relay(relay, reference, raises=True)
             except ImagePullError as error:
                 # A server refuses the node until it has received the pod and the push, which is temporary.
                 if relay.refusals:
@@ -142,6 +146,27 @@ class ImagePuller:
             await self._apply_real_name(relay, reference, None)
             relay.blobs.remove()
             return image_id
+
+    async def _pull_with_deltas(
+        self, relay: PullThroughRegistry, reference: ImageReference, *, is_metered: bool
+    ) -> str:
+        """Build a pushed image from the node's layers and from deltas. Return "" if that is not possible."""
+        from edgekube.runtime.podman.images.deltas import prepare_layers  # noqa: PLC0415 - rarely needed
+
+        if self._storage is None:
+            return ""
+        try:
+            manifest = await prepare_layers(relay, reference, paths=self._storage, is_metered=is_metered)
+        except RegistryConnectionError as error:
+            raise RegistryUnavailable(f"{reference.exact}: {error}") from error
+        image_id = ""
+        if manifest is not None:
+            relay.replace_manifest(manifest)
+            image_id = await self._pull_through_relay(relay, reference)
+            if not image_id:
+                log.warning("podman cannot use the node's layers for %s, so they are pulled", reference.exact)
+        relay.replace_manifest(None)
+        return image_id
 
     def _lan_exchange(self) -> LayerExchange | None:
         return self._exchange if self._lan and self._lan.neighbors() else None

@@ -52,7 +52,7 @@ class ImageKeeper:
         remove_container: Callable[[str], Awaitable[None]],
         on_discarded: Callable[[], Awaitable[None]],
     ) -> None:
-        self._paths = paths
+        self.paths = paths
         self._store = ImageStore(paths)
         self._reserve = DiskReserve(paths.reserve)
         self._problems = problems
@@ -156,7 +156,7 @@ class ImageKeeper:
         except (OSError, ContainerRuntimeError) as error:
             problem = Problem(
                 reason=FAILING,
-                message=f"The agent cannot {verb} the container images in {self._paths.data}: "
+                message=f"The agent cannot {verb} the container images in {self.paths.data}: "
                 f"{getattr(error, 'strerror', None) or error}",
                 remedy="Free some space if the disk is full. Otherwise, restart the node and check its disk.",
             )
@@ -221,7 +221,7 @@ class ImageKeeper:
     async def _repair(self, damage: Selection) -> None:
         """Remove damaged images and their containers. The kubelet then gets the images again."""
         # This raises an error if the whole disk has failed, in which case the images may well be intact.
-        await asyncio.to_thread(sync_file_system, self._paths.data)
+        await asyncio.to_thread(sync_file_system, self.paths.data)
         for _ in range(MAX_DISCARD_ATTEMPTS):
             self.damaged, containers = await asyncio.to_thread(self._store.users, damage)
             for container in containers:
