@@ -32,7 +32,7 @@ async def serve_ssh(request: StreamRequest, stream: Stream, *, config: KubeletCo
         allowed = ",".join(map(str, config.ssh_ports)) or "none"
         log.info("refused an SSH stream of user %r to port %d", request.user, port)
         raise Forbidden(
-            f"node {config.node_name} does not allow SSH streams to port {port}. Its setting --ssh-ports is "
+            f"the agent does not allow SSH streams to port {port}. Its setting --ssh-ports is "
             f"{allowed}. To change that, run on the node: sudo edgekube install --ssh-ports {port}"
         )
     keys = await asyncio.to_thread(_read_host_keys, config.ssh_host_key_dir)
@@ -41,8 +41,8 @@ async def serve_ssh(request: StreamRequest, stream: Stream, *, config: KubeletCo
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno else str(error)
         raise ServiceUnavailable(
-            f"node {config.node_name} cannot connect to its own port {port}: {reason}. "
-            "Check that its SSH server is running and listens on 127.0.0.1"
+            f"the agent cannot connect to the local port {port}: {reason}. "
+            "Check that the SSH server is running and listens on 127.0.0.1"
         ) from error
     # The SSH server logs only the loopback address. The source port links its entries to this one.
     source_port = writer.get_extra_info("sockname")[1]

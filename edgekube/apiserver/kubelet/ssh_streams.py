@@ -12,7 +12,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from edgekube.api.edge.node_ssh import DEFAULT_PORT
-from edgekube.api.errors import BadRequest, ServiceUnavailable, Timeout
+from edgekube.api.errors import BadRequest, Forbidden, ServiceUnavailable, Timeout
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.request_info import not_served, parse_path
 from edgekube.apiserver.endpoints.connect_admission import connect
@@ -36,6 +36,7 @@ log = logging.getLogger(__name__)
 
 HOST_KEY_TIMEOUT_SECONDS = 30.0
 MAX_MESSAGE_BYTES = 1 << 20
+MAX_REFUSAL_CHARACTERS = 500
 
 
 async def serve_ssh(
@@ -95,7 +96,7 @@ async def _receive_host_keys(stream: Stream, node: str) -> bytes:
         async with asyncio.timeout(HOST_KEY_TIMEOUT_SECONDS):
             channel, data = await stream.receive() or (None, b"")
     except StreamClosed as error:
-        raise ServiceUnavailable(f"node {node}: {error.reason}") from error
+        raise ServiceUnavailable(_quoted(node, error.reason)) from error
     except TimeoutError as error:
         raise Timeout(f"node {node} did not connect to its SSH server in time") from error
     if channel == STDERR:
@@ -105,4 +106,11 @@ async def _receive_host_keys(stream: Stream, node: str) -> bytes:
     refusal = status_error(data)
     if refusal.message == f"unknown stream type {NODE_SSH}":
         raise BadRequest(f"node {node} runs a version of edgekube without SSH streams. Upgrade the node")
-    raise refusal
+    # A compromised node must not choose a status such as 401, which would seem to come from the server.
+    kind = Forbidden if isinstance(refusal, Forbidden) else ServiceUnavailable
+    raise kind(_quoted(node, refusal.message))
+
+
+def _quoted(node: str, text: str) -> str:
+    """Return a node's text as one short line that names its source and has no control characters."""
+    return f"node {node} reports: " + "".join(filter(str.isprintable, text[:MAX_REFUSAL_CHARACTERS]))

@@ -25,8 +25,9 @@ FIXED_OPTIONS = {
     "HostKeyAlias": HOST_KEY_ALIAS,
     "StrictHostKeyChecking": "yes",
     "UpdateHostKeys": "no",
-    # Root on a stolen board could use a forwarded SSH agent to log in to the other boards.
+    # Root on a stolen board could use these to log in to the other boards, or to read the user's keystrokes.
     "ForwardAgent": "no",
+    "ForwardX11": "no",
     # Without this, a session would hang forever if the API server lost its power.
     "ServerAliveInterval": "30",
 }

@@ -144,7 +144,7 @@ async def test_refusals_name_their_cause(echoing_node):
     assert "requires a WebSocket" in (await attempt(node, headers={"Upgrade": "SPDY/3.1"}))[1]
     node.agent.configure(ssh_ports=(closed := free_port(),))
     code, message = await attempt(node, port=closed)
-    assert (code, f"cannot connect to its own port {closed}: Connection refused" in message) == (503, True)
+    assert (code, f"cannot connect to the local port {closed}: Connection refused" in message) == (503, True)
 
 
 async def test_agent_of_an_earlier_version_is_reported_as_such(echoing_node):
@@ -154,3 +154,13 @@ async def test_agent_of_an_earlier_version_is_reported_as_such(echoing_node):
 
     echoing_node.agent.serve = earlier_agent
     assert "without SSH streams. Upgrade the node" in (await attempt(echoing_node))[1]
+
+
+@pytest.mark.attack("stolen board", "misleads the administrator's tools with false data")
+async def test_node_cannot_choose_the_status_or_send_control_characters_in_a_refusal(echoing_node):
+    async def hostile_agent(_request, stream):
+        status = {"reason": "Unauthorized", "message": "\x1b[2J\nPassword:"}
+        await stream.send(ERROR, json.dumps(status).encode())
+
+    echoing_node.agent.serve = hostile_agent
+    assert await attempt(echoing_node) == (503, "node pi-1 reports: [2JPassword:")
