@@ -133,8 +133,9 @@ class PullThroughRegistry:
         request = Request("GET", "", {"accept": ", ".join(MANIFEST_TYPES)})
         status, _, body = await self._fetch_manifest(request, path)
         if status != 200:
-            refusals, self.refusals = self.refusals, []
-            raise RegistryRefusal("; ".join(refusals), status)
+            message = "; ".join(self.refusals)
+            self.refusals = []
+            raise RegistryRefusal(message, status)
         return body
 
     def replace_manifest(self, manifest: bytes | None) -> None:

@@ -127,7 +127,9 @@ def test_any_doubt_about_a_delta_causes_a_full_pull(run_on_node, monkeypatch, ca
 
 
 def test_manifest_is_selected_for_the_best_platform_that_the_node_already_runs():
-    v6, v7, arm64 = Platform("linux", "arm", "v6"), Platform("linux", "arm", "v7"), Platform("linux", "arm64")
+    v6 = Platform("linux", "arm", "v6")
+    v7 = Platform("linux", "arm", "v7")
+    arm64 = Platform("linux", "arm64")
     index = Index(manifests=tuple(Descriptor("", each.name, 0, each) for each in (v7, v6, arm64)))
     assert select_manifest(index, {v6, v7}).digest == "linux/arm/v7"
     assert select_manifest(index, {v6}).digest == "linux/arm/v6"
