@@ -1,6 +1,7 @@
 """Tests each rule of staged rollouts and of downloading first, on a few simulated nodes in virtual time."""
 
 import asyncio
+import random
 import time
 
 import pytest
@@ -30,7 +31,7 @@ from tests.support.rollouts import (
     start_fleet,
     until,
 )
-from tests.support.simulated_cluster import end
+from tests.support.simulated_cluster import end, template
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
 __all__ = ["api_config", "cluster"]
@@ -345,6 +346,64 @@ async def test_deployment_scales_and_reports_its_progress_during_a_staged_rollou
     await fleet.update(image=GOOD)
     await until(lambda: progressing() == ("True", "NewReplicaSetAvailable"))
     assert fleet.status.phase == "Complete"
+
+
+async def test_default_deployment_keeps_its_pods_available_and_replaces_those_of_an_offline_node(cluster):
+    fleet = Fleet(cluster, "Deployment")
+    await fleet.add_boards(3)
+    await fleet.create_policy()
+    strategy = {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 2}}
+    spec = {"replicas": 6, "selector": {"matchLabels": {"app": "app"}}, "strategy": strategy}
+    metadata = {"annotations": {POLICY_ANNOTATION: "careful"}}
+    await cluster.create(
+        fleet.resource, "app", metadata=metadata, spec={**spec, "template": template("app", image=OLD)}
+    )
+    await until(lambda: len(cluster.ready("app")) == 6)
+    await fleet.disconnect(["pi002"])
+    await until(lambda: len(cluster.ready("app")) == 6)
+    for image, phase in ((CRASHING, "RolledBack"), (GOOD, "Complete")):
+        await fleet.update(image=image)
+        while fleet.status.phase == "Progressing":
+            assert len(cluster.ready("app")) >= 6
+            await asyncio.sleep(0.5)
+        assert fleet.status.phase == phase
+    fleet.boards["pi002"].reconnect()
+    await until(lambda: [pod.spec.containers[0].image for pod in cluster.pods("app")] == [GOOD] * 6)
+    await until(lambda: len(cluster.ready("app")) == 6)
+
+
+@for_each_kind
+@pytest.mark.parametrize("seed", range(3))
+async def test_outcome_is_the_same_with_random_reboots_outages_and_server_restarts(cluster, kind, seed):
+    fleet = await start_fleet(cluster, kind, policy={"soakSeconds": 20})
+    chance = random.Random(seed)
+
+    async def disturb():
+        """Inject one fault at a random step of the rollout that is starting."""
+        await asyncio.sleep(chance.choice((0, 0.5, 1, 3, 6, 12, 24)))
+        board = chance.choice([fleet.boards["pi000"], *fleet.boards.values()])
+        fault = chance.choice(("reboot", "outage", "both", "server"))
+        if fault == "server":
+            await end(cluster.tasks)
+            cluster.start()
+            await until(lambda: fleet.rollout)
+        if fault in {"outage", "both"}:
+            board.cut_off()
+        if fault in {"reboot", "both"}:
+            await board.reboot()
+        await asyncio.sleep(chance.choice((5, 60)))
+        board.reconnect()
+
+    for image, phase, result in (
+        (MISTYPED, "RolledBack", OLD),
+        (CRASHING, "RolledBack", OLD),
+        (GOOD, "Complete", GOOD),
+    ):
+        await fleet.update(image=image)
+        await disturb()
+        await disturb()
+        await fleet.reach(phase, 600)
+        await fleet.settle({result: 3}, 600)
 
 
 async def test_typo_in_the_first_version_is_fixed_without_waves(cluster):
