@@ -1,6 +1,6 @@
 """Names the objects of a staged rollout, and builds the merge patches that control a StagedRollout.
 
-The command line, the web dashboard and MQTT commands all send these patches.
+The command line sends these patches, and other clients can send the same ones.
 """
 
 from hashlib import sha256

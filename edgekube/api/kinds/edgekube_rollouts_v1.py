@@ -42,13 +42,13 @@ class RolloutPolicySpec(_Value, frozen=True, kw_only=True):
     waves: tuple[Wave, ...] = ()
     """The waves, in order. The remaining nodes form a last wave, which is named rest."""
     soak_seconds: int = 300
-    """How long the updated pods of a wave must stay ready before the next wave starts. The default is 300."""
+    """The time for which a wave's pods must stay ready before the next wave starts. The default is 300."""
     max_failures: int | str = 0
     """The number or percentage of nodes that may fail without causing a rollback. The default is 0."""
     ready_timeout_seconds: int = 300
-    """How long a new pod may take to become ready before its node counts as failed. The default is 300."""
+    """The time in which a new pod must become ready, or its node counts as failed. The default is 300."""
     min_ready_seconds: int = 10
-    """How long a new pod must stay ready before its node gives up the previous version. The default is 10.
+    """The time for which a new pod must stay ready before the old one is removed. The default is 10.
 
     The workload's own minReadySeconds applies if it is larger.
     """

@@ -26,7 +26,7 @@ class PodHealth(NamedTuple):
     since: float
     restarts: int = 0
     interruptions: int = 0
-    """How often the pod has restarted or lost its readiness since it last stayed ready for a whole soak."""
+    """The number of restarts and losses of readiness since the pod last stayed ready for a whole soak."""
 
 
 def observe_health(

@@ -41,7 +41,7 @@ class ObservedRollout:
 
     @property
     def min_ready_seconds(self) -> int:
-        """How long a new pod must stay ready before its update is finished."""
+        """The time for which a new pod must stay ready before its update is finished."""
         return max(self.rules.min_ready_seconds, self.workload.owner.spec.min_ready_seconds or 0)
 
     def age(self, pod: core_v1.Pod) -> float:

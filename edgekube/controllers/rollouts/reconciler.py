@@ -42,6 +42,8 @@ MAX_STEPS = 50
 STATUS_INTERVAL_SECONDS = 3.0
 """The shortest time between two status writes that only report progress, which limits flash writes."""
 REJECTION_RETRY_SECONDS = 15.0
+MIN_REQUEUE_SECONDS = 0.5
+"""The shortest requeue delay. Each pod has its own deadlines, and each reconcile reads all pods."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +74,7 @@ class Directions:
 
 @dataclass(slots=True)
 class _Memory:
-    """What the server remembers about one workload between reconciles. Losing it only causes a delay."""
+    """The state of one workload that is kept between reconciles. Losing it only causes a delay."""
 
     update_id: str = ""
     health: Mapping[str, PodHealth] = field(default_factory=dict)
@@ -148,7 +150,7 @@ class RolloutReconciler:
         rollout = self._rollouts.get(_rollout_key(owner))
         if rollout is not None and is_controlled_by(rollout, owner):
             await self._writer.delete(rollout)
-        return Directions(held=frozenset(planned.held), requeue_after=retry)
+        return Directions(held=frozenset(planned.held), requeue_after=_requeue_after(retry))
 
     async def _stage(
         self, workload: Workload, nodes: Mapping[str, core_v1.Node], *, memory: _Memory
@@ -191,7 +193,7 @@ class RolloutReconciler:
         return Directions(
             rollout=replace(rollout, status=planned.status),
             revisions=planned.revisions,
-            requeue_after=earliest(planned.requeue_after, status_delay, retry),
+            requeue_after=_requeue_after(planned.requeue_after, status_delay, retry),
         )
 
     async def _rollout_of(self, owner: Owner) -> StagedRollout:
@@ -279,6 +281,11 @@ class RolloutReconciler:
 def earliest(*delays: float | None) -> float | None:
     """Return the shortest of several requeue delays, or None if all of them are None."""
     return min((delay for delay in delays if delay is not None), default=None)
+
+
+def _requeue_after(*delays: float | None) -> float | None:
+    delay = earliest(*delays)
+    return None if delay is None else max(delay, MIN_REQUEUE_SECONDS)
 
 
 def _rollout_key(owner: Owner) -> Key:
