@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.names import with_suffix
 from edgekube.api.types import apps_v1, meta_v1
 from edgekube.controllers.controller_refs import controller_reference
@@ -212,6 +213,11 @@ def _desired_replica_set(
     `revision` is the new value of its revision annotation, or 0 to leave that annotation unchanged.
     """
     annotations = dict(rs.metadata.annotations)
+    # `kubectl rollout undo` replaces a Deployment's annotations with those of an old ReplicaSet. That must
+    # neither remove the RolloutPolicy nor restore an earlier one.
+    annotations.pop(POLICY_ANNOTATION, None)
+    if POLICY_ANNOTATION in deployment.metadata.annotations:
+        annotations[POLICY_ANNOTATION] = deployment.metadata.annotations[POLICY_ANNOTATION]
     spec = rs.spec
     if rs.metadata.name in sizes:
         annotations |= _replica_annotations(deployment)

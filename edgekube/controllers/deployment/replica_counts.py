@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Mapping
 
 from edgekube.api.edge.board_annotations import MQTT_PENDING_ANNOTATION
-from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1
 from edgekube.controllers.pods import desired_replicas
@@ -17,7 +16,6 @@ NOT_COPIED = frozenset(
         DESIRED_REPLICAS,
         MAX_REPLICAS,
         MQTT_PENDING_ANNOTATION,
-        POLICY_ANNOTATION,
         "deployment.kubernetes.io/revision-history",
         "kubectl.kubernetes.io/last-applied-configuration",
         "deprecated.deployment.rollback.to",

@@ -51,6 +51,25 @@ async def test_kubectl_validates_explains_and_lists_policies(cluster):
     assert "must stay ready" in await cluster.kubectl("explain", "rolloutpolicy.spec.soakSeconds")
 
 
+@pytest.mark.extended
+async def test_kubectl_rollout_undo_keeps_the_policy_of_a_deployment(cluster):
+    await cluster.kubectl("create", "deployment", "web", "--image=web:1")
+    await cluster.kubectl("set", "image", "deployment/web", "web=web:2")
+    await cluster.kubectl("rollout", "status", "deployment/web")
+    await cluster.kubectl("annotate", "deployment/web", "edgekube.io/rollout-policy=careful")
+    key = Key("default", "web")
+
+    async def is_observed():
+        deployment = await cluster.client.get(apps.DEPLOYMENTS, key)
+        return deployment.status.observed_generation == deployment.metadata.generation
+
+    await cluster.eventually(is_observed)
+    await cluster.kubectl("rollout", "undo", "deployment/web")
+    deployment = await cluster.client.get(apps.DEPLOYMENTS, key)
+    assert deployment.spec.template.spec.containers[0].image == "web:1"
+    assert deployment.metadata.annotations.get("edgekube.io/rollout-policy") == "careful"
+
+
 async def test_command_shows_and_controls_a_rollout(cluster, capsys, monkeypatch):
     monkeypatch.setattr("edgekube.cli.cluster.staged_rollout.POLL_SECONDS", 0.02)
 
