@@ -95,6 +95,14 @@ COMMANDS = (
     ),
     Command(
         MACHINE,
+        "upgrade",
+        "install another version, and roll back unless it becomes healthy",
+        "machine.upgrade",
+        needs=NOTHING,
+        linux=True,
+    ),
+    Command(
+        MACHINE,
         "uninstall",
         "remove pods, services, settings and data from this machine",
         "machine.uninstall",

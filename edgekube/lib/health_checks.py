@@ -14,10 +14,15 @@ Fewer failures are normal while a component restarts.
 """
 
 
-async def check_now(problems: Problems) -> tuple[Problem, ...]:
-    """Run all checks of a process once. Return its lasting problems, followed by the new findings."""
-    results = await asyncio.gather(*map(_run, problems.checks))
-    for check, found in zip(problems.checks, results, strict=True):
+async def check_now(problems: Problems, *, online: bool = False) -> tuple[Problem, ...]:
+    """Run the checks of a process once. Return its lasting problems, followed by the new findings.
+
+    Args:
+        online: Whether to include the checks that fail on an offline node.
+    """
+    checks = [each for each in problems.checks if online or not each.needs_server]
+    results = await asyncio.gather(*map(_run, checks))
+    for check, found in zip(checks, results, strict=True):
         if found is None and check.is_periodic:
             problems.clear(check.problem.reason)
     known = {each.reason for each in problems.current}

@@ -83,11 +83,13 @@ class HealthCheck:
         problem: The problem that a failure means. The cause is appended to its message.
         is_periodic: Whether the check also runs in the background. It must then not write to the disk or
             send network traffic.
+        needs_server: Whether the check fails on an offline node. It then runs only for `status --online`.
     """
 
     run: Callable[[], Awaitable[str]]
     problem: Problem
     is_periodic: bool = False
+    needs_server: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

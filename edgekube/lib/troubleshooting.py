@@ -36,6 +36,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
         "Restarting",
         "CrashLoop",
     ),
+    "installation.md#an-upgrade-was-rolled-back": ("UpgradeRolledBack",),
     "installation.md#a-node-does-not-join": ("NotJoined", "NoNodes"),
     "installation.md#a-node-is-no-longer-admitted": ("NotAdmitted",),
     "installation.md#a-node-belongs-to-another-cluster": ("TokenForAnotherCluster", "ServerOfAnotherCluster"),

@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from edgekube.config.options import UpOptions
@@ -91,10 +92,14 @@ def stopped(cluster: UpOptions) -> Problem:
     )
 
 
-def check(services: Sequence[LocalService]) -> list[ServiceHealth]:
-    """Make each service run its health checks, and return the results."""
+def check(services: Sequence[LocalService], *, online: bool = False) -> list[ServiceHealth]:
+    """Make each service run its health checks, and return the results.
+
+    Args:
+        online: Whether it is a problem that the agent cannot reach the server.
+    """
     with ThreadPoolExecutor() as pool:
-        return list(pool.map(_check, services))
+        return list(pool.map(partial(_check, online=online), services))
 
 
 def problems_of(results: Sequence[ServiceHealth]) -> list[Problem]:
@@ -115,10 +120,10 @@ def start_failure(services: Sequence[LocalService], *, since: float) -> Problem 
     return None
 
 
-def _check(service: LocalService) -> ServiceHealth:
+def _check(service: LocalService, *, online: bool) -> ServiceHealth:
     name = service.files.service
     try:
-        response = service.files.query(run_checks=True)
+        response = service.files.query(run_checks=True, online=online)
         fallback = Problem(reason=NOT_STARTED, message=f"The {name} has not started.", remedy=READ_LOG)
     except TimeoutError:
         response = None

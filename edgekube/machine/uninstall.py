@@ -18,7 +18,7 @@ from edgekube.lib.filesystem.mirrored import COPIES
 from edgekube.lib.filesystem.mounts import unmount_below
 from edgekube.machine import installation, sandbox, user_kubeconfig
 from edgekube.node.shutdown import MARKER
-from edgekube.provision import fixes, health_socket, systemd, units
+from edgekube.provision import fixes, health_socket, systemd, units, upgrade_status
 from edgekube.provision.install import plan_removal
 from edgekube.provision.settings import AGENT, FOLDER, SERVER, Settings
 from edgekube.provision.steps import Action, ProvisionError, Step, output_of
@@ -75,7 +75,15 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
     """Return the steps that stop and remove this machine's pods and edgekube's systemd services.
 
     Unless `keep_data` is True, the steps also delete edgekube's settings and data.
+
+    Raises:
+        ProvisionError: An upgrade is in progress. Its rollback would install the services again.
     """
+    if upgrade_status.is_in_progress():
+        raise ProvisionError(
+            "an upgrade is in progress. Try again when it has ended",
+            problem_reason="UpgradeRolledBack",
+        )
     observed = installation.observe() if systemd.is_booted() else None
     steps = plan_removal(observed, root=installation.ROOT)
     if (
@@ -109,6 +117,7 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
         paths += [
             *overrides,
             NODE_RUN,
+            upgrade_status.FOLDER,
             Path("/run/edgekube-ingress"),
             *(settings.data_dir / name for name in DATA_ENTRIES),
         ]

@@ -7,4 +7,7 @@ Start with `steps`, which defines the steps and the undo log. `install` computes
 settings file (`settings`) and the systemd units (`units`). `fixes` repairs problems that `edgekube doctor`
 finds, and `bundle` builds bundles for installing without a network. The `firmware` subpackage edits the boot
 partition of a Raspberry Pi.
+
+The script `upgrade.sh` installs another version and rolls it back if it fails. `upgrade_status` reads the
+result.
 """

@@ -35,6 +35,9 @@ STABLE_SECONDS = 300.0
 CRASH_LOOP_EXITS = 3
 """The number of consecutive exits from which a process is considered to be in a crash loop."""
 CRASH_LOOP = "CrashLoop"
+RUN_CHECKS = 1
+ONLINE = 2
+"""A request is one byte with these two flags. See `HealthFiles.query`."""
 DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO})
 
 
@@ -98,11 +101,14 @@ class HealthFiles:
             return response is not None and response.is_started
         return False
 
-    def query(self, *, run_checks: bool, timeout_seconds: float = RESPONSE_SECONDS) -> HealthResponse | None:
+    def query(
+        self, *, run_checks: bool, online: bool = False, timeout_seconds: float = RESPONSE_SECONDS
+    ) -> HealthResponse | None:
         """Return the state of the process, or None if it is not running.
 
         Args:
             run_checks: Whether the process runs its health checks before it responds.
+            online: Whether those checks require a connection to the server.
             timeout_seconds: The time to wait for the response.
 
         Raises:
@@ -110,7 +116,7 @@ class HealthFiles:
         """
         try:
             with self.connect(timeout_seconds) as connection:
-                connection.sendall(bytes([run_checks]))
+                connection.sendall(bytes([RUN_CHECKS * run_checks | ONLINE * online]))
                 with connection.makefile("rb") as response:
                     return msgspec.json.decode(response.read(), type=HealthResponse)
         except (TimeoutError, BlockingIOError) as error:
@@ -214,20 +220,21 @@ class HealthPublisher:
                 with listener.accept()[0] as connection:
                     connection.settimeout(RESPONSE_SECONDS)
                     if request := connection.recv(1):
-                        connection.sendall(msgspec.json.encode(self._response(run_checks=any(request))))
+                        connection.sendall(msgspec.json.encode(self._response(request[0])))
             except Exception:  # noqa: BLE001 - the client has left, or the process is exiting
                 time.sleep(0.1)
 
-    def _response(self, *, run_checks: bool) -> HealthResponse:
+    def _response(self, flags: int) -> HealthResponse:
         problems = self._problems
-        if self._loop is None or not (problems.is_started and run_checks):
+        if self._loop is None or not (problems.is_started and flags & RUN_CHECKS):
             return HealthResponse(
                 is_started=problems.is_started and self._loop is not None,
                 name=problems.name,
                 problems=problems.current,
             )
         # If the event loop hangs, the client times out and reports that.
-        checked = asyncio.run_coroutine_threadsafe(health_checks.check_now(problems), self._loop)
+        checks = health_checks.check_now(problems, online=bool(flags & ONLINE))
+        checked = asyncio.run_coroutine_threadsafe(checks, self._loop)
         return HealthResponse(is_started=True, name=problems.name, problems=checked.result())
 
     async def _report_previous_exit(self) -> None:

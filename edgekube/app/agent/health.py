@@ -27,6 +27,11 @@ NOT_CONNECTED = Problem(
     message="The agent reaches the MQTT broker's port, but cannot exchange messages with the server.",
     remedy=f"Check the server with `edgekube status`. {READ_LOG}",
 )
+OFFLINE = Problem(
+    reason="Offline",
+    message="The agent has no connection to the server.",
+    remedy=f"Check the network and the server. {READ_LOG}",
+)
 RUNTIME_FAILING = Problem(
     reason="RuntimeFailing", message="The container runtime does not work.", remedy=READ_LOG
 )
@@ -75,16 +80,26 @@ def connection_check(link: NodeLink, transport: MqttTransport, *, brokers: Seque
                 return ""
             if transport.last_error:
                 transport.reconnect()
-        try:
-            async with asyncio.timeout(WAIT_SECONDS):
-                await link.wait_connected()
-                await link.requests.server_time()
-        except TimeoutError:
-            is_online = any(await asyncio.gather(*map(_accepts_connections, brokers)))
-            return (transport.last_error or "the server does not respond") if is_online else ""
-        return ""
+        cause = await _request_server_time(link, transport)
+        return cause if cause and any(await asyncio.gather(*map(_accepts_connections, brokers))) else ""
 
     return HealthCheck(run=check, problem=NOT_CONNECTED)
+
+
+def online_check(link: NodeLink, transport: MqttTransport) -> HealthCheck:
+    """Return the check that the server responds. Unlike `connection_check`, it fails on an offline node."""
+    return HealthCheck(run=partial(_request_server_time, link, transport), problem=OFFLINE, needs_server=True)
+
+
+async def _request_server_time(link: NodeLink, transport: MqttTransport) -> str:
+    """Send a request to the server. Return "" if it responds, and otherwise the cause of the failure."""
+    try:
+        async with asyncio.timeout(WAIT_SECONDS):
+            await link.wait_connected()
+            await link.requests.server_time()
+    except TimeoutError:
+        return transport.last_error or "the server does not respond"
+    return ""
 
 
 def runtime_check(runtime: ContainerRuntime) -> HealthCheck:

@@ -67,6 +67,7 @@ from edgekube.node.status.address import AddressPreference
 from edgekube.node.status.hardware import HardwareMonitor
 from edgekube.node.status.node_status import MAX_RUNTIME_OUTAGE_SECONDS
 from edgekube.node.time_sync import TimeSync
+from edgekube.provision import upgrade_status
 from edgekube.provision.health_socket import HealthFiles, HealthPublisher
 from edgekube.provision.service_notify import ServiceNotifier
 from edgekube.proxy.dns.server import DnsServer
@@ -114,6 +115,7 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
     for failure in LinuxBoard(server=False).preflight_failures():
         log.warning("%s", failure.describe())
     report_repairs(repair_credentials(paths), problems)
+    upgrade_status.report_rollback(problems)
     with notifier.waiting("waiting to join a cluster"):
         member = ensure_member(options, paths)
     logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
@@ -297,6 +299,7 @@ async def serve(
             health.disk_check(options.data_dir),
             health.runtime_check(runtime),
             health.connection_check(link, transport, brokers=_brokers(options, facts)),
+            health.online_check(link, transport),
             health.dns_check(facts.cluster_dns, facts.cluster_domain),
         )
         group.create_task(health.publish(problems, kubelet), name="problems")

@@ -19,6 +19,7 @@ from edgekube.config.paths import ServerPaths, create_private_directories
 from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
+from edgekube.provision import upgrade_status
 from edgekube.provision.health_socket import HealthFiles, HealthPublisher
 from edgekube.provision.service_notify import ServiceNotifier, is_listening
 from edgekube.security import credentials
@@ -59,6 +60,7 @@ def run(options: ServerOptions) -> int:
     health = HealthPublisher(HealthFiles("server", options.data_dir), problems)
     with health.publishing(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         create_private_directories(options.data_dir)
+        upgrade_status.report_rollback(problems)
         runner.run(health.monitor(_run_until_signal(options, problems)))
     return 0
 

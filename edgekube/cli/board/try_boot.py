@@ -5,7 +5,6 @@ the previous system.
 """
 
 import argparse
-import os
 import shlex
 from pathlib import Path
 
@@ -129,11 +128,14 @@ def run(options: argparse.Namespace) -> int:
     trial = trials.load(boot)
     notes = []
     if options.resume:
-        custom_checks = [
-            (str(each),) for each in files.glob(trial_gate.OWN_CHECKS) if os.access(each, os.X_OK)
-        ]
-        checks = [(*program(sudo=True), "status", "--local"), *custom_checks]
-        steps = trial_gate.plan_resume(files, boot, health=lambda each: trial_gate.await_health(each, checks))
+        checks = [(*program(sudo=True), "status", "--local"), *trial_gate.own_checks(files)]
+        steps = trial_gate.plan_resume(
+            files,
+            boot,
+            health=lambda each: trial_gate.await_health(
+                checks, timeout_seconds=each.timeout_seconds, settle_seconds=each.settle_seconds
+            ),
+        )
     elif options.cancel:
         steps = (
             trials.plan_reject(boot, trial, reason="cancelled") if trial and trials.is_pending(boot) else []

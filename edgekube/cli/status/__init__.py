@@ -56,6 +56,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--local", action="store_true", help="check only this machine's services (requires root)"
     )
     parser.add_argument(
+        "--online",
+        action="store_true",
+        help="with --local, also fail if this machine's agent cannot reach the server",
+    )
+    parser.add_argument(
         "--data-dir",
         type=Path,
         metavar="DIR",
@@ -70,6 +75,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         choices=("json",),
         help="a machine-readable format to print instead of text (default: none)",
     )
+    parser.add_argument(
+        "-q", "--quiet", action="store_true", help="print only the failures, without the summary and warnings"
+    )
     add_namespace(parser, "check only the workloads in this namespace (default: all namespaces)")
     add_api_options(parser)
     parser.set_defaults(request_timeout=REQUEST_SECONDS)
@@ -77,11 +85,15 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Print the status and return the exit code."""
+    if options.online and not options.local:
+        raise UsageError("--online requires --local")
+    if options.quiet and options.output:
+        raise UsageError("--quiet cannot be combined with --output")
     report = StatusReport()
     if _checks_machine(options):
         from edgekube.cli.status.machine import check_machine  # noqa: PLC0415 - Linux only
 
-        admin_kubeconfig = check_machine(report, options.data_dir)
+        admin_kubeconfig = check_machine(report, options.data_dir, online=options.online)
         report.problems = [
             replace(
                 each, fix=pasteable(each.fix, OWN_COMMANDS), command=pasteable(each.command, OWN_COMMANDS)
@@ -93,7 +105,10 @@ def run(options: argparse.Namespace) -> int:
             _check_cluster(report, local, sudo="SUDO_USER" in os.environ)
     else:
         _check_cluster(report, options, sudo=False)
-    print(report.as_json() if options.output else report.as_text())
+    if options.quiet:
+        print(report.failures_as_text(), end="")
+    else:
+        print(report.as_json() if options.output else report.as_text())
     return report.exit_code
 
 

@@ -19,7 +19,7 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.duration import format_age
 from edgekube.lib.problems import ProblemError
 from edgekube.machine import health, installation, preflight, sandbox, supervisor
-from edgekube.provision import fixed_settings, settings, systemd, units
+from edgekube.provision import fixed_settings, settings, systemd, units, upgrade_status
 from edgekube.provision.install import ObservedServices, outdated_units
 from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 
@@ -28,12 +28,13 @@ NOT_RUNNING = frozenset({"ServiceStopped", "ServiceNotStarted", "Restarting", "N
 """The reasons that already explain why a service has not started."""
 
 
-def check_machine(report: StatusReport, data_dir: Path | None) -> Path | None:
+def check_machine(report: StatusReport, data_dir: Path | None, *, online: bool = False) -> Path | None:
     """Add the state of this machine's services to a report.
 
     Args:
         report: The report to add to.
         data_dir: The data directory that was passed to `edgekube up`, or None for the default.
+        online: Whether it is a failure that the agent cannot reach the server.
 
     Returns:
         The administrator's kubeconfig if an API server is running on this machine, and None otherwise.
@@ -47,7 +48,7 @@ def check_machine(report: StatusReport, data_dir: Path | None) -> Path | None:
     except ProblemError as error:
         report.add_reported(error.problem)
         return None
-    results = health.check(health.services_of(cluster, installed))
+    results = health.check(health.services_of(cluster, installed), online=online)
     report.local_names = {each.service: each.name for each in results}
     reported = health.problems_of(results)
     report.add_reported(*(each for each in reported if each.reason not in health.SYMPTOMS))
@@ -124,6 +125,9 @@ def _add_services(report: StatusReport, installed: Settings) -> None:
             problem = f"{name} is {state.active}. Its last log line is: {systemd.log_tail(name, lines=1)}"
             report.fail("ServiceNotStarted", problem, fix=f"sudo journalctl -u {name} -n 50")
     _add_pending(report, installed, observed)
+    if rollback := upgrade_status.last_rollback():
+        fix = f"fix the cause, and upgrade again. To dismiss this warning, run: sudo rm {upgrade_status.FILE}"
+        report.fail("UpgradeRolledBack", rollback.describe(), fix=fix, fatal=False)
 
 
 def _add_pending(report: StatusReport, installed: Settings, observed: ObservedServices) -> None:

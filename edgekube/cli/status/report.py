@@ -128,5 +128,10 @@ class StatusReport:
         )
         return escape_controls("\n\n".join(filter(None, (summary, *(problems or [verdict])))))
 
+    def failures_as_text(self) -> str:
+        """Return the complete lines that describe the failures, or "" if nothing has failed."""
+        lines = (line for each in self.problems if each.fatal for line in each.lines())
+        return escape_controls("".join(f"{line}\n" for line in lines))
+
     def _failures_first(self) -> list[Problem]:
         return sorted(self.problems, key=lambda each: not each.fatal)

@@ -1,8 +1,10 @@
 """Check the health of an operating system update during its trial boot.
 
 This module also computes the steps that each boot performs until the update is accepted or rejected.
+`edgekube upgrade` uses the same health check for a new version of edgekube.
 """
 
+import os
 import subprocess
 import time
 from collections.abc import Callable, Sequence
@@ -70,8 +72,19 @@ def plan_resume(files: SystemFiles, boot: Path, *, health: Callable[[Trial], str
     return [*trials.plan_commit(boot, trial), *plan_file(files.path(PASSED), b"")]
 
 
-def await_health(trial: Trial, checks: Sequence[Sequence[str]], *, restarts: Sequence[str] = RESTARTS) -> str:
-    """Wait until all health checks have passed continuously for `trial.settle_seconds`.
+def own_checks(files: SystemFiles) -> list[tuple[str, ...]]:
+    """Return the commands of the health checks that the owner has added to the machine."""
+    return [(str(each),) for each in files.glob(OWN_CHECKS) if os.access(each, os.X_OK)]
+
+
+def await_health(
+    checks: Sequence[Sequence[str]],
+    *,
+    timeout_seconds: float,
+    settle_seconds: float,
+    restarts: Sequence[str] = RESTARTS,
+) -> str:
+    """Wait until all health checks have passed continuously for `settle_seconds`.
 
     Args:
         checks: The commands that must succeed.
@@ -79,9 +92,9 @@ def await_health(trial: Trial, checks: Sequence[Sequence[str]], *, restarts: Seq
             a crash-looping service is active most of the time and could pass the checks.
 
     Returns:
-        "" on success, or the last problem if `trial.timeout_seconds` expires.
+        "" on success, or the last problem if `timeout_seconds` expires.
     """
-    deadline = time.monotonic() + trial.timeout_seconds
+    deadline = time.monotonic() + timeout_seconds
     healthy_since = 0.0
     last_invocations = None
     problem = ""
@@ -103,10 +116,10 @@ def await_health(trial: Trial, checks: Sequence[Sequence[str]], *, restarts: Seq
             if invocations != last_invocations:
                 healthy_since = now
                 last_invocations = invocations
-            if now - healthy_since >= trial.settle_seconds:
+            if now - healthy_since >= settle_seconds:
                 return ""
-            problem = f"the services did not stay up for {trial.settle_seconds:g} s"
-        time.sleep(min(POLL_SECONDS, trial.timeout_seconds / 20))
+            problem = f"the services did not stay up for {settle_seconds:g} s"
+        time.sleep(min(POLL_SECONDS, timeout_seconds / 20))
     return problem
 
 

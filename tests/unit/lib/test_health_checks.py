@@ -35,3 +35,11 @@ async def test_hanging_check_fails_on_request_and_does_not_run_in_the_background
         await asyncio.sleep(600)
     assert problems.current == ()
     assert [each.message for each in await check_now(problems)] == ["It is broken: the check timed out"]
+
+
+async def test_check_that_needs_the_server_runs_only_on_request():
+    problems = Problems()
+    offline = HealthCheck(run=lambda: asyncio.sleep(0, "no route"), problem=PROBLEM, needs_server=True)
+    problems.mark_started("pi", offline)
+    assert await check_now(problems) == ()
+    assert [each.message for each in await check_now(problems, online=True)] == ["It is broken: no route"]

@@ -24,8 +24,8 @@ def service(tmp_path):
         yield health.LocalService(HealthFiles("server", tmp_path, Path(folder)), "show-log")
 
 
-def reported(service):
-    return health.problems_of(health.check([service]))
+def reported(service, *, online=False):
+    return health.problems_of(health.check([service], online=online))
 
 
 def exit_with(service, error, *, after_start=False):
@@ -36,12 +36,12 @@ def exit_with(service, error, *, after_start=False):
         raise error
 
 
-def start_and_query(service, problems, *checks):
+def start_and_query(service, problems, *checks, online=False):
     found = []
 
     async def main():
         problems.mark_started("pi", *checks)
-        found.extend(await asyncio.to_thread(reported, service))
+        found.extend(await asyncio.to_thread(reported, service, online=online))
 
     publisher = HealthPublisher(service.files, problems)
     with publisher.publishing():
@@ -114,6 +114,12 @@ def test_failed_check_is_shown_with_its_cause_and_before_symptoms(service):
     )
     first, second = start_and_query(service, problems, passing, failing)
     assert (first.message, second.reason) == ("The store is empty: no response", "RepeatedError")
+
+
+def test_offline_process_has_a_problem_only_if_the_command_requires_the_server(service):
+    offline = HealthCheck(run=lambda: asyncio.sleep(0, "no route"), problem=DAMAGED, needs_server=True)
+    assert start_and_query(service, Problems(), offline) == []
+    assert start_and_query(service, Problems(), offline, online=True) == [DAMAGED.because("no route")]
 
 
 def test_second_process_with_the_same_data_directory_does_not_replace_the_first(service):

@@ -16,3 +16,11 @@ def test_problem_points_to_its_section_in_text_and_json():
 def test_section_from_the_server_takes_precedence_over_that_of_the_reason():
     section = "docs/troubleshooting/pods.md#a-pod-does-not-become-ready"
     assert Problem(reason="NotReady", problem="web does not become ready", docs=section).docs == section
+
+
+def test_quiet_output_has_only_the_failures():
+    report = StatusReport(rows={"Version": "1"})
+    report.fail("RestartPending", "a warning", fix="", fatal=False)
+    assert report.failures_as_text() == ""
+    report.fail("Offline", "no connection", fix="")
+    assert report.failures_as_text().splitlines()[0] == "FAIL Offline: no connection"
