@@ -15,4 +15,5 @@ plugin_routing:
     slurp: *untrusted
     systemd_service: *untrusted
     tempfile: *untrusted
+    upgrade_result: *untrusted
     wait: *untrusted

@@ -1,10 +1,24 @@
 ---
 # Pods keep running while the agent restarts, so this playbook does not drain nodes.
+- name: Find the remote agents that are offline
+  hosts: "{{ groups | edgekube.fleet.members('agent') or '!all' }}"
+  gather_facts: false
+  tasks:
+    # In a large fleet, some agents are always offline. They must not stop the upgrade of the others.
+    - name: Find the remote agents that are offline
+      ansible.builtin.group_by:
+        key: edgekube_offline
+      when: edgekube_tunnel | default(false) and 'not_ready' in group_names
+      changed_when: false
+
 - name: Check hosts and files
   ansible.builtin.import_playbook: preflight.yml
+  vars: &online_hosts
+    edgekube_only: "{{ groups | edgekube.fleet.members | reject('in', groups.edgekube_offline | default([])) | list }}"
 
 - name: Prepare for a rollback
-  hosts: "{{ groups | edgekube.fleet.members or 'server' }}"
+  hosts: "{{ edgekube_only or 'server' }}"
+  vars: *online_hosts
   gather_facts: false
   become: true
   any_errors_fatal: true
@@ -24,3 +38,12 @@
 
 - name: Install the bundle's version
   ansible.builtin.import_playbook: converge.yml
+
+- name: List the agents that were skipped
+  hosts: "{{ groups.edgekube_offline | default('!all') }}"
+  gather_facts: false
+  tasks:
+    - name: List the agents that were skipped
+      ansible.builtin.debug:
+        msg: "These agents are offline and were skipped: {{ ansible_play_hosts | join(', ') }}. Run the playbook again later."
+      when: inventory_hostname == ansible_play_hosts[0]

@@ -6,11 +6,13 @@ from pathlib import Path
 
 from ansible.plugins.action import ActionBase
 
-from ..module_utils.program import PROGRAM
+from ..module_utils.program import PROGRAM, ROLLBACK_LINK
 from ..plugin_utils.bundle import files_to_send, write_archive
 from ..plugin_utils.host_results import without_facts
 
 INSTALLED = shlex.join(["dpkg-query", "--show", r"--showformat=${db:Status-Status} ${Package} ${Version}\n"])
+UPGRADING = "upgrading"
+QUERY = f"{INSTALLED}; test ! -L {ROLLBACK_LINK} || echo {UPGRADING}"
 
 
 class ActionModule(ActionBase):
@@ -27,7 +29,14 @@ class ActionModule(ActionBase):
             self._remove_tmp_path(self._connection._shell.tmpdir)
 
     def _install(self, bundle, task_vars):
-        rows = map(str.split, self._low_level_execute_command(INSTALLED, sudoable=False)["stdout_lines"])
+        lines = self._low_level_execute_command(QUERY, sudoable=False)["stdout_lines"]
+        # During an upgrade, dpkg lists a version that may still be rolled back.
+        if UPGRADING in lines:
+            return {
+                "failed": True,
+                "msg": "An upgrade is in progress. Run the playbook again when it has ended.",
+            }
+        rows = map(str.split, lines)
         installed = {row[1]: row[2] for row in rows if len(row) == 3 and row[0] == "installed"}
         before = installed.get("edgekube", "")
         missing = "".join(f"{name}\n" for name in bundle["included"] if name not in installed)
@@ -38,7 +47,10 @@ class ActionModule(ActionBase):
         with tempfile.NamedTemporaryFile() as archive:
             write_archive(archive.name, Path(bundle["folder"]), names=names)
             self._transfer_file(archive.name, remote)
-        result = self._execute_module(module_args={"bundle": bundle, "archive": remote}, task_vars=task_vars)
+        arguments = {"bundle": bundle, "archive": remote}
+        if before not in {"", bundle["version"]}:
+            arguments["rollback_timeout"] = self._task.args.get("rollback_timeout", 0)
+        result = self._execute_module(module_args=arguments, task_vars=task_vars)
         diff = {
             "before": before and f"edgekube {before}\n",
             "after": f"edgekube {bundle['version']}\n{missing}",

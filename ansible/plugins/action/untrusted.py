@@ -17,7 +17,7 @@ from ansible.plugins.action import ActionBase
 
 from ..plugin_utils.host_results import checked_facts, without_facts
 
-OWN_MODULES = {"board_facts", "prepare", "services", "wait"}
+OWN_MODULES = {"board_facts", "prepare", "services", "upgrade_result", "wait"}
 RETRY_SECONDS = 2
 
 

@@ -75,11 +75,11 @@ def test_ansible_upgrade_restarts_one_server_at_a_time_and_loses_no_api_write(la
     print(f"{len(written['names'])} writes, none lost, longest gap {written['longest_gap']:.1f} s")
 
 
-def test_upgrade_to_broken_version_stops_after_first_server(laptop, tmp_path):
+def test_upgrade_to_broken_version_is_rolled_back_and_stops_after_first_server(laptop, tmp_path):
     before = [(version_of(server), invocation(server, "server")) for server in (SECOND, THIRD)]
     bundle = bundle_of(broken_package(tmp_path), laptop.home / "broken", included=ETCD)
     laptop.play("upgrade", airgap_dir=bundle, edgekube_timeout=20, fails=True)
-    assert version_of(FIRST) == "99"
+    assert version_of(FIRST) == version_of(SECOND) != "99"
     assert [(version_of(server), invocation(server, "server")) for server in (SECOND, THIRD)] == before
     laptop.kubectl(f"--server=https://{SECOND.address}:6443", "create", "configmap", "meanwhile")
 

@@ -123,7 +123,8 @@ def test_every_ansible_task_that_runs_on_a_host_discards_the_facts_of_that_host(
     routes = yaml.safe_load((COLLECTION / "meta/runtime.yml").read_text())["plugin_routing"]["action"]
     assert {route["redirect"] for route in routes.values()} == {"edgekube.fleet.untrusted"}
     local = (
-        "assert debug fail import_playbook import_role import_tasks include_role include_tasks meta set_fact"
+        "assert debug fail group_by import_playbook import_role import_tasks include_role include_tasks meta "
+        "set_fact"
     )
     allowed = {f"ansible.builtin.{name}" for name in local.split()}
     allowed |= {f"edgekube.fleet.{name}" for name in (*routes, "package")}

@@ -2,8 +2,21 @@
 - name: Install the package
   edgekube.fleet.package:
     bundle: "{{ edgekube_files }}"
+    rollback_timeout: "{{ edgekube_timeout if edgekube_rollback | bool and board_can_be_healthy else 0 }}"
   register: board_package
   notify: Remove the package that check mode unpacked
+  vars:
+    # A stopped server may lack its quorum, and a host that has not joined has no server to reach.
+    board_can_be_healthy: "{{ ansible_facts.edgekube.server_is_running if edgekube_is_server else ansible_facts.edgekube.node_of != '' }}"
+
+- name: Wait until the upgrade has succeeded or was rolled back
+  edgekube.fleet.upgrade_result:
+    timeout: "{{ edgekube_reconnect_seconds }}"
+  when: board_package.upgrading | default(false)
+  vars:
+    # The tunnel closes when the agent restarts, and stays closed while a faulty version runs.
+    # The additional time is for installing the package and for rolling it back on a slow board.
+    edgekube_reconnect_seconds: "{{ 2 * edgekube_timeout | int + 1800 }}"
 
 - name: Configure the firmware and the operating system
   edgekube.fleet.prepare:

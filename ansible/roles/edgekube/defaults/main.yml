@@ -7,6 +7,7 @@ edgekube_keep_settings: false
 edgekube_tunnel: false
 edgekube_program: edgekube
 edgekube_timeout: 300
+edgekube_rollback: true
 edgekube_replace: false
 edgekube_drain: false
 edgekube_drain_flags: [--ignore-daemonsets, --delete-emptydir-data]

@@ -73,9 +73,13 @@ argument_specs:
         type: str
         default: edgekube
       edgekube_timeout:
-        description: Seconds to wait for a server, a node, a drain or a reboot.
+        description: Seconds to wait for a server, a node, a drain, a reboot, or the health of a new version.
         type: int
         default: 300
+      edgekube_rollback:
+        description: Let a host return to its previous version unless a new version becomes healthy and reaches the server.
+        type: bool
+        default: true
       edgekube_batch:
         description: How many running agents to change or reboot at once, in the format of C(serial). The default is one, then 25%.
         type: raw

@@ -1,0 +1,52 @@
+"""A module that waits for the end of the upgrade that the `package` module has started."""
+
+import time
+from pathlib import Path
+
+from ansible.module_utils.basic import AnsibleModule
+
+from ..module_utils.program import ROLLBACK_LINK
+
+DOCUMENTATION = """
+module: upgrade_result
+short_description: Wait until an upgrade of edgekube has ended
+description:
+  - Fails with the reason unless the host's last upgrade has succeeded.
+  - The module only reads files, so it works while the package is being replaced, and it can be repeated
+    after a lost connection.
+author: The edgekube authors
+options:
+  timeout:
+    description: The maximum time to wait, in seconds.
+    type: int
+    default: 2400
+"""
+EXAMPLES = """
+- name: Wait for the upgrade
+  edgekube.fleet.upgrade_result:
+"""
+ARGUMENTS = {"timeout": {"type": "int", "default": 2400}}
+STATUS = Path("/var/lib/edgekube-upgrade/status")
+LOG = "For details, run `sudo journalctl -t edgekube-upgrade` on that host."
+OUTCOMES = {"rolled-back": "was rolled back", "failed": "has failed without changing anything"}
+
+
+def main():
+    """Run the module."""
+    module = AnsibleModule(ARGUMENTS)
+    deadline = time.monotonic() + module.params["timeout"]
+    while Path(ROLLBACK_LINK).is_symlink() and time.monotonic() < deadline:
+        time.sleep(1)
+    try:
+        status = dict(line.partition("=")[::2] for line in STATUS.read_text(errors="replace").splitlines())
+        state, old, new, reason = (status[key] for key in ("state", "from", "to", "reason"))
+    except (OSError, KeyError) as error:
+        module.fail_json(msg=f"Cannot read the result of the upgrade in {STATUS}: {error!r}\n{LOG}")
+    if state != "succeeded":
+        outcome = OUTCOMES.get(state, f"is still in progress ({state})")
+        module.fail_json(msg=f"The upgrade from {old} to {new} {outcome}. {reason}\n{LOG}")
+    module.exit_json(changed=False)
+
+
+if __name__ == "__main__":
+    main()
