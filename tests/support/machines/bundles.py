@@ -1,12 +1,13 @@
 """Builds Debian packages and offline bundles of this checkout and of an earlier commit."""
 
 import hashlib
-import os
 import sys
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 
 from edgekube.lab import demo
+from tests.support.baseline import previous_commit
 from tests.support.machines.images import CACHE, cached, remove, run
 from tests.support.paths import REPO_ROOT
 from tools.deb.version import PACKAGED
@@ -32,8 +33,8 @@ def current_package(architecture: str = "") -> Path:
 
 
 def previous_package() -> Path:
-    """Return the package of the commit in $PREVIOUS, which defaults to HEAD~1."""
-    commit = run("git", "rev-parse", os.environ.get("PREVIOUS") or "HEAD~1", cwd=REPO_ROOT).strip()
+    """Return the package of the commit from which the tests upgrade."""
+    commit = run("git", "rev-parse", previous_commit(), cwd=REPO_ROOT).strip()
 
     def build(output: Path) -> None:
         with tempfile.TemporaryDirectory() as source:
@@ -46,16 +47,29 @@ def previous_package() -> Path:
 
 def broken_package(folder: Path) -> Path:
     """Return a package with a higher version whose server exits immediately."""
-    root = folder / "broken"
-    version = "99"
+    crash = "def run(*_, **__):\n    return 1\n"
+    return changed_package(folder, "99", additions={"app/server/main.py": crash})
+
+
+def changed_package(folder: Path, version: str, *, additions: Mapping[str, str]) -> Path:
+    """Return a copy of the working tree's package with another version.
+
+    Args:
+        folder: An empty directory for the package.
+        version: The Debian version of the copy.
+        additions: The Python code to append to each module. The keys are paths relative to `edgekube/`.
+    """
+    root = folder / "root"
     run("dpkg-deb", "--raw-extract", current_package(), root)
     run("sed", "-i", f"s/^Version: .*/Version: {version}/", root / "DEBIAN/control")
     (root / "usr/lib/edgekube/BUILD").write_text(f"{version}\n")
-    (server,) = root.rglob("edgekube/app/server/main.py")
-    server.write_text(f"{server.read_text()}\ndef run(*_, **__):\n    return 1\n")
-    for compiled in server.parent.glob(f"__pycache__/{server.stem}.*"):
-        compiled.unlink()
-    run("dpkg-deb", "-Znone", "--build", root, folder)
+    for name, code in additions.items():
+        module = root / "usr/lib/edgekube/lib/site-packages/edgekube" / name
+        module.write_text(f"{module.read_text()}\n{code}")
+        for compiled in module.parent.glob(f"__pycache__/{module.stem}.*"):
+            compiled.unlink()
+    run("dpkg-deb", "-Zzstd", "-z1", "--build", root, folder)
+    remove(root)
     return next(folder.glob("*.deb"))
 
 

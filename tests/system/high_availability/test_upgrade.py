@@ -1,11 +1,10 @@
 """Upgrades a cluster one machine at a time while clients use it.
 
-The cluster starts at the commit that PREVIOUS names (HEAD~1 by default). During the upgrade, the old and new
+The cluster starts at the commit that tests/support/baseline.py names. During the upgrade, the old and new
 versions of the server, the agent and the CLI all run against each other.
 """
 
 import json
-import os
 import subprocess
 import sys
 import sysconfig
@@ -15,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.support.baseline import previous_commit
 from tests.support.e2e.harness import BIN, IMAGE, running_lab
 from tests.support.e2e.servers import CORE, ControlPlane
 from tests.support.paths import REPO_ROOT
@@ -63,9 +63,7 @@ def previous(tmp_path, monkeypatch):
     source = tmp_path / "source"
     home = tmp_path / "previous"
     source.mkdir()
-    archive = subprocess.check_output(
-        ["git", "archive", os.environ.get("PREVIOUS") or "HEAD~1"], cwd=REPO_ROOT
-    )
+    archive = subprocess.check_output(["git", "archive", previous_commit()], cwd=REPO_ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=source, check=True)
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", home], check=True)
     (next(home.glob("lib/*/site-packages")) / "shared.pth").write_text(sysconfig.get_path("purelib"))
