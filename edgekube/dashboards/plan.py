@@ -33,7 +33,13 @@ from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.dashboards.pod_failures import MAX_MESSAGE, not_ready_since, printable, workload_of
+from edgekube.dashboards.pod_failures import (
+    MAX_MESSAGE,
+    not_ready_since,
+    printable,
+    without_standby_pods,
+    workload_of,
+)
 from edgekube.dashboards.remedies import (
     AGENT_PROBLEM,
     CONDITIONS,
@@ -122,7 +128,7 @@ def plan_board(
         boot_id=printable(info.boot_id if info else ""),
         memory_bytes=memory,
         pods=len(active),
-        workloads=_workloads(running),
+        workloads=_workloads(without_standby_pods(running)),
         data_budget_bytes=budgets.data,
         flash_budget_bytes=budgets.flash,
         usage=usage_of(sample, cpus=cpus, memory=memory) if sample else None,

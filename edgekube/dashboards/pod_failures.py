@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from edgekube.api.edge.pod_updates import COMMITTED, SWITCHED, TRIAL, is_replaced_by, replacement_of
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
@@ -128,6 +129,28 @@ def not_ready_since(pod: core_v1.Pod) -> str | None:
     if ready is not None and ready.status == "True":
         return None
     return (ready.last_transition_time if ready else "") or pod.metadata.creation_timestamp
+
+
+def without_standby_pods(pods: Sequence[core_v1.Pod]) -> list[core_v1.Pod]:
+    """Of each pair of pods in a staged rollout, keep only the one that serves the workload on its node.
+
+    The other pod is stopped on purpose or is not needed yet, so it is no problem that it is not ready.
+
+    Args:
+        pods: Pods that have not terminated.
+    """
+    by_uid = {pod.metadata.uid: pod for pod in pods}
+    standby = set()
+    for uid, successor in by_uid.items():
+        replacement = replacement_of(successor)
+        predecessor = by_uid.get(replacement.uid) if replacement else None
+        if predecessor is None or not is_replaced_by(predecessor, successor):
+            continue
+        switched = find_condition(successor.status.conditions, SWITCHED)
+        has_begun = switched is not None and switched.reason in {TRIAL, COMMITTED}
+        only_old_is_ready = not_ready_since(predecessor) is None and not_ready_since(successor) is not None
+        standby.add(predecessor.metadata.uid if has_begun and not only_old_is_ready else uid)
+    return [pod for pod in pods if pod.metadata.uid not in standby]
 
 
 def running_failure(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now: float) -> Failure | None:

@@ -10,8 +10,10 @@ from dataclasses import dataclass, replace
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, LINK_KINDS
 from edgekube.api.edge.node_conditions import NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
+from edgekube.api.edge.staged_rollouts import rollout_name
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.kinds.edgekube_v1 import Health, WorkloadProblem
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1
@@ -25,6 +27,7 @@ from edgekube.dashboards.pod_failures import (
     not_ready_since,
     printable,
     running_failure,
+    without_standby_pods,
 )
 from edgekube.dashboards.scheduling_failures import ObservedCluster, scheduling_failure
 from edgekube.dashboards.workload_remedies import WORKLOADS
@@ -59,6 +62,7 @@ class ObservedWorkload:
             for kinds of workload that this module does not know.
         warnings: Returns the Warning events of the object with a given UID, newest first.
         now: The current time in Unix seconds.
+        rollout: The workload's staged rollout, or None if it has no RolloutPolicy.
     """
 
     key: WorkloadKey
@@ -70,11 +74,13 @@ class ObservedWorkload:
     cron_jobs: Lister[batch_v1.CronJob]
     warnings: Callable[[str], Sequence[core_v1.Event]]
     now: float
+    rollout: StagedRollout | None = None
 
     @property
     def active_pods(self) -> list[core_v1.Pod]:
-        """The pods that have not terminated and are not being deleted."""
-        return [pod for pod in self.pods if not _has_ended(pod) and not pod.metadata.deletion_timestamp]
+        """The pods that have not terminated, are not being deleted, and are not on standby in a rollout."""
+        pods = [pod for pod in self.pods if not _has_ended(pod) and not pod.metadata.deletion_timestamp]
+        return without_standby_pods(pods)
 
     def node_of(self, pod: core_v1.Pod) -> core_v1.Node | None:
         """Return the node that a pod is bound to, if any."""
@@ -118,9 +124,31 @@ def plan_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     return (
         _container_problem(workload)
         or _creation_problem(workload)
+        or _rollout_problem(workload)
         or _node_problem(workload)
         or _waiting_problem(workload)
     )
+
+
+def _rollout_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
+    """Return a problem if the workload's current pod template is not rolled out, unless the owner aborted it.
+
+    The pods are healthy in this case, so nothing else would show that they run an older version.
+    """
+    rollout = workload.rollout
+    if rollout is None or workload.owner is None:
+        return None
+    status = rollout.status
+    is_current = status.workload_generation == workload.owner.metadata.generation
+    is_aborted = status.phase == "RolledBack" and rollout.spec.aborted_revision == status.revision
+    if not is_current or is_aborted or status.phase not in {"RolledBack", "Blocked"}:
+        return None
+    failure = Failure(
+        type="RolloutBlocked" if status.phase == "Blocked" else "RolloutRolledBack",
+        message=status.message,
+        since=status.started_at or rollout.metadata.creation_timestamp,
+    )
+    return _problem(workload, failure, nodes=[node.name for node in status.nodes if node.state == "Failed"])
 
 
 def _container_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
@@ -163,6 +191,7 @@ def _problem(
         container=failure.container,
         claim=failure.claim,
         node=failure.node,
+        rollout=rollout_name(kind, name),
         namespace=namespace,
     )
     return WorkloadProblem(

@@ -16,8 +16,8 @@ class WorkloadRemedy:
         summary: A short description, which is shown after the workload's name.
         remedy: What the user should do. Its last sentence introduces a suggested kubectl command.
         arguments: The arguments of that command. `{target}` is replaced with the failing pod as pod/NAME, or
-            with the workload if no pod is named. `{namespace}`, `{container}`, `{claim}` and `{node}` are
-            replaced with the names of the affected objects.
+            with the workload if no pod is named. `{namespace}`, `{container}`, `{claim}`, `{node}` and
+            `{rollout}` are replaced with the names of the affected objects.
         is_namespaced: Whether the command needs the workload's namespace.
     """
 
@@ -543,6 +543,22 @@ OTHER: Mapping[str, WorkloadRemedy] = {
             "Correct the new pod template, or go back to the previous one. Show what the rollout is waiting "
             "for:"
         ),
+    ),
+    "RolloutRolledBack": WorkloadRemedy(
+        summary="was rolled back",
+        remedy=(
+            "Correct the new pod template, or restore the previous one. Show the nodes on which the update "
+            "has failed:"
+        ),
+        arguments="describe stagedrollout {rollout}",
+    ),
+    "RolloutBlocked": WorkloadRemedy(
+        summary="has a blocked rollout",
+        remedy=(
+            "Remove the cause that the message names, for example by creating the missing RolloutPolicy. "
+            "Show the rollout:"
+        ),
+        arguments="describe stagedrollout {rollout}",
     ),
     "NotReady": WorkloadRemedy(
         summary="does not become ready",

@@ -8,9 +8,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from edgekube.api.edge.staged_rollouts import rollout_name
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
 from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
 from edgekube.api.kinds.core_v1 import EVENTS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
 from edgekube.api.kinds.edgekube_v1 import WorkloadProblem
 from edgekube.api.resource import Key, Object
 from edgekube.api.types import core_v1
@@ -53,6 +55,7 @@ class WorkloadController:
         self._claims = informers.of(PERSISTENT_VOLUME_CLAIMS)
         self._volumes = informers.of(PERSISTENT_VOLUMES)
         self._cron_jobs = informers.of(CRON_JOBS)
+        self._rollouts = informers.of(STAGED_ROLLOUTS)
         self._pods_of = informers.index(PODS, _workloads_of)
         pods = informers.of(PODS)
         warnings = informers.of(EVENTS, fields="type=Warning")
@@ -69,6 +72,7 @@ class WorkloadController:
         for cache in (*caches, *self._owners.values()):
             self._controller.wait_for(cache)
         pods.subscribe(self._pod_changed)
+        self._rollouts.subscribe(self._rollout_changed)
         for kind, cache in self._owners.items():
             cache.subscribe(partial(self._owner_changed, kind))
 
@@ -94,6 +98,7 @@ class WorkloadController:
             cron_jobs=self._cron_jobs,
             warnings=self._warnings,
             now=self._clock(),
+            rollout=self._rollouts.get(Key(key.namespace, rollout_name(key.kind, key.name))),
         )
         problem = plan_problem(workload)
         if problem is None:
@@ -109,6 +114,12 @@ class WorkloadController:
     def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         for pod in filter(None, (old, new)):
             self._controller.queue.add_within(workload_of(pod), BATCH_SECONDS)
+
+    def _rollout_changed(self, old: StagedRollout | None, new: StagedRollout | None) -> None:
+        if (rollout := new or old) and rollout.status.workload_kind in self._owners:
+            status = rollout.status
+            key = WorkloadKey(rollout.metadata.namespace, status.workload_kind, status.workload_name)
+            self._controller.queue.add_within(key, BATCH_SECONDS)
 
     def _owner_changed(self, kind: str, old: Object | None, new: Object | None) -> None:
         if owner := new or old:

@@ -185,6 +185,7 @@ WORKLOAD_SECTIONS: Mapping[str, tuple[str, ...]] = {
     "pods.md#a-container-runs-out-of-memory": ("OOMKilled", "NodeOutOfMemory"),
     "pods.md#a-pod-does-not-become-ready": ("ProbeFailed", "NotReady"),
     "pods.md#a-rollout-is-stalled": ("RolloutStalled",),
+    "pods.md#a-staged-rollout-was-rolled-back-or-is-blocked": ("RolloutRolledBack", "RolloutBlocked"),
     "pods.md#a-pod-was-evicted": ("Evicted",),
     "pods.md#a-job-or-a-pod-has-failed": ("Failed", "Terminated", "DeadlineExceeded", "RejectedByNode"),
 }

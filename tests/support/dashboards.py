@@ -1,6 +1,7 @@
 """Fixtures that run the dashboards against an in-process API server with simulated Nodes."""
 
 import asyncio
+import contextlib
 import json
 import subprocess
 import time
@@ -10,8 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from edgekube.api.errors import AlreadyExists
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.user import AUTHENTICATED, MASTERS, User
@@ -79,6 +82,26 @@ class Fleet:
         await self.client.post(
             DEPLOYMENTS, Key(namespace, ""), "", {"metadata": {"name": name}, "spec": spec}
         )
+
+    async def roll_out(self, name, **status):
+        """Give a Deployment a staged rollout with this status, as the rollout controller would."""
+        key = Key("default", f"deployment-{name}")
+        annotations = {"edgekube.io/rollout-policy": "careful"}
+        deployment = await self.client.patch(
+            DEPLOYMENTS, Key("default", name), {"metadata": {"annotations": annotations}}
+        )
+        with contextlib.suppress(AlreadyExists):
+            await self.client.post(STAGED_ROLLOUTS, Key("default", ""), "", {"metadata": {"name": key.name}})
+        status = {
+            "workloadKind": "Deployment",
+            "workloadName": name,
+            "workloadGeneration": deployment.metadata.generation,
+            "policy": "careful",
+            "revision": "5d",
+            "images": [f"{name}:2"],
+            **status,
+        }
+        return await self.client.patch(STAGED_ROLLOUTS, key, {"status": status}, subresource="status")
 
     def measure(self, name, **metrics):
         self.dashboards.controller.observe_summary(name, summary(**metrics))

@@ -10,6 +10,7 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from edgekube.api.kinds import edgekube_rollouts_v1 as rollouts
 from edgekube.api.kinds.edgekube_v1 import BoardStatus, Health
 
 
@@ -161,6 +162,63 @@ class WorkloadState(_Payload, frozen=True, kw_only=True):
     """The shell command that belongs to the remedy, or an empty string."""
     nodes: tuple[str, ...]
     """The nodes on which the problem occurs."""
+
+
+class RolloutWave(_Payload, frozen=True, kw_only=True):
+    """The progress of one wave of a staged rollout."""
+
+    name: str
+    """The name of the wave."""
+    phase: rollouts.WavePhase
+    """The progress of the wave."""
+    total: int
+    """The number of nodes in the wave."""
+    updated: int
+    """The number of online nodes that run the new revision."""
+    failed: int
+    """The number of nodes on which the update has failed."""
+    offline: int
+    """The number of nodes that are offline, or that cannot be updated for another reason."""
+
+
+class RolloutNode(_Payload, frozen=True, kw_only=True):
+    """The progress of one node in a staged rollout."""
+
+    name: str
+    """The name of the node."""
+    wave: str
+    """The name of the node's wave, or an empty string for a pinned node."""
+    state: rollouts.NodeState
+    """The progress of the node."""
+    reason: str
+    """The reason for the state, such as `DownloadDeferred`, or an empty string."""
+    message: str
+    """The details of the state, or an empty string."""
+
+
+class RolloutState(_Payload, frozen=True, kw_only=True):
+    """The progress of the staged rollout of one workload."""
+
+    workload: str
+    """The workload, as `KIND/NAMESPACE.NAME`."""
+    phase: rollouts.Phase
+    """The progress of the rollout."""
+    reason: str
+    """The reason for the phase, or an empty string."""
+    message: str
+    """A sentence that explains the phase."""
+    revision: str
+    """The hash of the pod template that is rolled out."""
+    images: tuple[str, ...]
+    """The container images of that pod template."""
+    since: str
+    """The time at which the rollout started."""
+    waves: tuple[RolloutWave, ...]
+    """The progress of each wave, in order."""
+    nodes: tuple[RolloutNode, ...]
+    """The progress of each node, with the nodes that need attention first."""
+    omitted_nodes: int
+    """The number of nodes that are missing from `nodes`, because the message would exceed 48 kB."""
 
 
 class Refusal(StrEnum):

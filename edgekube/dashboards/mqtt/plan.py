@@ -5,14 +5,25 @@ module do no I/O.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 import msgspec
 
+from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, ServerProblem, WorkloadProblem
 from edgekube.dashboards.mqtt.home_assistant import board_device, fleet_device, workload_device
-from edgekube.dashboards.mqtt.messages import FleetProblem, FleetState, NodeState, WorkloadState
+from edgekube.dashboards.mqtt.messages import (
+    FleetProblem,
+    FleetState,
+    NodeState,
+    RolloutNode,
+    RolloutState,
+    RolloutWave,
+    WorkloadState,
+)
 from edgekube.dashboards.mqtt.topics import FLEET, NODE, OFFLINE, ONLINE, DashboardTopics, TopicSubject
+from edgekube.dashboards.pod_failures import MAX_MESSAGE, printable
 from edgekube.lib.json_types import JsonObject
 
 Retained = dict[str, bytes]
@@ -21,6 +32,20 @@ MAX_PROBLEMS = 20
 NAMED_PROBLEMS = 2
 """The number of problems in the fleet's summary."""
 BYTES_PER_KILOBIT = 125
+MAX_ROLLOUT_BYTES = 48_000
+"""The size limit for the state of a rollout. The server's own broker accepts packets of up to 64 KiB."""
+NODE_ORDER = (
+    "Failed",
+    "Reverting",
+    "Switching",
+    "Downloading",
+    "Waiting",
+    "Offline",
+    "Pinned",
+    "Pending",
+    "Updated",
+)
+"""The states of nodes in a rollout. If the message is too large, the last ones are omitted."""
 
 
 def workload_subject(problem: WorkloadProblem) -> TopicSubject:
@@ -105,6 +130,40 @@ def plan_workload(
     return _messages(
         subject, topics, device=workload_device(subject, topics), availability=ONLINE, state=state
     )
+
+
+def plan_rollout(subject: TopicSubject, rollout: StagedRollout, *, topics: DashboardTopics) -> Retained:
+    """Return the retained MQTT messages that describe a staged rollout, as payloads by topic."""
+    status = rollout.status
+    state = RolloutState(
+        workload=f"{status.workload_kind.lower()}/{rollout.metadata.namespace}.{status.workload_name}",
+        phase=status.phase or "Progressing",
+        reason=status.reason,
+        message=printable(status.message, 2 * MAX_MESSAGE),
+        revision=status.revision,
+        images=status.images,
+        since=status.started_at,
+        waves=tuple(RolloutWave(**msgspec.structs.asdict(wave)) for wave in status.waves),
+        nodes=(),
+        omitted_nodes=len(status.nodes),
+    )
+    nodes = [
+        RolloutNode(
+            name=node.name,
+            wave=node.wave,
+            state=node.state,
+            reason=printable(node.reason),
+            message=printable(node.message, MAX_MESSAGE),
+        )
+        for node in sorted(status.nodes, key=lambda node: NODE_ORDER.index(node.state))
+    ]
+    room = MAX_ROLLOUT_BYTES - len(msgspec.json.encode(state))
+    count = sum(size <= room for size in accumulate(len(msgspec.json.encode(node)) + 1 for node in nodes))
+    state = msgspec.structs.replace(state, nodes=tuple(nodes[:count]), omitted_nodes=len(nodes) - count)
+    return {
+        topics.of(subject, "availability"): ONLINE,
+        topics.of(subject, "state"): msgspec.json.encode(state),
+    }
 
 
 def plan_fleet(

@@ -15,6 +15,8 @@ from edgekube.dashboards.mqtt.topics import (
     NODE,
     OFFLINE,
     ONLINE,
+    ROLLOUT,
+    WORKLOADS,
     DashboardTopics,
     TopicSubject,
     split_topic,
@@ -50,8 +52,9 @@ class RetainedPublisher:
     All messages are published whenever the MQTT client connects or Home Assistant starts. At other times,
     only changed messages are published.
 
-    `caches` maps each kind to a synced cache of Boards (node health summaries) or workloads. The caller must
-    run `transport`, and call `changed` whenever a cached object or one of the `problems` changes.
+    `caches` maps each kind to a synced cache of Boards (node health summaries), workloads or staged
+    rollouts. The caller must run `transport`, and call `changed` whenever a cached object or one of the
+    `problems` changes.
     """
 
     def __init__(
@@ -138,7 +141,7 @@ class RetainedPublisher:
                 {
                     subject_of(kind, key_of(each)): each
                     for kind, cache in self._caches.items()
-                    if kind != NODE
+                    if kind in WORKLOADS
                     for each in cache
                 },
                 workload_problems=tuple(self._problems),
@@ -150,6 +153,8 @@ class RetainedPublisher:
             return plan.plan_removal(subject, self._topics)
         if subject.kind == NODE:
             return plan.plan_board(found, self._topics)
+        if subject.kind == ROLLOUT:
+            return plan.plan_rollout(subject, found, topics=self._topics)
         problem = self._problems.get(subject.problem_key)
         return plan.plan_workload(subject, found, problem=problem, topics=self._topics)
 

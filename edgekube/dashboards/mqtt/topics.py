@@ -17,6 +17,7 @@ from edgekube.transport.topics import matches
 ONLINE = b"online"
 OFFLINE = b"offline"
 NODE = "node"
+ROLLOUT = "rollout"
 WORKLOADS: Mapping[str, AnyResource] = {
     "deployment": apps_v1.DEPLOYMENTS,
     "statefulset": apps_v1.STATEFUL_SETS,
@@ -31,7 +32,10 @@ wildcard would make the broker send every state message back to the server.
 
 
 class TopicSubject(NamedTuple):
-    """The node, workload or fleet that a topic refers to. Workloads are named `<namespace>.<name>`."""
+    """The node, workload, staged rollout or fleet that a topic refers to.
+
+    Workloads and staged rollouts are named `<namespace>.<name>`.
+    """
 
     kind: str
     name: str
@@ -39,7 +43,8 @@ class TopicSubject(NamedTuple):
     @property
     def key(self) -> Key:
         """The namespace and name of the node or workload that an MQTT topic refers to."""
-        return Key(*self.name.partition(".")[::2]) if self.kind in WORKLOADS else Key("", self.name)
+        is_namespaced = self.kind in WORKLOADS or self.kind == ROLLOUT
+        return Key(*self.name.partition(".")[::2]) if is_namespaced else Key("", self.name)
 
     @property
     def problem_key(self) -> Key:

@@ -170,6 +170,31 @@ def test_remedy_for_a_missing_image_names_the_command_that_changes_the_image():
     assert "kubectl set image deployment/NAME CONTAINER=IMAGE" in problem.remedy
 
 
+@pytest.mark.parametrize(
+    ("phase", "is_old_ready", "is_new_ready", "expected"),
+    [
+        ("Waiting", True, False, None),
+        ("Waiting", False, False, "NotReady"),
+        ("Trial", True, False, None),
+        ("Trial", False, False, "NotReady"),
+        ("Committed", False, True, None),
+    ],
+)
+def test_pod_that_is_on_standby_in_a_staged_rollout_is_no_problem(
+    phase, is_old_ready, is_new_ready, expected
+):
+    switched = {"type": "edgekube.io/Switched", "status": str(phase == "Committed"), "reason": phase}
+    successor = pod(ago=400, ready=is_new_ready, conditions=[switched])
+    replaces = {"name": "web-1", "uid": "pod", "id": "1", "readyTimeoutSeconds": 600, "minReadySeconds": 1}
+    successor["metadata"] |= {
+        "name": "web-2",
+        "uid": "successor",
+        "annotations": {"edgekube.io/replaces": json.dumps(replaces)},
+    }
+    problem = diagnose(pod(ago=400, ready=is_old_ready), successor)
+    assert (problem and problem.type) == expected
+
+
 def test_failed_mount_is_reported_only_while_it_lasts():
     events = [("FailedMount", "NFS server nas is not responding")]
     blocked = waiting("ContainerCreating", events[0][1])

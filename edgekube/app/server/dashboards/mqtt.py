@@ -15,6 +15,7 @@ from typing import Any
 
 from edgekube.api.errors import NotFound, StatusError
 from edgekube.api.kinds.core_v1 import EVENTS, NODES, SECRETS
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.api.kinds.edgekube_v1 import SERVER_PROBLEMS, Board, WorkloadProblem
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
@@ -35,7 +36,7 @@ from edgekube.dashboards.mqtt.settings import (
     BrokerSettings,
     InvalidSettings,
 )
-from edgekube.dashboards.mqtt.topics import NODE, WORKLOADS, DashboardTopics
+from edgekube.dashboards.mqtt.topics import NODE, ROLLOUT, WORKLOADS, DashboardTopics
 from edgekube.lib.aio import Loop, cancel_and_wait, keep_running
 from edgekube.lib.clock import format_time
 from edgekube.transport.mqtt import open_transport
@@ -95,6 +96,7 @@ class MqttDashboards:
         self._commanding = commanding
         self._caches: dict[str, Lister[Any]] = {
             NODE: boards,
+            ROLLOUT: informers.of(STAGED_ROLLOUTS),
             **{kind: informers.of(resource) for kind, resource in WORKLOADS.items()},
         }
         self._brokers, self._users = (
@@ -183,7 +185,7 @@ class MqttDashboards:
             topics,
             broker=key,
             client=self._commanding(key),
-            caches=self._caches,
+            caches={kind: cache for kind, cache in self._caches.items() if kind != ROLLOUT},
             problems=self._problems,
             nodes=self._nodes,
         )

@@ -12,6 +12,7 @@ import pytest
 
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES, SECRETS
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.api.resource import Key
 from edgekube.app.server.dashboards import mqtt
 from edgekube.app.server.dashboards.broker import dashboard_access, dashboard_broker_options
@@ -122,6 +123,40 @@ async def subscriber(external_broker, fleet, background):
     subscriber = Subscriber(external_broker.url)
     background(subscriber.transport.run())
     return subscriber
+
+
+async def test_staged_rollout_is_published_by_wave_and_node_and_a_rollback_is_a_problem(
+    subscriber, external_broker, fleet, served
+):
+    topic = "edgekube/farm/rollout/default.deployment-web/state"
+    await fleet.deploy("web", replicas=0)
+    nodes = [{"name": f"shop-{number:03}", "state": "Pending", "wave": "rest"} for number in range(900)]
+    failed = {
+        "name": "till",
+        "state": "Failed",
+        "wave": "canary",
+        "reason": "RolledBack",
+        "message": "It crashed.",
+    }
+    wave = {"name": "canary", "phase": "Updating", "total": 2, "failed": 1}
+    await fleet.roll_out("web", phase="Progressing", waves=[wave], nodes=[*nodes, failed])
+    await served.edgekube("mqtt", "connect", external_broker.url, "--wait=60s")
+    state = await until(lambda: subscriber.json(topic))
+    assert (state["workload"], state["phase"]) == ("deployment/default.web", "Progressing")
+    assert (state["waves"], state["nodes"][0]) == ([wave | {"updated": 0, "offline": 0}], failed)
+    assert 40_000 < len(subscriber[topic]) <= 48_000
+    assert len(state["nodes"]) + state["omittedNodes"] == 901
+
+    await fleet.roll_out("web", phase="RolledBack", message="One node has failed.")
+    (problem,) = await until(lambda: subscriber.json(f"{FLEET}/state").get("problems"))
+    assert (problem["reason"], problem["message"]) == ("RolloutRolledBack", "One node has failed.")
+    assert problem["command"] == "kubectl -n default describe stagedrollout deployment-web"
+    key = Key("default", "deployment-web")
+    await fleet.client.patch(STAGED_ROLLOUTS, key, {"spec": {"abortedRevision": "5d"}})
+    await until(lambda: not subscriber.json(f"{FLEET}/state")["problem"])
+    assert subscriber.json(f"{FLEET}/state")["workloads"] == 1
+    await fleet.client.delete(STAGED_ROLLOUTS, key)
+    await until(lambda: not any("/rollout/" in each for each in subscriber))
 
 
 async def test_dashboard_mqtt_topics_are_republished_after_the_broker_or_home_assistant_restarts(
