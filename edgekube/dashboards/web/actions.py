@@ -13,10 +13,11 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from edgekube.api.edge import board_annotations
+from edgekube.api.edge import board_annotations, staged_rollouts
 from edgekube.api.errors import BadRequest, Conflict
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.kinds.core_v1 import NODES, PODS
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
 from edgekube.lib.clock import format_time
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 
@@ -90,7 +91,16 @@ class Decide(_Action, frozen=True):
     """The offline node that the board takes over, or None to use the name that the request shows."""
 
 
-Action = Restart | Scale | Cordon | Evict | Reboot | Decide
+class Rollout(_Action, frozen=True):
+    """Pause, resume or abort the staged rollout of one revision."""
+
+    uid: Identifier
+    namespace: Name
+    revision: Identifier
+    command: Literal["pause", "resume", "abort"]
+
+
+Action = Restart | Scale | Cordon | Evict | Reboot | Decide | Rollout
 Send = Callable[[ApiRequest], Awaitable[JsonObject]]
 
 
@@ -109,6 +119,10 @@ async def run_action(body: bytes, send: Send, *, now: float) -> None:
         action: Action = decode_json(body, Action)  # type: ignore[call-overload]  # a union is a valid shape
     except MalformedData as error:
         raise BadRequest(f"the dashboard cannot run this action: {error}") from error
+    if isinstance(action, Rollout):
+        rollout = await send(ApiRequest("GET", STAGED_ROLLOUTS.path(action.namespace, action.name)))
+        await send(plan_rollout_command(action, msgspec.convert(rollout, StagedRollout)))
+        return
     if not isinstance(action, Decide):
         await send(plan_request(action, now=now))
         return
@@ -144,6 +158,25 @@ def plan_request(action: Restart | Scale | Cordon | Evict | Reboot, *, now: floa
             restarted = {"kubectl.kubernetes.io/restartedAt": format_time(now)}
             spec = {"template": {"metadata": {"annotations": restarted}}}
     return ApiRequest("PATCH", path, {"metadata": metadata, "spec": spec})
+
+
+def plan_rollout_command(action: Rollout, rollout: StagedRollout) -> ApiRequest:
+    """Return the API request that pauses, resumes or aborts a staged rollout.
+
+    Raises:
+        Conflict: The rollout of another revision has begun, or the rollout to abort has completed.
+    """
+    if rollout.status.revision != action.revision:
+        raise Conflict("the workload has a newer pod template than the page showed")
+    if action.command == "abort" and rollout.status.phase == "Complete":
+        raise Conflict("the rollout has already completed. Use `kubectl rollout undo` to go back")
+    patch = {
+        "pause": staged_rollouts.pause_patch(),
+        "resume": staged_rollouts.resume_patch(rollout),
+        "abort": staged_rollouts.abort_patch(rollout),
+    }[action.command]
+    path = STAGED_ROLLOUTS.path(action.namespace, action.name)
+    return ApiRequest("PATCH", path, {"metadata": {"uid": action.uid}, **patch})
 
 
 def plan_decision(action: Decide, request: JsonObject, *, replaced_node: JsonObject | None) -> ApiRequest:

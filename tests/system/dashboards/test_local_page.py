@@ -20,6 +20,7 @@ from edgekube.api.kinds.core_v1 import (
     SERVICE_ACCOUNTS,
     SERVICES,
 )
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.api.kinds.networking_v1 import INGRESSES
 from edgekube.api.kinds.policy_v1 import POD_DISRUPTION_BUDGETS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS
@@ -484,3 +485,51 @@ async def test_dashboard_offers_only_the_actions_that_the_user_may_run(fleet, op
     assert not (
         await fleet.client.get(DEPLOYMENTS, Key("default", "shop"))
     ).spec.template.metadata.annotations
+
+
+@pytest.mark.usefixtures("_shop")
+async def test_dashboard_shows_a_staged_rollout_by_wave_and_node_and_controls_it(
+    fleet, dashboard_url, browser
+):
+    async def spec():
+        return (await fleet.client.get(STAGED_ROLLOUTS, Key("default", "deployment-shop"))).spec
+
+    waves = [
+        {"name": "canary", "phase": "Complete", "total": 2, "updated": 2},
+        {"name": "rest", "phase": "Updating", "total": 40, "updated": 3, "failed": 1, "offline": 8},
+    ]
+    crash = "The new version restarted 3 times. <b>Container shop exited with code 1.</b>"
+    nodes = [
+        {"name": "barn", "wave": "canary", "state": "Updated"},
+        {
+            "name": "boat",
+            "wave": "rest",
+            "state": "Waiting",
+            "reason": "DownloadDeferred",
+            "message": "Later.",
+        },
+        {"name": "till", "wave": "rest", "state": "Failed", "reason": "RolledBack", "message": crash},
+    ]
+    await fleet.roll_out(
+        "shop", phase="Progressing", message="Wave rest is updating.", waves=waves, nodes=nodes
+    )
+    async with visit(browser, dashboard_url, failing_requests=True) as page:
+        await navigate(page, "/workload/default/deployment/shop", "shop")
+        rollout = page.locator(".rollout")
+        await expect(rollout.locator(".waves li").last).to_contain_text("3 updated, 1 failed, 8 offline")
+        await expect(rollout.locator(".nodes b")).to_have_text(["till", "boat"])
+        await expect(rollout.locator(".nodes li").first).to_contain_text(crash)
+        await check_accessibility(page, "rollout")
+        await rollout.get_by_role("button", name="Show the other nodes (1 updated)").click()
+        await expect(rollout.locator(".nodes b")).to_have_text(["till", "boat", "barn"])
+
+        for button, is_paused in (("Pause", True), ("Resume", False), ("Abort", False)):
+            await rollout.get_by_role("button", name=button).click()
+            await confirm(page, button)
+            assert (await spec()).paused == is_paused
+        assert (await spec()).aborted_revision == "5d"
+        await fleet.roll_out("shop", phase="RolledBack", message="The rollout was aborted.")
+        await expect(rollout.locator(".actions button")).to_have_text(["Retry"])
+        await rollout.get_by_role("button", name="Retry").click()
+        await confirm(page, "Retry")
+        assert ((await spec()).attempt, (await spec()).aborted_revision) == (1, "")

@@ -47,12 +47,13 @@ export class Confirm extends Component {
 }
 
 /* A row of buttons. Each action has a `label`, the permissions that it `needs`, a `Dialog`, and optionally the reason `whyNot` it cannot run now.
+   An action with `isHidden` has no button at the moment.
    A dialog receives `subject` as it was when the user pressed the button, so that the user confirms what the dialog shows. */
 export class Actions extends Component {
   render({ subject, noun, actions }, { Dialog, shownSubject, notice }) {
     const draw = (allowed) => {
       if (!allowed) return null;
-      const names = Object.keys(actions), offered = names.filter((name) => allowed[name]).map((name) => actions[name]), denied = names.filter((name) => !allowed[name]);
+      const names = Object.keys(actions).filter((name) => !actions[name].isHidden), offered = names.filter((name) => allowed[name]).map((name) => actions[name]), denied = names.filter((name) => !allowed[name]);
       return html`${offered.map(({ label, Dialog, whyNot }) => html`<button disabled=${!!whyNot || state.connection !== "live"}
           onClick=${() => this.setState({ Dialog, shownSubject: subject, notice: "" })}>${label}</button>`)}
         ${offered.map(({ whyNot }) => whyNot && html`<small>${whyNot}</small>`)}

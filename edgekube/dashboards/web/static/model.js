@@ -26,8 +26,8 @@ export const claimOf = ({ metadata: { name, namespace, annotations }, spec, stat
   node: annotations?.["volume.kubernetes.io/selected-node"],
 });
 
-export const workloadOf = (kind, { metadata: { name, namespace, uid }, spec, status = {} }) => ({
-  kind, name, namespace, uid, id: idOf({ kind, name, namespace }),
+export const workloadOf = (kind, { metadata: { name, namespace, uid, annotations }, spec, status = {} }) => ({
+  kind, name, namespace, uid, id: idOf({ kind, name, namespace }), rolloutPolicy: annotations?.["edgekube.io/rollout-policy"],
   ...connectionsOf(spec.template), claimPrefixes: spec.volumeClaimTemplates?.map(({ metadata }) => `${metadata?.name}-${name}-`),
   deletesClaimsWhenScaled: spec.persistentVolumeClaimRetentionPolicy?.whenScaled === "Delete",
   whyNoRestart: spec.paused ? "To restart it, first resume its paused rollout." : spec.updateStrategy?.type === "OnDelete" && "Its update strategy is OnDelete, so it restarts only when you delete its pods.",

@@ -6,6 +6,7 @@ import { Log } from "./log.js";
 import { ORDER, connectionsOf, idOf, ownerOf } from "./model.js";
 import { Addresses, Advice, Command, Denied, Details, StatusLight, NotFound, html } from "./parts.js";
 import { SystemSwitch, WorkloadResources, visible } from "./resources.js";
+import { Rollout } from "./rollout.js";
 import { Watched, sources, state } from "./state.js";
 import { groupBy, runState } from "./tasks.js";
 import { count, day, nonBreaking, since } from "./words.js";
@@ -92,7 +93,7 @@ export function Workload({ path: [namespace, kind, name, on, podName, containerN
   const show = (pods) => html`${!w.uid && pods.length > 0 && html`<${WorkloadResources} workload=${{ ...w, ...connectionsOf(pods[0]) }} />`}<${Pod} workload=${w} board=${board} pods=${pods} podName=${podName || run?.pod} containerName=${containerName} />`;
   return html`<h1 tabindex="-1">${w.name}</h1>
     <p class="says"><${StatusLight} level=${level} /><span>${t?.since ? since(`It ${t.what}`, t.since) : html`<${Running} workload=${w} levels=${levels} />`}</span></p>
-    ${w.uid && html`<${WorkloadActions} workload=${w} />`}${t && html`<${Advice} ...${t} />`}${w.uid && html`<${WorkloadResources} workload=${w} />`}
+    ${w.uid && html`<${WorkloadActions} workload=${w} />`}${t && html`<${Advice} ...${t} />`}${w.rolloutPolicy && html`<${Rollout} key=${w.id} workload=${w} />`}${w.uid && html`<${WorkloadResources} workload=${w} />`}
     ${board ? html`<${Watched} key=${board.name} path="/api/v1/namespaces/${namespace}/pods" query=${{ fieldSelector: `spec.nodeName=${board.name}` }}
       draw=${({ all, isDenied }) => (isDenied ? html`<${Denied} what="pods and their logs" />` : show(all.filter((pod) => idOf(ownerOf(pod)) === w.id)))} />` : show(w.pending)}`;
 }

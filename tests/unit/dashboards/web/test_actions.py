@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.kinds.core_v1 import NODES, PODS, SERVICE_ACCOUNTS
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.user import AUTHENTICATED, MASTERS, User
 from edgekube.app.server.dashboards.page import DashboardPage
@@ -91,6 +92,24 @@ async def test_actions_run_only_with_the_permissions_of_the_user_and_only_from_t
     for change in ({"name": "../../secrets/x"}, {"name": "web\n"}, {"kind": "Secret"}, {"image": "evil"}):
         assert (await admin({"action": "restart", **workload} | change))[0] == 400, change
     assert (await admin({}, method="PATCH", path=DEPLOYMENTS.path(*WEB)))[0] == 403
+
+
+@pytest.mark.attack("user", "acts through the dashboard without permission")
+async def test_rollout_commands_need_permission_and_apply_only_to_the_revision_that_was_shown(fleet, sign_in):
+    await fleet.deploy("web")
+    await fleet.roll_out("web", phase="Progressing")
+    key = Key("default", "deployment-web")
+    action = {"action": "rollout", "revision": "5d", **await target(fleet, STAGED_ROLLOUTS, key)}
+    joe = await sign_in("joe")
+    admin = await sign_in("admin")
+    status, message = await joe(action | {"command": "abort"})
+    assert status == 403 and 'User "joe" cannot patch' in message
+    status, message = await admin(action | {"command": "abort", "revision": "older"})
+    assert status == 409 and "newer pod template" in message
+    for command, expected in (("pause", (True, "")), ("resume", (False, "")), ("abort", (False, "5d"))):
+        assert await admin(action | {"command": command}) == (200, "")
+        spec = (await fleet.client.get(STAGED_ROLLOUTS, key)).spec
+        assert (spec.paused, spec.aborted_revision) == expected
 
 
 async def test_each_reboot_request_changes_the_node_so_that_a_failed_reboot_is_repeated(fleet, sign_in):
