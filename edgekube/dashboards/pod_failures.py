@@ -132,9 +132,9 @@ def not_ready_since(pod: core_v1.Pod) -> str | None:
 
 
 def without_standby_pods(pods: Sequence[core_v1.Pod]) -> list[core_v1.Pod]:
-    """Of each pair of pods in a staged rollout, keep only the one that serves the workload on its node.
+    """Remove the pod that does not serve its workload from each pair of a predecessor and a successor.
 
-    The other pod is stopped on purpose or is not needed yet, so it is no problem that it is not ready.
+    That pod is stopped on purpose or is not needed yet, so it does not have to be ready.
 
     Args:
         pods: Pods that have not terminated.

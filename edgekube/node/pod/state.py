@@ -70,7 +70,7 @@ class ObservedPod:
 
 
 class UpdateState(NamedTuple):
-    """What a pod worker needs to know about an update of its pod. `edgekube.node.updates` provides it."""
+    """The effects of an update on a pod's worker. The package `edgekube.node.updates` provides them."""
 
     conditions: Mapping[str, tuple[bool, str, str]] = {}
     """The status, reason and message of additional pod conditions, by type."""

@@ -74,7 +74,7 @@ class _AnnotatedPod:
 
 @dataclass(slots=True)
 class _Demands:
-    """What one pass over all pods has found to be necessary."""
+    """The downloads, stopped pods and timer that one pass over all pods requires."""
 
     downloads: set[tuple[str, DownloadRequest]] = field(default_factory=set)
     held: set[str] = field(default_factory=set)

@@ -129,7 +129,7 @@ class PodActivity(NamedTuple):
 
 
 class Holds(NamedTuple):
-    """Which pods of a switch must be stopped and kept from starting."""
+    """The pods of a switch that must be stopped and kept from starting."""
 
     old: bool
     new: bool

@@ -92,7 +92,7 @@ def with_images(pod: core_v1.Pod, images: Mapping[str, str]) -> core_v1.Pod:
 
 
 def describe(record: SwitchRecord, phase: str, *, obstacle: str, write_error: str) -> SwitchReport:
-    """Return what the node reports about a switch.
+    """Return the node's report about a switch.
 
     Args:
         phase: The phase that the node acts on, which can be behind the record's.

@@ -2,7 +2,7 @@
 
 A step is a change of a pod on the server or on the node. The API server, controllers, hub and kubelet are
 real, and run in virtual time. The broker and the container runtime are fakes, and a reboot keeps unsynced
-data. `test_switch_outages.py` cuts the power of real containers.
+data.
 """
 
 import asyncio
