@@ -43,6 +43,9 @@ def assign_waves(waves: Sequence[Wave], nodes: Sequence[Candidate], *, current: 
             members = free
         elif index < current:
             members = [node for node in free if node.wave == wave.name]
+        elif index == 0 and not any(_is_selected(wave, node) for node in nodes):
+            # A mistyped selector must not release an untested revision to a large wave.
+            members = _fill(Wave(name=wave.name), free, size=1)
         else:
             size = scaled(wave.nodes, sum(_is_selected(wave, node) for node in nodes), round_up=True)
             members = _fill(wave, free, size=size)

@@ -41,3 +41,14 @@ def test_percentage_refers_to_the_selected_nodes():
     nodes = fleet(**{name: {"labels": {"ring": "lab"}} for name in "de"})
     assigned = assign_waves(waves, nodes, current=0)
     assert [name for name, wave in assigned.items() if wave == "lab"] == ["d"]
+
+
+def test_first_wave_that_matches_no_node_takes_one_usable_node():
+    selector = meta_v1.LabelSelector(match_labels={"ring": "tpyo"})
+    waves = (
+        Wave(name="canary", node_selector=selector),
+        Wave(name="early", node_selector=selector),
+        Wave(name="rest"),
+    )
+    assigned = assign_waves(waves, fleet(a={"is_usable": False}), current=0)
+    assert "".join(assigned[name][0] for name in "abcde") == "rcrrr"
