@@ -81,7 +81,7 @@ RUN_ROLLBACK_UNIT = f"$(sed -n 's/^ExecStart=//p' {upgrade_status.ROLLBACK_LINK}
 
 
 def build_package(
-    folder: Path, version: str, *, install: str = "", check: str = "", postinst: str = ""
+    folder: Path, version: str, *, install: str = "", check: str = "", postinst: str = "", depends: str = ""
 ) -> str:
     """Build a package in `folder`, and return its path in the machine, which sees that folder as /mnt.
 
@@ -91,13 +91,14 @@ def build_package(
         install: Shell commands that run at the end of `edgekube install`.
         check: Shell commands that replace the health check.
         postinst: Shell commands that run when dpkg configures the package.
+        depends: The package's dependencies.
     """
     root = folder / version
     architecture = run("dpkg", "--print-architecture").strip()
     files = {
         "DEBIAN/control": (
             f"Package: edgekube\nVersion: {version}\nArchitecture: {architecture}\nInstalled-Size: 2048\n"
-            "Maintainer: tests\nDescription: a stand-in\n"
+            f"Maintainer: tests\nDepends: {depends}\nDescription: a stand-in\n"
         ),
         **{f"DEBIAN/{name}": f'#!/bin/sh\ncheckpoint {name} "$1"\n' for name in ("prerm", "postrm")},
         "DEBIAN/postinst": f'#!/bin/sh\ncheckpoint postinst "$1"\n{postinst}\n',

@@ -2,6 +2,7 @@
 
 import hashlib
 import itertools
+import platform
 import shutil
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from hypothesis import settings
 
 from edgekube.provision import upgrade_status
 from tests.support.disks import fill_disk
+from tests.support.machines.images import run
 from tests.support.paths import REPO_ROOT
 from tests.support.upgrade_root import PREFIX, SCRIPT, STOPPED, UpgradeRoot, build_package
 
@@ -81,8 +83,18 @@ def test_version_that_fills_the_disk_is_rolled_back(machine):
 
 
 @pytest.mark.extended
-def test_bundle_is_installed_only_if_its_checksums_match(machine):
-    name = Path(build_package(machine.packages, "2")).name
+def test_bundle_is_installed_with_a_new_dependency_only_if_its_checksums_match(machine, tmp_path):
+    name = Path(build_package(machine.packages, "2", depends="tool")).name
+    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    repository = machine.packages / f"debs/{release}-{Path(name).stem.rpartition('_')[2]}"
+    control = "Package: tool\nVersion: 1\nArchitecture: all\nMaintainer: tests\nDescription: a dependency\n"
+    for folder in (repository, tmp_path / "tool/DEBIAN"):
+        folder.mkdir(parents=True)
+    (tmp_path / "tool/DEBIAN/control").write_text(control)
+    run("dpkg-deb", "--build", tmp_path / "tool", repository / "tool.deb")
+    content = (repository / "tool.deb").read_bytes()
+    fields = f"Filename: ./tool.deb\nSize: {len(content)}\nSHA256: {hashlib.sha256(content).hexdigest()}\n"
+    (repository / "Packages").write_text(control + fields)
     shutil.copy(REPO_ROOT / "edgekube/provision/install.sh", machine.packages)
     sums = machine.packages / "SHA256SUMS"
     sums.write_text(f"{'0' * 64}  {name}\n")
@@ -93,6 +105,7 @@ def test_bundle_is_installed_only_if_its_checksums_match(machine):
     sums.write_text(f"{hashlib.sha256((machine.packages / name).read_bytes()).hexdigest()}  {name}\n")
     output = machine.upgrade("/mnt")
     assert outcome(machine) == ("succeeded", "1", "2"), output
+    assert "Setting up tool (1)" in output
 
 
 def test_upgrade_does_not_start_with_a_damaged_package_or_during_another_upgrade(machine):
