@@ -27,10 +27,10 @@ from edgekube.provision.upgrade_status import UpgradeStatus
 
 DEFAULT_TIMEOUT_SECONDS = 300.0
 SETTLE_SECONDS = 30.0
-"""How long the new version must stay healthy. It is at most a third of the time limit."""
+"""The time for which the new version must stay healthy. It is at most a third of the time limit."""
 POLL_SECONDS = 1.0
 FOLLOW_SECONDS = 7200.0
-"""How long the command shows the progress, in addition to the time limit of the health check."""
+"""The time for which the command shows the progress, in addition to the limit of the health check."""
 SNAPSHOT = "before-upgrade.snapshot"
 IN_PROGRESS = 3
 
