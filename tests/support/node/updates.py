@@ -112,7 +112,7 @@ def announcing(pod, image, *, update_id="u1", **fields):
     return annotated(pod, pod_updates.UPDATE_ANNOTATION, PodUpdate(id=update_id, images=(image,), **fields))
 
 
-def replacing(pod, predecessor="old", *, update_id="u1", overlap=False):
+def replacing(pod, predecessor="old", *, update_id="u1", overlap=False, **fields):
     """Return a pod as the successor of another pod."""
     replacement = Replacement(
         name=predecessor,
@@ -122,7 +122,7 @@ def replacing(pod, predecessor="old", *, update_id="u1", overlap=False):
         min_ready_seconds=MIN_READY_SECONDS,
         overlap=overlap,
     )
-    return annotated(pod, pod_updates.REPLACES_ANNOTATION, replacement)
+    return annotated(pod, pod_updates.REPLACES_ANNOTATION, replace(replacement, **fields))
 
 
 def on_trial(pod, *, update_id="u1", min_ready_seconds=MIN_READY_SECONDS, **fields):
