@@ -24,8 +24,9 @@ FLAGS = (
     "nodefs.available<40%",
     "--eviction-minimum-reclaim",
     "nodefs.available=5%",
+    # The condition must last until a busy machine has run several kubectl commands.
     "--eviction-pressure-transition-period",
-    "8s",
+    "25s",
     "--kube-reserved",
     "cpu=100m",
     "--shutdown-grace-period",

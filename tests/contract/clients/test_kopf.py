@@ -100,7 +100,12 @@ async def operator(cluster):
     await cluster.kubectl("wait", "--for=condition=Established", "crd/lamps.example.com")
     # kopf needs its own thread and event loop, because on exit it cancels every task that started after it.
     flags = {"ready_flag": ready, "stop_flag": stop}
-    work = kopf.operator(registry=registry, standalone=True, namespaces=["default"], **flags)
+    settings = kopf.OperatorSettings()
+    # If a timer is running when its object is deleted, kopf checks it again only after 60 seconds by default.
+    settings.background.cancellation_polling = 0.5
+    work = kopf.operator(
+        registry=registry, settings=settings, standalone=True, namespaces=["default"], **flags
+    )
     thread = threading.Thread(target=asyncio.run, args=(work,))
     thread.start()
     assert await asyncio.to_thread(ready.wait, 20)

@@ -99,9 +99,16 @@ def serving(make_server, store, pod):
             listening = socket.create_server(("127.0.0.1", 0))
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 16384)
             task = asyncio.create_task(server.serve([listening], anonymous_context(ssl.PROTOCOL_TLS_SERVER)))
+            responses = []
+
+            async def remember(request, send):
+                responses.append(await send(request))
+                return responses[-1]
+
             try:
                 async with aiohttp.ClientSession(
                     f"https://127.0.0.1:{listening.getsockname()[1]}",
+                    middlewares=[remember],
                     headers={"Authorization": "Bearer joe-token"},
                     connector=aiohttp.TCPConnector(
                         ssl=anonymous_context(ssl.PROTOCOL_TLS_CLIENT), socket_factory=small_socket
@@ -109,6 +116,9 @@ def serving(make_server, store, pod):
                 ) as session:
                     yield api, session
             finally:
+                # The tests leave streams open. aiohttp warns if the garbage collector closes them.
+                for response in responses:
+                    response.close()
                 task.cancel()
                 await asyncio.wait([task])
 
