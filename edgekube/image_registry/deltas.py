@@ -33,7 +33,7 @@ from edgekube.runtime.registry.deltas import (
     Delta,
     DeltaError,
     DeltaList,
-    OutputTooLarge,
+    LimitExceeded,
     anonymous_file,
     create_delta,
     require_program,
@@ -51,8 +51,8 @@ MAX_LAYERS = 128
 MAX_DELTA_SHARE = 0.7
 """A delta is abandoned when it reaches this fraction of the compressed layer's size."""
 MAX_DELTA_BYTES = 256 << 20
-TIME_LIMIT_SECONDS = 300.0
-"""The time after which the work on one delta is abandoned."""
+TIME_LIMIT_SECONDS = 1200.0
+"""The time after which a busy server postpones a delta, so that it does not block the other deltas."""
 RESPONSE_SECONDS = 20.0
 """The time for which a request waits for deltas, which is less than the idle timeout of most proxies."""
 KEEP_SECONDS = 86400.0
@@ -92,6 +92,7 @@ class _Result:
     expires_at: float
     delta: Delta | None = None
     path: Path | None = None
+    is_postponed: bool = False
 
 
 def plan(needed: Sequence[Layer], present: Sequence[Layer]) -> list[LayerPair]:
@@ -138,7 +139,10 @@ class DeltaCache:
         """
         pairs = await self._storage.run(partial(self._find_pairs, namespace, manifest, bases=bases))
         keys = [(namespace, pair) for pair in pairs]
+        now = asyncio.get_running_loop().time()
         for key in keys:
+            if (known := self._results.get(key)) and not known.delta and known.expires_at <= now:
+                del self._results[key]
             if key not in self._results and key not in self._queue and len(self._queue) < MAX_QUEUED:
                 self._queue.append(key)
         self._changed.notify()
@@ -147,7 +151,11 @@ class DeltaCache:
                 await self._changed.until(lambda: all(key in self._results for key in keys))
         results = [self._results[key] for key in keys if key in self._results]
         deltas = tuple(result.delta for result in results if result.delta)
-        return DeltaList(deltas=deltas, is_complete=len(results) == len(keys))
+        return DeltaList(
+            deltas=deltas,
+            is_complete=len(results) == len(keys),
+            is_postponed=any(result.is_postponed for result in results),
+        )
 
     def find(self, namespace: str, layer: str, *, digest: str) -> Path | None:
         """Return the file of a delta for a layer, or None if this server does not have it."""
@@ -209,13 +217,15 @@ class DeltaCache:
         try:
             async with asyncio.timeout(TIME_LIMIT_SECONDS):
                 delta = await self._create(namespace, pair, path=path)
-        except (TimeoutError, OutputTooLarge) as error:
-            reason = str(error) or f"it takes more than {TIME_LIMIT_SECONDS:.0f} s to create"
-            log.info("image layer %s has no useful delta: %s", pair.layer.digest, reason)
-            lifetime = KEEP_SECONDS
+        except TimeoutError:
+            log.warning("the server is too busy to create a delta for image layer %s", pair.layer.digest)
+            result = _Result(expires_at=clock() + RETRY_SECONDS, is_postponed=True)
+        except LimitExceeded as error:
+            log.info("image layer %s has no useful delta: %s", pair.layer.digest, error)
+            result = _Result(expires_at=clock() + KEEP_SECONDS)
         except (DeltaError, InsufficientStorage, OSError, EOFError, zlib.error) as error:
             log.warning("cannot create a delta for image layer %s: %s", pair.layer.digest, error)
-            lifetime = RETRY_SECONDS
+            result = _Result(expires_at=clock() + RETRY_SECONDS)
         else:
             log.info(
                 "created a delta of %d bytes for image layer %s of %d bytes in %.1f s",
@@ -223,7 +233,7 @@ class DeltaCache:
             )
             return _Result(expires_at=clock() + KEEP_SECONDS, delta=delta, path=path)
         await asyncio.to_thread(_remove, path)
-        return _Result(expires_at=clock() + lifetime)
+        return result
 
     async def _create(self, namespace: str, pair: LayerPair, *, path: Path) -> Delta:
         require_program()
@@ -248,7 +258,7 @@ class DeltaCache:
         with self._storage.open_blob(digest) as file, gzip.open(file) as content:
             while chunk := content.read(CHUNK_BYTES):
                 if output.tell() > MAX_LAYER_BYTES:
-                    raise OutputTooLarge(f"the layer {digest} has more than {MAX_LAYER_BYTES} bytes")
+                    raise LimitExceeded(f"the layer {digest} has more than {MAX_LAYER_BYTES} bytes")
                 self._storage.require_space(len(chunk))
                 output.write(chunk)
         return output.tell()

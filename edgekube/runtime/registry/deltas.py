@@ -37,14 +37,18 @@ CREATE_FLAGS = ("-e", "-A=", "-6", "-S", "lzma")
 """`-A=` omits the file names, so that every server creates the same delta from the same layers."""
 APPLY_FLAGS = ("-d", "-B", str(16 << 20))
 """`-B` is the size of the cache for the base. It limits the memory usage, and does not affect the result."""
+NICENESS = 5
+"""xdelta3 gets a quarter of a core that it shares with a busy process. At 19, it would get less than 2%."""
+MAX_CPU_SECONDS = 300
+"""The CPU time of one run of xdelta3. Unlike the elapsed time, it does not depend on the machine's load."""
 
 
 class DeltaError(EdgekubeError):
     """A delta cannot be created or applied."""
 
 
-class OutputTooLarge(DeltaError):
-    """The output of xdelta3 exceeded its limit."""
+class LimitExceeded(DeltaError):
+    """A delta needs too much space or CPU time, so another attempt would also fail."""
 
 
 class Delta(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -66,6 +70,8 @@ class DeltaList(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     deltas: tuple[Delta, ...] = ()
     is_complete: bool = True
     """False if the server is still creating deltas. The node then repeats its request."""
+    is_postponed: bool = False
+    """True if the server was too busy to create a delta, and accepts another attempt later."""
 
 
 def require_program() -> str:
@@ -91,7 +97,7 @@ async def create_delta(base: IO[bytes], layer: IO[bytes], *, output: IO[bytes], 
     """Write the delta between two uncompressed layers. `base` must be an `anonymous_file`.
 
     Raises:
-        OutputTooLarge: The delta would have more than `max_bytes`.
+        LimitExceeded: The delta would have more than `max_bytes`, or needs too much CPU time.
         DeltaError: xdelta3 is missing or has failed.
         OSError: A file cannot be written, or the program cannot be started.
     """
@@ -109,8 +115,10 @@ async def apply_delta(base: IO[bytes], delta: IO[bytes], *, output: IO[bytes], m
 async def _run(
     flags: tuple[str, ...], base: IO[bytes], *, source: IO[bytes], output: IO[bytes], max_bytes: int
 ) -> None:
-    """Run xdelta3 without privileges, with the lowest CPU priority and as the OOM killer's first victim."""
-    limits = ("-n", "19", "choom", "-n", "1000", "--", "prlimit", "--core=0", f"--fsize={max_bytes}")
+    """Run xdelta3 without privileges, with a reduced CPU priority and as the OOM killer's first victim."""
+    priorities = ("-n", str(NICENESS), "choom", "-n", "1000", "--")
+    # The soft limit sends SIGXCPU. The hard limit sends SIGKILL, as the OOM killer does.
+    limits = ("--core=0", f"--fsize={max_bytes}", f"--cpu={MAX_CPU_SECONDS}:{MAX_CPU_SECONDS + 5}")
     arguments = (*flags, *COMMON_FLAGS, "-s", f"/dev/fd/{base.fileno()}")
     for file in (base, source):
         file.flush()
@@ -118,7 +126,7 @@ async def _run(
     # The program opens the base again under its own user. No other user can find a file without a name.
     os.fchmod(base.fileno(), 0o444)
     process = await asyncio.create_subprocess_exec(
-        *DELTA_USER.command("nice", *limits, require_program(), *arguments),
+        *DELTA_USER.command("nice", *priorities, "prlimit", *limits, require_program(), *arguments),
         stdin=source,
         stdout=output,
         stderr=asyncio.subprocess.PIPE,
@@ -133,7 +141,9 @@ async def _run(
             process.kill()
         exit_code = await process.wait()
     if exit_code == -signal.SIGXFSZ:
-        raise OutputTooLarge(f"the output of {PROGRAM} has more than {max_bytes} bytes")
+        raise LimitExceeded(f"the output of {PROGRAM} has more than {max_bytes} bytes")
+    if exit_code == -signal.SIGXCPU:
+        raise LimitExceeded(f"{PROGRAM} needs more than {MAX_CPU_SECONDS} s of CPU time")
     if exit_code:
         reason = message.decode(errors="replace").partition("\n")[0]
         raise DeltaError(f"{PROGRAM} failed with exit code {exit_code}: {reason}")

@@ -3,12 +3,14 @@
 import asyncio
 import json
 import subprocess
+from dataclasses import replace
 
 import pytest
 
 from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.image_registry import deltas
 from edgekube.image_registry.deltas import Layer, plan
+from edgekube.runtime.podman.images.deltas import MAX_WAIT_SECONDS
 from edgekube.runtime.registry.client import RegistryClient
 from edgekube.runtime.registry.configuration import RegistryEndpoint
 from tests.support.layered_images import data_of, digest, layout_of, tar
@@ -46,12 +48,37 @@ def layers(version):
     }
 
 
-async def list_deltas(server, target, base, *, image="app:2", user=""):
+async def complete_list(server, target, base, *, image="app:2", user=""):
+    """Repeat the request until the server has finished its work, as a node does."""
     path = registry_path("default", image, f"deltas/{target.manifests[0].digest}")
     query = {"from": f"{digest(b'unknown')},{base.manifests[-1].digest}"}
-    found = json.loads(await server.call(lambda client: client.request("GET", path, query), user))
-    assert found["isComplete"]
-    return found["deltas"]
+    async with asyncio.timeout(MAX_WAIT_SECONDS):
+        while True:
+            found = json.loads(await server.call(lambda client: client.request("GET", path, query), user))
+            if found["isComplete"]:
+                return found
+
+
+async def list_deltas(server, target, base, **options):
+    return (await complete_list(server, target, base, **options))["deltas"]
+
+
+@pytest.mark.extended
+async def test_delta_that_timed_out_is_created_for_a_later_request(server, tmp_path, monkeypatch):
+    old, new = (layout_of(tmp_path, "app", layers(version)) for version in (1, 2))
+    await server.push(old, "app:1")
+    await server.push(new, "app:2")
+    monkeypatch.setattr(deltas, "RESPONSE_SECONDS", 0.001)
+    with monkeypatch.context() as busy:
+        busy.setattr(deltas, "TIME_LIMIT_SECONDS", 0)
+        found = await complete_list(server, new, old)
+    assert (found["deltas"], found["isPostponed"]) == ([], True)
+
+    # Let eleven minutes pass for the cache only.
+    results = server.plane.images._deltas._results
+    results.update({key: replace(each, expires_at=each.expires_at - 660) for key, each in results.items()})
+    found = await complete_list(server, new, old)
+    assert (len(found["deltas"]), found["isPostponed"]) == (1, False)
 
 
 async def test_server_offers_only_useful_deltas_and_deletes_them_later(server, tmp_path, monkeypatch):

@@ -229,6 +229,8 @@ async def _list_deltas(
         except FALLBACK_ERRORS as error:
             log.warning("pulling image manifest %s without deltas: %s", manifest, error)
             return ()
+        if found.is_postponed and is_metered:
+            raise RegistryConnectionError("the server is too busy to create the deltas")
         if found.is_complete:
             return found.deltas
         await asyncio.sleep(POLL_SECONDS)
