@@ -144,6 +144,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The latest revision whose rollout has completed. A rollback returns to it."""
     previous_revision: str = ""
     """The revision that was stable when this rollout started. A node that has failed returns to it."""
+    withdrawn_revision: str = ""
+    """The latest revision that was rolled back or undone. Nodes leave it without waiting for a window."""
     revisions: dict[str, int] = msgspec.field(default_factory=dict)
     """The number that kubectl rollout history shows for each revision."""
     attempt: int = 0

@@ -42,6 +42,9 @@ class Obstacle(NamedTuple):
     message: str
 
 
+_LOST = Obstacle("OfflineAfterSwitch", "The node went offline after it began to switch to the new revision.")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
     """A node that takes part in the rollout."""
@@ -76,8 +79,9 @@ def members_of(
     owed_nodes = set(owed.values())
     hosts = by_node.keys() | owed_nodes if workload.daemon_nodes is None else workload.daemon_nodes.keys()
     rollout_id = update_id(status.revision, status.attempt)
+    lost = _lost_nodes(observed, status)
     members = {}
-    for name in sorted(observed.nodes.keys() & {*hosts, *failures}):
+    for name in sorted(observed.nodes.keys() & {*hosts, *failures, *lost}):
         has_new_revision = any(
             replica.revision == status.revision or (replica.trial and replica.trial.id == rollout_id)
             for replica in by_node[name]
@@ -88,10 +92,30 @@ def members_of(
             before=before.get(name),
             pin=pins.get(name, ""),
             failure=None if name in pins else failures.get(name),
-            outage=_outage(workload, observed.nodes[name], replicas=by_node[name]),
-            has_started=has_new_revision or name in failures or (name in owed_nodes and name in before),
+            outage=_LOST if name in lost else _outage(workload, observed.nodes[name], replicas=by_node[name]),
+            has_started=has_new_revision
+            or name in failures
+            or name in lost
+            or (name in owed_nodes and name in before),
         )
     return members
+
+
+def _lost_nodes(observed: ObservedRollout, status: StagedRolloutStatus) -> set[str]:
+    """Return the offline nodes that may run the new revision, even if their pods have been evicted since.
+
+    They keep their places in their waves, because the revision may be what has disconnected them.
+    """
+    if not is_in_progress(status):
+        return set()
+    started = {
+        node.name
+        for node in status.nodes
+        if (node.state == "Switching" and node.reason != "Canceling")
+        or node.revision == status.revision
+        or node.reason == _LOST.reason
+    }
+    return {name for name in started & observed.nodes.keys() if not is_node_ready(observed.nodes[name])}
 
 
 def _failures(

@@ -51,6 +51,12 @@ from edgekube.controllers.rollouts.workload import (
 _NO_CAPACITY = Decision(
     "Waiting", "MaxUnavailable", "The workload's maxUnavailable allows no further update."
 )
+_ORDERED = Decision(
+    "Waiting",
+    "OrderedReady",
+    "The pod cannot be recreated while another pod has no usable node, because the StatefulSet's "
+    "podManagementPolicy is OrderedReady.",
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,13 +143,17 @@ def _start(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRoll
         return replace(status, nodes=tuple(node for node in old.nodes if node.state != "Failed"))
     # Waves protect nothing if no pod can run, as after a typo in the first version of a workload.
     is_needless = stable == workload.revision or (
-        not old.replacements and all(cannot_start(replica.pod) for replica in replicas)
+        not (old.replacements or workload.has_excluded_pods)
+        and all(cannot_start(replica.pod) for replica in replicas)
     )
+    is_undone = stable == workload.revision and old.phase != "Complete"
+    withdrawn = old.revision if is_undone else old.withdrawn_revision
     return replace(
         status,
         phase="Complete" if is_needless else "Progressing",
         stable_revision=workload.revision if is_needless else stable,
         previous_revision=stable,
+        withdrawn_revision="" if withdrawn == workload.revision else withdrawn,
         started_at=observed.timestamp,
         waves=(),
         nodes=(),
@@ -255,8 +265,10 @@ def _goal(
     is_open: bool,
     halt: summary.Halt | None,
 ) -> Goal:
-    """Return the revision that a node must run. A return to a good revision needs no window."""
+    """Return the revision that a node must run. A return from a bad revision needs no window."""
     revisions = observed.workload.revisions
+    withdrawn = status.withdrawn_revision
+    runs_withdrawn = bool(withdrawn) and any(replica.revision == withdrawn for replica in member.replicas)
     is_urgent = False
     if member.pin in revisions:
         revision = member.pin
@@ -265,7 +277,7 @@ def _goal(
         revision = next(known, status.stable_revision)
     elif status.phase == "RolledBack":
         revision = status.stable_revision
-        is_urgent = True
+        is_urgent = runs_withdrawn
     elif member.failure:
         revision = (
             status.previous_revision if status.previous_revision in revisions else status.stable_revision
@@ -274,6 +286,7 @@ def _goal(
     else:
         is_due = is_open and (halt is None or member.has_started)
         revision = status.revision if is_due else status.stable_revision
+        is_urgent = runs_withdrawn and revision == status.stable_revision
     return Goal(
         revision=revision,
         id=update_id(revision, status.attempt),
@@ -310,7 +323,9 @@ def _decisions(
         if decision is None:
             continue
         if decision.action in REPLACEMENTS and observed.is_ready(pod):
-            if busy >= workload.max_unavailable or (decision.action is Action.RECREATE and not may_recreate):
+            if decision.action is Action.RECREATE and not may_recreate:
+                decision = _ORDERED
+            elif busy >= workload.max_unavailable:
                 decision = _NO_CAPACITY
             else:
                 busy += 1

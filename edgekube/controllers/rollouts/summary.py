@@ -29,7 +29,9 @@ class Halt(NamedTuple):
 def rolled_back(status: StagedRolloutStatus, reason: str, *, cause: str) -> StagedRolloutStatus:
     """Return the status of a rollout that must be rolled back. `cause` is a sentence for the message."""
     message = f"Revision {status.revision} was rolled back to {status.stable_revision}. {cause}"
-    return replace(status, phase="RolledBack", reason=reason, message=message)
+    return replace(
+        status, phase="RolledBack", reason=reason, message=message, withdrawn_revision=status.revision
+    )
 
 
 def summarize(
@@ -66,20 +68,22 @@ def _advance(
         updated = sum(node.state == "Updated" for node in members)
         message = f"Revision {status.revision} runs on {updated} of {len(members)} nodes of wave {wave}."
         return replace(status, phase="Progressing", reason="", message=message), current
-    # At least one node must pass the soak, or an offline canary would release an untested revision.
-    if any(node.soaked for node in status.nodes) or not (members or is_last):
+    failed = next((node for node in status.nodes if node.state == "Failed"), None)
+    # A node must pass the soak, or an offline or empty first wave would release an untested revision.
+    # That node may leave the workload during a later wave.
+    if any(node.soaked for node in status.nodes) or (current > 0 and failed is None):
         if is_last:
             return replace(status, phase="Complete", stable_revision=status.revision), current + 1
         return replace(
             status, phase="Progressing", reason="", message=f"Wave {wave} is complete."
         ), current + 1
-    if failed := next((node for node in members if node.state == "Failed"), None):
+    if failed is not None:
         cause = f"No node passed the first wave. Node {failed.name} failed: {failed.message}"
         return rolled_back(status, "FirstWaveFailed", cause=cause), current
     message = (
         f"No node of wave {wave} can test the new revision. Wait until one is online, or pin those nodes."
         if members
-        else "No node can test the new revision. Check the workload's node selector and the pinned nodes."
+        else "No node can test the new revision. The workload needs a pod on an online node without a pin."
     )
     return replace(status, phase="Blocked", reason="NoUsableNode", message=message), current
 

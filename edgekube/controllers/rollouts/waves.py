@@ -43,23 +43,41 @@ def assign_waves(waves: Sequence[Wave], nodes: Sequence[Candidate], *, current: 
             members = free
         elif index < current:
             members = [node for node in free if node.wave == wave.name]
-        elif index == 0 and not any(_is_selected(wave, node) for node in nodes):
-            # A mistyped selector must not release an untested revision to a large wave.
-            members = _fill(Wave(name=wave.name), free, size=1)
         else:
             size = scaled(wave.nodes, sum(_is_selected(wave, node) for node in nodes), round_up=True)
             members = _fill(wave, free, size=size)
+            if index == 0:
+                members = _with_stand_in(members, free, waves=waves)
         assigned |= {node.name: wave.name for node in members}
     return assigned
 
 
 def _fill(wave: Wave, free: Sequence[Candidate], *, size: int) -> list[Candidate]:
+    """Return the members of an unfinished wave, beginning with those that have started."""
     started = [node for node in free if node.has_started]
     others = sorted(
         (node for node in free if not node.has_started and _is_selected(wave, node)),
         key=lambda node: (not node.is_usable, node.wave != wave.name, node.name),
     )
     return started + others[: max(0, size - len(started))]
+
+
+def _with_stand_in(
+    members: list[Candidate], nodes: Sequence[Candidate], *, waves: Sequence[Wave]
+) -> list[Candidate]:
+    """Give one place in the first wave to an unselected node, if no member can test the new revision.
+
+    The stand-in replaces a member that has not started, so the wave grows only if it is empty. It comes from
+    the earliest possible wave, because owners put their most important nodes last.
+    """
+    if any(node.is_usable for node in members) or (members and members[-1].has_started):
+        return members
+
+    def preference(node: Candidate) -> tuple[list[bool], bool, str]:
+        return [not _is_selected(wave, node) for wave in waves], node.wave != waves[0].name, node.name
+
+    stand_in = min((node for node in nodes if node.is_usable), key=preference, default=None)
+    return members if stand_in is None else [*members[:-1], stand_in]
 
 
 def _is_selected(wave: Wave, node: Candidate) -> bool:

@@ -48,6 +48,8 @@ class Workload:
     """Whether the workload's strategy starts a new pod before it stops the old one."""
     missing: int = 0
     """The number of replicas that have no active pod. It is not used for a DaemonSet."""
+    has_excluded_pods: bool = False
+    """Whether a StatefulSet has further pods, which its partition excludes from `pods`."""
     daemon_nodes: Mapping[str, bool] | None = None
     """For a DaemonSet, the nodes that it runs on, and whether their taints allow a new pod."""
     suspension: str = ""
@@ -133,12 +135,15 @@ def intended_node(pod: core_v1.Pod) -> str:
 
 
 def _successors(pods: Sequence[core_v1.Pod]) -> Mapping[str, Sequence[core_v1.Pod]]:
-    """Return the successors of the active pods, by the UID of their predecessor."""
-    active = {pod.metadata.uid for pod in pods if is_active(pod)}
+    """Return the successors of the active pods, by the UID of their predecessor.
+
+    Both pods must be on the same node, so that the report of one node never ends a pod on another.
+    """
+    active = {(pod.metadata.uid, pod.spec.node_name) for pod in pods if is_active(pod)}
     found = defaultdict(list)
     for pod in pods:
         replacement = pod_updates.replacement_of(pod)
-        if replacement is not None and replacement.uid in active:
+        if replacement is not None and (replacement.uid, pod.spec.node_name) in active:
             found[replacement.uid].append(pod)
     return found
 

@@ -25,6 +25,10 @@ def describe(
     updated = [pod for pod in pods if ordinal_of(owner, pod) in ordinals]
     strategy = owner.spec.update_strategy
     is_manual = strategy is not None and strategy.type == ON_DELETE
+    has_excluded_pods = len(ordinals) < desired_replicas(owner)
+    suspension = "The StatefulSet's update strategy is OnDelete." if is_manual else ""
+    if has_excluded_pods and not ordinals:
+        suspension = "The StatefulSet's partition excludes all of its pods."
     return Workload(
         owner=owner,
         generation=owner.metadata.generation or 0,
@@ -39,7 +43,8 @@ def describe(
         ),
         max_unavailable=max_unavailable(owner),
         missing=len(ordinals) - sum(map(is_active, updated)),
-        suspension="The StatefulSet's update strategy is OnDelete." if is_manual else "",
+        has_excluded_pods=has_excluded_pods,
+        suspension=suspension,
     )
 
 

@@ -150,17 +150,83 @@ async def test_failure_of_the_whole_first_wave_is_never_tolerated(cluster):
     assert fleet.pulled(CRASHING) == {"pi000"}
 
 
-async def test_offline_canary_does_not_release_an_untested_version(cluster):
+async def test_one_online_node_stands_in_for_an_offline_canary(cluster):
     selector = {"matchLabels": {"kubernetes.io/hostname": "pi002"}}
     fleet = await start_fleet(
         cluster, "DaemonSet", policy={"waves": [{"name": "lab", "nodeSelector": selector}]}
     )
     await fleet.disconnect(["pi002"])
+    await fleet.update(image=CRASHING)
+    await fleet.reach("RolledBack")
     await fleet.update(image=GOOD)
-    await asyncio.sleep(3 * SOAK_SECONDS)
-    assert (fleet.status.phase, fleet.status.reason, fleet.pulled(GOOD)) == ("Blocked", "NoUsableNode", set())
-    fleet.boards["pi002"].reconnect()
     await fleet.reach("Complete")
+    fleet.boards["pi002"].reconnect()
+    await fleet.settle({GOOD: 3})
+    assert fleet.pulled(CRASHING) == {"pi000"}
+
+
+async def test_first_wave_is_not_skipped_while_all_nodes_are_pinned(cluster):
+    fleet = await start_fleet(cluster, "DaemonSet")
+    await fleet.control({"spec": {"pins": dict.fromkeys(fleet.boards, fleet.status.revision)}})
+    await fleet.update(image=CRASHING)
+    await fleet.reach("Blocked")
+    await fleet.control({"spec": {"pins": None}})
+    await fleet.reach("RolledBack")
+    assert fleet.pulled(CRASHING) == {"pi000"}
+
+
+async def test_first_wave_is_not_skipped_while_the_partition_excludes_all_pods(cluster):
+    strategy = {"type": "RollingUpdate", "rollingUpdate": {"partition": 3}}
+    fleet = await start_fleet(cluster, "StatefulSet", updateStrategy=strategy)
+    await fleet.update(image=CRASHING)
+    assert fleet.status.phase == "Paused"
+    await patch_workload(fleet, {"spec": {"updateStrategy": {"rollingUpdate": {"partition": 0}}}})
+    await fleet.reach("RolledBack")
+    assert fleet.pulled(CRASHING) == {"pi000"}
+
+
+@pytest.mark.parametrize("kind", ["DaemonSet", "Deployment"])
+async def test_offline_canary_keeps_its_place_after_its_updated_pod_is_evicted(cluster, kind):
+    fleet = await start_fleet(cluster, kind, policy={"soakSeconds": 120})
+    await soak_on_canary(fleet)
+    await fleet.disconnect(["pi000"])
+    (pod,) = (pod for pod in cluster.pods("app") if pod.spec.node_name == "pi000")
+    await cluster.client.delete(core.PODS, key_of(pod))
+    await asyncio.sleep(100)
+    assert (fleet.pulled(GOOD), fleet.node("pi000").reason) == ({"pi000"}, "OfflineAfterSwitch")
+    fleet.boards["pi000"].reconnect()
+    await fleet.reach("Complete")
+
+
+async def close_window(cluster):
+    patch = {"spec": {"maintenanceWindow": {"hours": "12:00-13:00"}}}
+    await cluster.client.patch(ROLLOUT_POLICIES, Key("default", "careful"), patch)
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+async def test_node_leaves_an_undone_version_outside_the_window(cluster, is_aborted):
+    fleet = await start_fleet(cluster, "DaemonSet", boards=2, policy={"soakSeconds": 600})
+    await soak_on_canary(fleet)
+    await close_window(cluster)
+    await fleet.disconnect(["pi000"])
+    if is_aborted:
+        await fleet.control(abort_patch(fleet.rollout))
+    await fleet.update(image=OLD)
+    fleet.boards["pi000"].reconnect()
+    await fleet.settle({OLD: 2}, 200)
+
+
+async def test_node_that_catches_up_during_a_rollback_waits_for_the_window(cluster):
+    fleet = await start_fleet(cluster, "DaemonSet", boards=2)
+    await fleet.disconnect(["pi001"])
+    await fleet.update(image=GOOD)
+    await fleet.reach("Complete")
+    await close_window(cluster)
+    await fleet.update(image=MISTYPED)
+    await fleet.reach("RolledBack")
+    fleet.boards["pi001"].reconnect()
+    await until(lambda: fleet.node("pi001").reason == "OutsideWindow", 200)
+    assert fleet.images() == {"pi000": GOOD, "pi001": OLD}
 
 
 @for_each_kind

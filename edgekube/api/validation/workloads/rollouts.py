@@ -1,5 +1,7 @@
 """Validates RolloutPolicies and StagedRollouts."""
 
+import re
+
 import msgspec
 
 from edgekube.api import names
@@ -61,7 +63,7 @@ def _waves(waves: list[JsonObject], errors: FieldErrors) -> None:
         label_selector(wave.get("nodeSelector", {}), f"{path}.nodeSelector", errors)
         size = wave.get("nodes", 1)
         share_of_pods(size, f"{path}.nodes", errors)
-        if size in {0, "0%"}:
+        if re.fullmatch("0+%?", str(size)):
             errors.invalid(f"{path}.nodes", size, POSITIVE)
 
 

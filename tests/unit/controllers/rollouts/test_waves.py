@@ -52,3 +52,34 @@ def test_first_wave_that_matches_no_node_takes_one_usable_node():
     )
     assigned = assign_waves(waves, fleet(a={"is_usable": False}), current=0)
     assert "".join(assigned[name][0] for name in "abcde") == "rcrrr"
+
+
+@pytest.mark.parametrize(
+    ("offline", "started", "expected"),
+    [
+        pytest.param("a", "", "ab", id="one online member is enough"),
+        pytest.param("ab", "", "ae", id="stand-in comes from the next wave"),
+        pytest.param("", "e", "ae", id="returning members do not enlarge the wave"),
+        pytest.param("abe", "e", "ce", id="last free place is used"),
+        pytest.param("abce", "ce", "ce", id="no place is left"),
+        pytest.param("abcde", "", "ab", id="no node is online"),
+    ],
+)
+def test_offline_first_wave_gets_a_stand_in_and_keeps_its_size(offline, started, expected):
+    rings = {"a": "canary", "b": "canary", "e": "early"}
+    waves = [
+        Wave(name=ring, node_selector=meta_v1.LabelSelector(match_labels={"ring": ring}))
+        for ring in ("canary", "early")
+    ]
+    nodes = [
+        Candidate(
+            name,
+            {"ring": rings.get(name, "")},
+            is_usable=name not in offline,
+            has_started=name in started,
+            wave="",
+        )
+        for name in "abcde"
+    ]
+    assigned = assign_waves([*waves, Wave(name="rest")], nodes, current=0)
+    assert {name for name, wave in assigned.items() if wave == "canary"} == set(expected)

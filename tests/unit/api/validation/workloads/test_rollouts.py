@@ -19,6 +19,7 @@ INVALID = [
     ({"waves": [{"name": "rest"}]}, "spec.waves[0].name"),
     ({"waves": [{"name": "a"}, {"name": "a"}]}, "spec.waves[1].name"),
     ({"waves": [{"name": "a", "nodes": 0}]}, "spec.waves[0].nodes"),
+    ({"waves": [{"name": "a", "nodes": "00%"}]}, "spec.waves[0].nodes"),
     ({"waves": [{"name": "a", "nodes": "101%"}]}, "spec.waves[0].nodes"),
     ({"waves": [{"name": "a", "nodes": "two"}]}, "spec.waves[0].nodes"),
     ({"waves": [{"name": "a", "nodeSelector": {"matchLabels": {"a b": "c"}}}]}, "spec.waves[0].nodeSelector"),
