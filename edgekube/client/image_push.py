@@ -47,6 +47,8 @@ class PushResult:
 
     pushed: PushedImage
     uploaded: tuple[LayoutBlob, ...]
+    has_moved_tag: bool
+    """Whether the name pointed to another image before this push."""
 
 
 def push_layout(
@@ -90,7 +92,8 @@ def push_layout(
     for manifest in layout.manifests:
         path = f"{registry}/manifests/{manifest.digest}"
         client.request("PUT", path, body=manifest.data, content_type=manifest.media_type)
-    return PushResult(_record(client, pushed, query={}), missing)
+    stored, has_moved_tag = _record(client, pushed, query={})
+    return PushResult(stored, missing, has_moved_tag=has_moved_tag)
 
 
 def wait_for_copies(client: RestClient, pushed: PushedImage, *, deadline: float) -> PushedImage:
@@ -120,21 +123,21 @@ def wait_for_copies(client: RestClient, pushed: PushedImage, *, deadline: float)
         time.sleep(POLL_SECONDS)
 
 
-def _record(client: RestClient, pushed: PushedImage, *, query: dict[str, str]) -> PushedImage:
-    """Create the PushedImage, or point the existing one to the new digest."""
+def _record(client: RestClient, pushed: PushedImage, *, query: dict[str, str]) -> tuple[PushedImage, bool]:
+    """Create or update the PushedImage. Return it, and whether it had another digest before."""
     namespace, name = key_of(pushed)
     path = PUSHED_IMAGES.path(namespace, name)
     try:
         old = decode_json(client.request("GET", path), PushedImage).spec
     except NotFound:
         body = msgspec.json.encode(pushed)
-        return decode_json(
-            client.request("POST", PUSHED_IMAGES.path(namespace), query, body=body), PushedImage
-        )
+        created = client.request("POST", PUSHED_IMAGES.path(namespace), query, body=body)
+        return decode_json(created, PushedImage), False
     previous = [digest for digest in (old.digest, *old.previous_digests) if digest != pushed.spec.digest]
     spec = msgspec.to_builtins(pushed.spec) | {"previousDigests": previous[:MAX_PREVIOUS_DIGESTS]}
     body = msgspec.json.encode({"spec": spec})
-    return decode_json(client.request("PATCH", path, query, body=body, content_type=MERGE_PATCH), PushedImage)
+    patched = client.request("PATCH", path, query, body=body, content_type=MERGE_PATCH)
+    return decode_json(patched, PushedImage), old.digest != pushed.spec.digest
 
 
 def _has_blob(client: RestClient, path: str) -> bool:

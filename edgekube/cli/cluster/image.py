@@ -118,6 +118,8 @@ def run_push(options: argparse.Namespace) -> int:
                 image=image,
                 progress=lambda sent, total: progress.update(f"{sent / 1e6:.1f} of {total / 1e6:.1f} MB"),
             )
+        if result.has_moved_tag:
+            _warn_of_moved_tag(image)
         uploaded_bytes = sum(blob.size for blob in result.uploaded)
         print(
             f"Uploaded {uploaded_bytes / 1e6:.1f} of {result.pushed.spec.size_bytes / 1e6:.1f} MB.",
@@ -177,6 +179,15 @@ def _run(command: Sequence[str], *, stdout: int = subprocess.DEVNULL) -> str:
     return (
         result.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {result.returncode}"
     )
+
+
+def _warn_of_moved_tag(image: str) -> None:
+    warning = (
+        f"warning: this push replaced another image named {image}. Containers get the new image when they "
+        "restart, regardless of rollout waves, and a rollback cannot restore the earlier one. To go back, "
+        "push the earlier image again. To keep rollbacks working, give each version its own tag."
+    )
+    print(escape_controls(warning), file=sys.stderr)
 
 
 def _warn_of_missing_architectures(session: Session, platforms: Sequence[str]) -> None:

@@ -104,3 +104,10 @@ async def test_no_layer_is_deleted_while_the_list_of_pushed_images_is_incomplete
         assert blob.exists()
         async with running(informers.run()):
             await until(lambda: not blob.exists())
+
+
+@pytest.mark.extended
+async def test_push_reports_whether_it_has_replaced_another_image(server, tmp_path):
+    first, second = (small_layout(tmp_path, seed=seed) for seed in (1, 2))
+    results = [await server.push(layout) for layout in (first, second, second)]
+    assert [result.has_moved_tag for result in results] == [False, True, False]
