@@ -14,6 +14,7 @@ from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, Protected
 from edgekube.apiserver.admission.limit_ranger import LimitRanger
 from edgekube.apiserver.admission.node_taints import TaintNodesByCondition
 from edgekube.apiserver.admission.pod_node import PodResize, PodTopologyLabels
+from edgekube.apiserver.admission.pod_updates import PodUpdateAnnotations
 from edgekube.apiserver.admission.pods import DefaultTolerationSeconds, ServiceAccount
 from edgekube.apiserver.admission.podsecurity.plugin import PodSecurity
 from edgekube.apiserver.admission.policy.mutating import MutatingAdmissionPolicies
@@ -115,6 +116,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             addresses,
             NodeRestriction(storage, lambda: addresses.ranges.others("")),
             NodeQuota(caches),
+            PodUpdateAnnotations(authorization),
             QuarantinedRestrictions(caches),
             ValidatingAdmissionPolicies(scheme, caches, storage, authorization, versions=versions),
             ValidatingWebhooks(*webhook_dependencies, meter=meter, authorization=authorization),

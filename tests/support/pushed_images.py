@@ -132,6 +132,7 @@ class Server:
         )
         name = (await self.plane.manager.create(PODS, pod)).metadata.name
         await until(lambda: self.plane.api.caches.of(PODS).get("default", name))
+        return Key("default", name)
 
 
 @asynccontextmanager

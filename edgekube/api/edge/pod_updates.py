@@ -29,6 +29,7 @@ REPLACES_ANNOTATION = "edgekube.io/replaces"
 """The annotation of a successor that holds a `Replacement` as JSON."""
 IN_PLACE_ANNOTATION = "edgekube.io/in-place-update"
 """The annotation of a pod whose images are on trial. It holds an `InPlaceUpdate` as JSON."""
+ANNOTATIONS = (UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION)
 
 UPDATE_READY = "edgekube.io/UpdateReady"
 """The condition in which a node answers a `PodUpdate`. Its status is True only with the reason Downloaded."""
@@ -152,7 +153,7 @@ def in_place_update_of(pod: core_v1.Pod) -> InPlaceUpdate | None:
 def takes_part_in_update(pod: core_v1.Pod) -> bool:
     """Return whether a pod has one of the annotations of this module."""
     annotations = pod.metadata.annotations
-    return any(name in annotations for name in (UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION))
+    return any(name in annotations for name in ANNOTATIONS)
 
 
 def is_replaced_by(pod: core_v1.Pod, successor: core_v1.Pod) -> bool:

@@ -4,6 +4,7 @@ import pytest
 
 from edgekube.api.edge.pod_updates import UPDATE_ANNOTATION, PodUpdate, encode
 from edgekube.api.errors import BadRequest, Forbidden, NotFound
+from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.types import meta_v1, rbac_v1
 from edgekube.apiserver.base.authorization import AccessRequest
@@ -81,7 +82,8 @@ async def test_node_can_download_only_the_images_of_its_own_pods(server, tmp_pat
         await server.push(layout, image)
     layers = {image: f"blobs/{layer_of(layout).digest}" for image, layout in layouts.items()}
     update = encode(PodUpdate(id="1", images=("app:2",)))
-    await server.bind_pod("node1", "localhost/app:1", annotations={UPDATE_ANNOTATION: update})
+    key = await server.bind_pod("node1", "localhost/app:1")
+    await server.plane.manager.patch(PODS, key, {"metadata": {"annotations": {UPDATE_ANNOTATION: update}}})
     await server.bind_pod("node1", "other:1", annotations={"kubernetes.io/config.mirror": "x"})
     await server.bind_pod("node2", "other:1")
 
