@@ -58,7 +58,8 @@ if [ -n "$wanted" ] || ! installed edgekube ||
     $apt install --fix-broken --reinstall --no-remove --no-install-recommends --allow-downgrades \
         "$work/bundle/$package" $wanted $broken
     case "$wanted " in *" haproxy "*) apt-mark -qq auto haproxy ;; esac
-    sync
+    # A plain `sync` would also wait for the volumes of pods, such as an NFS share that is unreachable.
+    sync --file-system /etc /usr /var/lib/dpkg
     result=changed
 fi
 

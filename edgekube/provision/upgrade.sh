@@ -6,6 +6,9 @@
 # SOURCE is a package file or the directory of a bundle. SECONDS is the time that the new version gets to start, and
 # then again to become healthy.
 #
+# If EDGEKUBE_REQUIRE_LOGIN is not empty, a healthy version is kept only if the caller then logs in again within SECONDS
+# and deletes the file $AWAITING_LOGIN. That proves that SSH through the new agent works.
+#
 # The command returns as soon as systemd runs the upgrade, so the upgrade survives the end of an SSH session.
 #
 # edgekube-upgrade.service runs `attempt`. edgekube-rollback.service runs `finish` when that unit ends for any reason, and
@@ -21,6 +24,7 @@ umask 022
 FOLDER=/var/lib/edgekube-upgrade
 WORK=$FOLDER/work
 PREVIOUS=$FOLDER/previous.deb
+AWAITING_LOGIN=$WORK/awaiting-login
 PREFIX=/usr/lib/edgekube
 PACKAGED_SCRIPT=$PREFIX/lib/site-packages/edgekube/provision/upgrade.sh
 UNITS=/etc/systemd/system
@@ -105,6 +109,11 @@ install_package() {
     fi
 }
 
+await_login() {
+    touch $AWAITING_LOGIN
+    while [ -e $AWAITING_LOGIN ]; do sleep 1; done
+}
+
 start() {
     source=$1
     seconds=$2
@@ -146,6 +155,7 @@ start() {
         install -D -m 644 "$package" $WORK/new/edgekube.deb
     fi
     cp "$0" $WORK/upgrade.sh
+    [ -z "${EDGEKUBE_REQUIRE_LOGIN:-}" ] || touch $WORK/require-login
 
     cat > $UNITS/$ROLLBACK <<END
 # Written by \`edgekube upgrade\`. This unit removes itself when the upgrade has ended.
@@ -169,14 +179,16 @@ END
     mkdir -p $UNITS/multi-user.target.wants
     rm -f $FOLDER/status
     sync_system
+    # If the script ended between here and systemd-run, the link would block all upgrades until the next boot.
+    trap '' HUP INT
     ln -s $UNITS/$ROLLBACK $ROLLBACK_LINK
     sync $UNITS/multi-user.target.wants
-    record preparing ""
+    record preparing "" || { finish; fail "cannot write to $FOLDER. Check that the disk has free space"; }
     exec 9<&-
     # apt and dpkg are killed at once when the unit stops, because the rollback repairs whatever they leave behind.
     systemd-run --quiet --collect --unit=$UPGRADE --description="Upgrade edgekube to $to" \
         --property=SyslogIdentifier=edgekube-upgrade --property=TimeoutStopSec=10 \
-        --property=RuntimeMaxSec=$((INSTALL_SECONDS + 2 * (seconds + GRACE_SECONDS))) \
+        --property=RuntimeMaxSec=$((INSTALL_SECONDS + 3 * (seconds + GRACE_SECONDS))) \
         --property="ExecStopPost=-/bin/systemctl start --no-block $ROLLBACK" \
         ${EDGEKUBE_KEYRING:+"--setenv=EDGEKUBE_KEYRING=$(readlink -f "$EDGEKUBE_KEYRING")"} \
         /bin/sh $WORK/upgrade.sh attempt "$seconds" "$@" || { finish; fail "systemd could not start the upgrade"; }
@@ -195,6 +207,8 @@ attempt() {
     step "The new version did not start" timeout --kill-after=5 "$seconds" edgekube install
     step "The new version did not become healthy" timeout --kill-after=5 $((seconds + GRACE_SECONDS)) \
         edgekube upgrade --check-health --timeout "${seconds}s" "$@"
+    [ ! -e $WORK/require-login ] ||
+        step "Ansible could not log in through the new version" timeout "$seconds" sh "$0" await_login
     sync_system
     record succeeded ""
 }
@@ -240,6 +254,8 @@ finish() {
         reason="The machine lost power or rebooted during the step \"$state\"."
     fi
     reason=${reason:-"The upgrade was stopped or exceeded its time limit during the step \"$state\"."}
+    # apt has changed nothing without the lock, and a rollback would wait for the same lock.
+    case $state:$reason in installing:*"Unable to acquire the dpkg frontend lock"*) state=preparing ;; esac
     case $state in
     preparing)
         record failed "$reason"
@@ -263,6 +279,6 @@ finish() {
 }
 
 case ${1:-} in
-start | attempt | finish | prepare | install_package) "$@" ;;
+start | attempt | finish | prepare | install_package | await_login) "$@" ;;
 *) fail "usage: sh $0 start SOURCE SECONDS [--offline]" ;;
 esac

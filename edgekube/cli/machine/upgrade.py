@@ -101,7 +101,8 @@ def run(options: argparse.Namespace) -> int:
             "this command needs services that were installed from the Debian package. For other "
             "installations, see docs/how-to/upgrade.md"
         )
-    if not options.no_snapshot:
+    # The script refuses a second upgrade, which must not replace the snapshot of the first one.
+    if not options.no_snapshot and not upgrade_status.is_in_progress():
         _save_snapshot()
     with resources.as_file(resources.files("edgekube.provision") / "upgrade.sh") as script:
         arguments = [str(options.source.absolute()), str(math.ceil(options.timeout))]

@@ -1,5 +1,6 @@
 """Tests `upgrade.sh` with real apt and dpkg. `tests/system/fleet_updates` adds systemd and real packages."""
 
+import fcntl
 import hashlib
 import itertools
 import platform
@@ -13,7 +14,7 @@ from edgekube.provision import upgrade_status
 from tests.support.disks import fill_disk
 from tests.support.machines.images import run
 from tests.support.paths import REPO_ROOT
-from tests.support.upgrade_root import PREFIX, SCRIPT, STOPPED, UpgradeRoot, build_package
+from tests.support.upgrade_root import PREFIX, RUN_ROLLBACK_UNIT, SCRIPT, STOPPED, UpgradeRoot, build_package
 
 pytestmark = pytest.mark.root
 UNHEALTHY = "echo 'no camera'; false"
@@ -117,6 +118,46 @@ def test_upgrade_does_not_start_with_a_damaged_package_or_during_another_upgrade
     machine.run(f"sh /{SCRIPT} start {package} 600")
     assert outcome(machine) == ("preparing", "1", "2")
     assert "error: another upgrade is in progress" in machine.upgrade(package)
+
+
+@pytest.mark.extended
+def test_upgrade_that_requires_a_login_is_kept_only_after_that_login(machine):
+    old = machine.installation()
+    start = f"EDGEKUBE_REQUIRE_LOGIN=1 sh /{SCRIPT} start {build_package(machine.packages, '2')}"
+    machine.run(f"{start} 5; sh /run/upgrade-command; {RUN_ROLLBACK_UNIT}")
+    assert "could not log in" in machine.status().reason
+    assert machine.installation() == old
+
+    log_in = f"until rm {upgrade_status.FOLDER}/work/awaiting-login 2>/dev/null; do sleep 0.2; done"
+    output = machine.run(f"{start} 600; {log_in} & sh /run/upgrade-command; {RUN_ROLLBACK_UNIT}")
+    assert outcome(machine) == ("succeeded", "1", "2"), output
+
+
+@pytest.mark.extended
+def test_upgrade_ends_without_a_rollback_while_another_program_holds_the_dpkg_lock(machine):
+    old = machine.installation()
+    package = build_package(machine.packages, "2")
+    apt = machine.path("usr/local/sbin/apt-get")
+    apt.write_text('#!/bin/sh\nexec /usr/bin/apt-get "$@" -oDPkg::Lock::Timeout=1\n')
+    apt.chmod(0o755)
+    with machine.path("var/lib/dpkg/lock-frontend").open("w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        output = machine.upgrade(package)
+    assert outcome(machine) == ("failed", "1", "2"), output
+    assert "dpkg frontend lock" in machine.status().reason
+    assert "systemctl restart" not in output
+    assert machine.installation() == old
+
+    machine.upgrade(package)
+    assert outcome(machine) == ("succeeded", "1", "2")
+
+
+@pytest.mark.extended
+def test_upgrade_starts_although_its_session_ends_after_the_rollback_was_enabled(machine):
+    machine.path("usr/local/sbin/ln").write_text('#!/bin/sh\n/usr/bin/ln "$@"\nkill -HUP $PPID\n')
+    machine.path("usr/local/sbin/ln").chmod(0o755)
+    output = machine.upgrade(build_package(machine.packages, "2"))
+    assert outcome(machine) == ("succeeded", "1", "2"), output
 
 
 @pytest.mark.fuzz
