@@ -53,7 +53,13 @@ WRAPPERS = {"kubelet-arg", "kube-apiserver-arg"}
 IGNORED_COMPONENTS = {"coredns", "runtimes"}
 """The values of `--disable` that name parts of k3s that are not separate components in edgekube."""
 REPEATED = {"bind", "disable", "pin-image", "tls-san"}
-COMMA_SEPARATED = {"node-labels", "register-with-taints"}
+COMMA_SEPARATED = {
+    "allowed-unsafe-sysctls",
+    "kubelet-allow-cidr",
+    "node-labels",
+    "register-with-taints",
+    "ssh-ports",
+}
 
 
 def parse(line):
@@ -100,7 +106,7 @@ def settings(sources, kept=None):
             elif name in REPEATED:
                 merged[name] = list(dict.fromkeys([*merged.get(name, ()), value]))
             elif name in COMMA_SEPARATED and name in merged:
-                merged[name] += f",{value}"
+                merged[name] = f"{merged[name]},{value}"
             else:
                 merged[name] = value
     return {"settings": kept | merged, "ignored": ignored}
