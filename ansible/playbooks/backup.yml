@@ -12,5 +12,10 @@
       ansible.builtin.meta: end_host
       when: not backup_volumes | bool and not edgekube_is_server
   roles:
-    - edgekube.fleet.edgekube
+    - role: edgekube.fleet.edgekube
+      vars:
+        edgekube_handles_offline: true
     - edgekube.fleet.backup
+
+- name: List the agents that were skipped
+  ansible.builtin.import_playbook: list_skipped.yml

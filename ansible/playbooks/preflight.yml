@@ -4,6 +4,8 @@
   gather_facts: false
   become: true
   any_errors_fatal: true
+  vars:
+    edgekube_handles_offline: true
   roles:
     - edgekube.fleet.edgekube
   tasks:

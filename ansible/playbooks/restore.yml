@@ -10,7 +10,9 @@
   become: true
   any_errors_fatal: true
   roles:
-    - edgekube.fleet.edgekube
+    - role: edgekube.fleet.edgekube
+      vars:
+        edgekube_handles_offline: true
   tasks:
     - name: Restore the snapshot and the volumes
       ansible.builtin.import_role:

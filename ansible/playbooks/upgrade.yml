@@ -14,6 +14,7 @@
 - name: Check hosts and files
   ansible.builtin.import_playbook: preflight.yml
   vars: &online_hosts
+    edgekube_skip_offline: true
     edgekube_only: "{{ groups | edgekube.fleet.members | reject('in', groups.edgekube_offline | default([])) | list }}"
 
 - name: Prepare for a rollback
@@ -38,12 +39,5 @@
 
 - name: Install the bundle's version
   ansible.builtin.import_playbook: converge.yml
-
-- name: List the agents that were skipped
-  hosts: "{{ groups.edgekube_offline | default('!all') }}"
-  gather_facts: false
-  tasks:
-    - name: List the agents that were skipped
-      ansible.builtin.debug:
-        msg: "These agents are offline and were skipped: {{ ansible_play_hosts | join(', ') }}. Run the playbook again later."
-      when: inventory_hostname == ansible_play_hosts[0]
+  vars:
+    edgekube_skip_offline: true

@@ -8,6 +8,8 @@ The directory in $SIMULATED_HOSTS contains `hosts.json`, which maps each address
 - `facts`: The values that `board_facts` returns.
 - `later_facts`: The values that change after the services have been installed.
 - `forged`: Additional facts that a compromised host adds to the result of every module.
+- `results`: For a module's name, the results of its first calls.
+- `offline_from`: The module at which the host becomes unreachable. `ssh_error` replaces the error message.
 """
 
 import ast
@@ -19,6 +21,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+from ansible.errors import AnsibleConnectionFailure
 from ansible.plugins.connection import ConnectionBase
 
 DOCUMENTATION = """
@@ -32,6 +35,7 @@ FILE_CONTENT = b"content"
 CHECKSUM = hashlib.sha1(FILE_CONTENT, usedforsecurity=False).hexdigest()
 RESULTS: dict[str, dict[str, Any]] = {
     "find": {"files": [{"path": "/sbin/shutdown"}]},
+    "package": {"changed": True, "program": "/usr/bin/edgekube", "upgrading": True},
     "setup": {
         "ansible_facts": {
             "ansible_distribution": "Debian",
@@ -62,6 +66,8 @@ class Connection(ConnectionBase):
         Path(out_path).write_bytes(FILE_CONTENT)
 
     def exec_command(self, cmd: str, in_data: bytes | None = None, **_: object) -> tuple[int, bytes, bytes]:
+        if self._offline_marker.exists():
+            raise AnsibleConnectionFailure("Connection closed")
         if in_data:
             output = json.dumps(self._run_module(in_data.decode()))
         elif "dpkg-query" in cmd:
@@ -76,6 +82,10 @@ class Connection(ConnectionBase):
     def _folder(self) -> Path:
         return Path(os.environ["SIMULATED_HOSTS"])
 
+    @property
+    def _offline_marker(self) -> Path:
+        return self._folder / f"offline-{self._play_context.remote_addr}"
+
     def _record(self, module: str, arguments: dict[str, Any]) -> None:
         with (self._folder / "calls.jsonl").open("a") as file:
             file.write(json.dumps([self._play_context.remote_addr, module, arguments]) + "\n")
@@ -88,6 +98,12 @@ class Connection(ConnectionBase):
         address = self._play_context.remote_addr
         hosts = json.loads((self._folder / "hosts.json").read_text())
         host = hosts[address]
+        if module == host.get("offline_from"):
+            self._offline_marker.touch()
+            raise AnsibleConnectionFailure(host.get("ssh_error", "Connection closed"))
+        earlier_calls = (self._folder / "calls.jsonl").read_text().count(f'["{address}", "{module}",') - 1
+        if prepared := host.get("results", {}).get(module, [])[earlier_calls:]:
+            return dict(prepared[0])
         installed = self._folder / f"installed-{address}"
         result = dict(RESULTS.get(module, {}))
         if module == "services":

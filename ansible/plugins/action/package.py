@@ -9,6 +9,7 @@ from ansible.plugins.action import ActionBase
 from ..module_utils.program import PROGRAM, ROLLBACK_LINK
 from ..plugin_utils.bundle import files_to_send, write_archive
 from ..plugin_utils.host_results import without_facts
+from ..plugin_utils.offline import run_unless_offline
 
 INSTALLED = shlex.join(["dpkg-query", "--show", r"--showformat=${db:Status-Status} ${Package} ${Version}\n"])
 UPGRADING = "upgrading"
@@ -21,6 +22,9 @@ class ActionModule(ActionBase):
     def run(self, tmp=None, task_vars=None):
         """Return the task's result."""
         super().run(tmp, task_vars)
+        return run_unless_offline(self, lambda: self._converge(task_vars), task_vars=task_vars)
+
+    def _converge(self, task_vars):
         try:
             if self._task.args.get("state") == "absent" or "bundle" not in self._task.args:
                 return without_facts(self._execute_module(task_vars=task_vars))
@@ -50,6 +54,7 @@ class ActionModule(ActionBase):
         arguments = {"bundle": bundle, "archive": remote}
         if before not in {"", bundle["version"]}:
             arguments["rollback_timeout"] = self._task.args.get("rollback_timeout", 0)
+            arguments["require_login"] = self._task.args.get("require_login", False)
         result = self._execute_module(module_args=arguments, task_vars=task_vars)
         diff = {
             "before": before and f"edgekube {before}\n",

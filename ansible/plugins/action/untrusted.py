@@ -16,6 +16,7 @@ from ansible.errors import AnsibleActionFail, AnsibleConnectionFailure
 from ansible.plugins.action import ActionBase
 
 from ..plugin_utils.host_results import checked_facts, without_facts
+from ..plugin_utils.offline import run_unless_offline
 
 OWN_MODULES = {"board_facts", "prepare", "services", "upgrade_result", "wait"}
 RETRY_SECONDS = 2
@@ -26,6 +27,9 @@ class ActionModule(ActionBase):
 
     def run(self, tmp=None, task_vars=None):
         """Return the result of the task's module, without the facts that the host has added."""
+        return run_unless_offline(self, lambda: self._run_checked(tmp, task_vars), task_vars=task_vars)
+
+    def _run_checked(self, tmp, task_vars):
         name = self._task.action.rpartition(".")[2]
         result = self._run_reconnecting(name, tmp, task_vars=task_vars)
         safe = without_facts(result)

@@ -40,6 +40,11 @@ options:
         seconds, and then become healthy within the same time.
     type: int
     default: 0
+  require_login:
+    description: Also roll back unless M(edgekube.fleet.upgrade_result) reaches the host within
+      O(rollback_timeout) after the new version has become healthy.
+    type: bool
+    default: false
   archive:
     description: The uploaded archive. Only the action plugin sets this option.
     type: path
@@ -67,6 +72,7 @@ ARGUMENTS = {
     "state": {"choices": ["present", "absent"], "default": "present"},
     "bundle": {"type": "dict"},
     "rollback_timeout": {"type": "int", "default": 0},
+    "require_login": {"type": "bool", "default": False},
     "archive": {"type": "path"},
 }
 UPGRADE_SCRIPT = Path("/usr/lib/edgekube/lib/site-packages/edgekube/provision/upgrade.sh")
@@ -92,7 +98,9 @@ def install(module):
         if module.params["rollback_timeout"] and SLICE.exists():
             script = upgrade_script(module, package)
             source = str(folder) if is_bundle else package
-            output_of(module, ["sh", script, "start", source, str(module.params["rollback_timeout"])])
+            command = ["sh", script, "start", source, str(module.params["rollback_timeout"])]
+            login = {"EDGEKUBE_REQUIRE_LOGIN": "1" if module.params["require_login"] else ""}
+            output_of(module, command, environ_update=login)
             return {"changed": True, "program": PROGRAM, "upgrading": True}
         if is_bundle:
             output_of(module, ["sh", str(folder / "install.sh")])

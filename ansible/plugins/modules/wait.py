@@ -38,6 +38,7 @@ ARGUMENTS = {
     "etcd": {"type": "bool", "default": False},
     "timeout": {"type": "int", "default": 300},
 }
+AGENT_RESPONDS = "the agent of {node} responds"
 GET = ("get", "--request-timeout=10s", "--raw")
 
 
@@ -48,7 +49,7 @@ def conditions(params):
         yield "all members of etcd are healthy", ["etcd", "member-list", "--wait=1", "--timeout=10s"]
     if node := params["node"]:
         # A node stays Ready for a while after its agent has stopped. Only a running agent can list its logs.
-        yield f"the agent of {node} responds", [*GET, f"/api/v1/nodes/{node}/proxy/logs/"]
+        yield AGENT_RESPONDS.format(node=node), [*GET, f"/api/v1/nodes/{node}/proxy/logs/"]
         yield f"node {node} is Ready", [*GET, f"/api/v1/nodes/{node}/proxy/healthz"]
 
 
@@ -62,7 +63,8 @@ def main():
             if time.monotonic() > deadline:
                 module.fail_json(
                     msg=f"timed out after {seconds} s waiting until {what}: {result[2].strip()}\n"
-                    "For details, run `sudo edgekube status` on that host."
+                    "For details, run `sudo edgekube status` on that host.",
+                    offline=what == AGENT_RESPONDS.format(node=module.params["node"]),
                 )
             time.sleep(1)
     module.exit_json(changed=False)

@@ -28,6 +28,7 @@ CRASH = "def run(_options):\n    raise RuntimeError('injected')\n"
 HANG = "def run(_options):\n    import time\n    time.sleep(9999)\n"
 # The port is closed, so the agent's own checks take the node for an offline one, which is no fault.
 WRONG_BROKER = "_brokers = lambda *_: ('mqtts://127.0.0.1:1',)\nBrokerList.set_joined = lambda *_: None\n"
+NO_SSH = "import edgekube.node.ssh\nedgekube.node.ssh._read_host_keys = lambda _: []\n"
 
 
 @pytest.fixture(scope="module")
@@ -125,8 +126,9 @@ def test_node_behind_nat_is_reachable_only_through_the_tunnel(remote_laptop):
         ("91", CRASH, 300, "The new version did not start"),
         ("92", HANG, 5, "The time limit has expired"),
         ("93", WRONG_BROKER, 40, "FAIL Offline"),
+        ("94", NO_SSH, 60, "could not log in"),
     ],
-    ids=["crashes", "hangs", "cannot connect"],
+    ids=["crashes", "hangs", "cannot connect", "breaks SSH"],
 )
 def test_node_returns_from_a_faulty_version_while_its_pod_keeps_running(
     remote_laptop, tmp_path, version, code, seconds, reason

@@ -3,6 +3,8 @@
   edgekube.fleet.package:
     bundle: "{{ edgekube_files }}"
     rollback_timeout: "{{ edgekube_timeout if edgekube_rollback | bool and board_can_be_healthy else 0 }}"
+    # In a larger batch, the next task waits for the slowest upload, so the login could come too late.
+    require_login: "{{ edgekube_tunnel and ansible_play_batch | length == 1 }}"
   register: board_package
   notify: Remove the package that check mode unpacked
   vars:
@@ -13,6 +15,10 @@
   edgekube.fleet.upgrade_result:
     timeout: "{{ edgekube_reconnect_seconds }}"
   when: board_package.upgrading | default(false)
+  register: board_upgrade
+  until: not board_upgrade.awaits_login | default(false)
+  retries: 2
+  delay: 1
   vars:
     # The tunnel closes when the agent restarts, and stays closed while a faulty version runs.
     # The additional time is for installing the package and for rolling it back on a slow board.

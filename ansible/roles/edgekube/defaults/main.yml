@@ -5,6 +5,7 @@ edgekube_keyring: ""
 edgekube_settings: {}
 edgekube_keep_settings: false
 edgekube_tunnel: false
+edgekube_skip_offline: "{{ edgekube_tunnel }}"
 edgekube_program: edgekube
 edgekube_timeout: 300
 edgekube_rollback: true

@@ -76,6 +76,11 @@ argument_specs:
         description: Seconds to wait for a server, a node, a drain, a reboot, or the health of a new version.
         type: int
         default: 300
+      edgekube_skip_offline:
+        description: >-
+          Skip an agent that is offline, and list it at the end. The default is true in the playbook C(upgrade),
+          and for hosts that are reached through their agents.
+        type: bool
       edgekube_rollback:
         description: Let a host return to its previous version unless a new version becomes healthy and reaches the server.
         type: bool

@@ -7,6 +7,9 @@
   edgekube.fleet.board_facts:
     data_dir: "{{ edgekube_given.settings['data-dir'] | default(omit) }}"
 
+- name: Skip an agent that is offline
+  ansible.builtin.import_tasks: skip_offline.yml
+
 - name: Gather facts of the servers outside this run
   edgekube.fleet.board_facts:
   loop: "{{ edgekube_servers | difference(ansible_play_hosts_all + edgekube_leaving | default([])) }}"

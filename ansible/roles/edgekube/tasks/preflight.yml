@@ -54,6 +54,9 @@
   when: edgekube_problems is any
   vars:
     edgekube_clusters: "{{ [ansible_facts.edgekube.server_of, ansible_facts.edgekube.node_of, edgekube_primary_facts.server_of] }}"
+    edgekube_next: "{{ (edgekube_sources | edgekube.fleet.settings(kept=edgekube_kept_settings)).settings }}"
+    edgekube_next_ports: "{{ edgekube_next['ssh-ports'] | default('none' if edgekube_next.profile | default('') == 'hardened' else 22) }}"
+    edgekube_ssh_port: "{{ ansible_port | default(22) | string }}"
     edgekube_problems:
       - >-
         {{ 'This host belongs to a different cluster than ' ~ edgekube_primary ~ '. Run edgekube.fleet.reset on it first.'
@@ -68,6 +71,10 @@
       - >-
         {{ 'Multiple servers and apiserver_endpoint require etcd. Create the bundle with --include etcd-server, or install that package.'
            if edgekube_needs_etcd and not ansible_facts.edgekube.has_etcd and 'etcd-server' not in edgekube_files.included else '' }}
+      - >-
+        {{ 'These settings would turn off SSH through the agent, which Ansible uses to reach this host. Add ssh-ports: '
+           ~ edgekube_ssh_port ~ ' to its edgekube_settings.'
+           if edgekube_tunnel and edgekube_ssh_port not in edgekube_next_ports | string | regex_findall('[0-9]+') else '' }}
       - >-
         {{ extra_manifests | default([]) | reject('file') | map('regex_replace', '^', 'extra_manifests: no file ') | join(' ') }}
 

@@ -6,10 +6,14 @@
 - name: Reboot
   edgekube.fleet.reboot:
     reboot_timeout: "{{ edgekube_timeout }}"
+  # Skipping the node now would leave it cordoned.
+  vars: &required
+    edgekube_handles_offline: false
 
 - name: Wait until the host is healthy
   ansible.builtin.import_tasks: wait.yml
   when: ansible_facts.edgekube.node_of != '' or ansible_facts.edgekube.server_is_running
+  vars: *required
 
 - name: Uncordon the node, unless it was cordoned before
   edgekube.fleet.command:

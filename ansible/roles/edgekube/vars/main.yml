@@ -1,6 +1,7 @@
 ---
 edgekube_servers: "{{ groups | edgekube.fleet.members('server') }}"
 edgekube_is_server: "{{ inventory_hostname in edgekube_servers }}"
+edgekube_is_optional: "{{ edgekube_skip_offline | bool and not edgekube_is_server }}"
 edgekube_needs_etcd: "{{ edgekube_is_server and (edgekube_servers | length > 1 or apiserver_endpoint is defined) }}"
 edgekube_installed_servers: >-
   {{ edgekube_servers | map('extract', hostvars)
