@@ -304,6 +304,10 @@ class BlobCache:
         """Delete the cached blobs of this image pull. Call this after podman has stored the image."""
         _unlink(self._blob_paths)
 
+    def remove_all_attempts(self) -> None:
+        """Delete the cached blobs of this pull and of all earlier pulls with the same owner."""
+        _unlink(self._folder.glob(f"{self._owner}-*"))
+
     def expire(self) -> None:
         """Delete the partially downloaded blobs of image pulls that were abandoned."""
         remove_older_than(self._folder, EXPIRY_SECONDS)

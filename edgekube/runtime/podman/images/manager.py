@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -17,6 +17,7 @@ from edgekube.runtime.base import (
     ImageNotFound,
     ImagePullError,
     RegistryCredentials,
+    RegistryUnavailable,
 )
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
@@ -147,7 +148,15 @@ class PodmanImages:
             # If podman cannot read the image, a complete pull may repair it.
             with suppress(ImageNotFound, EngineApiError):
                 local = await self._inspect_exactly(parse_reference(image).exact)
-            return await puller.pull(image, credentials, max_bytes=max_bytes, local=local)
+            pull = partial(puller.pull, image, credentials, max_bytes=max_bytes)
+            try:
+                return await pull(local=local)
+            except RegistryUnavailable:
+                raise
+            except ImagePullError as error:
+                if self._keeper is None or not await self._keeper.repair_after(error):
+                    raise
+            return await pull(local=None)
 
     def _changing(
         self, error_type: type[ContainerRuntimeError] = ContainerRuntimeError

@@ -144,7 +144,8 @@ class ImagePuller:
             if not image_id:
                 raise RegistryUnavailable(f"{reference.exact}: the download has stalled")
             await self._apply_real_name(relay, reference, None)
-            relay.blobs.remove()
+            # A failed attempt may have left deltas and rebuilt layers that this one did not need.
+            relay.blobs.remove_all_attempts()
             return image_id
 
     async def _pull_with_deltas(

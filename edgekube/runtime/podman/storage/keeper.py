@@ -1,13 +1,14 @@
 """Decides when podman's images are saved, verified and repaired.
 
 All layers are verified once after the agent starts, in the background. The layers of one image are verified
-again when a container of that image fails.
+again when a container of that image fails. All layers are verified again when podman cannot add a layer.
 """
 
 import asyncio
 import logging
+import re
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
@@ -32,6 +33,10 @@ POLL_SECONDS = 3.0
 MAX_VERIFY_INTERVAL_SECONDS = 6 * 3600.0
 """The longest interval between verifications of an intact image whose containers keep failing."""
 MAX_DISCARD_ATTEMPTS = 5
+LAYER_ERROR = re.compile(r"\b(blob|layer|integrity)\b")
+"""Matches podman's errors about a layer, but not those about an image's name or the credentials."""
+ALL_IMAGES = "*"
+"""Takes the place of an image ID in the backoff between verifications."""
 
 
 class ImageKeeper:
@@ -200,11 +205,40 @@ class ImageKeeper:
         now = asyncio.get_running_loop().time()
         for image in [image for image in self._suspects if self._not_before.get(image, now) <= now]:
             self._not_before[image] = now + self._backoff.next(image)
-            saved = (await asyncio.to_thread(self._store.catalog)).layers
-            for key in await asyncio.to_thread(self._store.layers_of, image):
-                if key in saved and await asyncio.to_thread(self._store.is_damaged, saved[key], self._stop):
-                    await self._repair_if_damaged(saved[key])
+            await self._verify_layers(await asyncio.to_thread(self._store.layers_of, image))
             self._suspects.discard(image)
+
+    async def repair_after(self, failure: ContainerRuntimeError) -> bool:
+        """Remove the damaged layers that may have failed a pull, and return whether there were any.
+
+        Podman copies a layer that it already has instead of downloading it, and fails if the layer is
+        damaged. Its error does not always identify the layer, so all layers are read. The pause between
+        verifications that find nothing grows, because a faulty image causes similar errors.
+        """
+        now = asyncio.get_running_loop().time()
+        if not LAYER_ERROR.search(str(failure)) or now < self._not_before.get(ALL_IMAGES, now):
+            return False
+        self._not_before[ALL_IMAGES] = now + self._backoff.next(ALL_IMAGES)
+        try:
+            has_damage = await self._verify_layers((await asyncio.to_thread(self._store.catalog)).layers)
+        except OSError as error:
+            raise type(failure)(f"{failure}. The node's layers cannot be verified: {error}") from error
+        finally:
+            # If the pull is canceled during a repair, `run` completes the repair.
+            self._suspects.update(self.damaged)
+        if has_damage:
+            self._forget(ALL_IMAGES)
+        return has_damage
+
+    async def _verify_layers(self, keys: Iterable[str]) -> bool:
+        """Remove the damaged layers among those with these IDs, and return whether there were any."""
+        saved = (await asyncio.to_thread(self._store.catalog)).layers
+        has_damage = False
+        for key in keys:
+            if key in saved and await asyncio.to_thread(self._store.is_damaged, saved[key], self._stop):
+                await self._repair_if_damaged(saved[key])
+                has_damage = True
+        return has_damage
 
     async def _check_metadata(self) -> None:
         async with self._repairing:

@@ -126,6 +126,23 @@ def test_any_doubt_about_a_delta_causes_a_full_pull(run_on_node, monkeypatch, ca
     run_on_node(test)
 
 
+@pytest.mark.root
+@pytest.mark.extended
+@pytest.mark.parametrize("content", [bytes(2 * SIZE), b"", None], ids=["changed", "emptied", "deleted"])
+def test_pull_replaces_a_damaged_layer_that_podman_reuses(run_on_node, content):
+    async def test(node):
+        await node.pull(image(1, 1), max_bytes=None)
+        [file] = node.data.glob("layers/*/diff/upper")
+        file.unlink()
+        if content is not None:
+            file.write_bytes(content)
+        await node.pull(image(2, 1), max_bytes=None)
+        [file] = node.data.glob("layers/*/diff/upper")
+        assert file.read_bytes() == data_of(1, size=SIZE, seed=1)
+
+    run_on_node(test)
+
+
 def test_manifest_is_selected_for_the_best_platform_that_the_node_already_runs():
     v6 = Platform("linux", "arm", "v6")
     v7 = Platform("linux", "arm", "v7")
