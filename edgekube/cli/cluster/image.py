@@ -50,7 +50,7 @@ def add_push(parser: argparse.ArgumentParser) -> None:
         """
         The command uploads only the layers that the server lacks. The pods of the namespace then use the
         image under the same name, and their nodes download it from a server. You need the role `edit` in the
-        namespace, and each server needs the package docker-registry.
+        namespace.
         """,
         examples="""
         # Push an image from Docker or podman

@@ -16,7 +16,10 @@ BASE = (
     *("systemd-sysv", "dbus", "udev", "kmod", "procps", "iproute2", "nftables", "openssh-server", "sudo"),
     *("python3", "python3-apt", "ca-certificates"),
 )
-RUNTIME = ("podman", "crun", "conmon", "netavark", "mosquitto", "busybox-static", "python3-venv", "xdelta3")
+RUNTIME = (
+    *("podman", "crun", "conmon", "netavark", "mosquitto", "busybox-static", "python3-venv"),
+    *("docker-registry", "xdelta3"),
+)
 # The packages that apt can install on a test machine.
 OFFERED = (
     *RUNTIME,

@@ -21,7 +21,6 @@ SPARE = "pi4"
 SERVER_URL = f"https://{NETWORK}.{HOSTS['pi1']}:6443"
 TOOLS = (
     "curl",
-    "docker-registry",
     "e2fsprogs",
     "etcd-server",
     "git",

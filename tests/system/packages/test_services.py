@@ -14,6 +14,7 @@ import pytest
 from edgekube.lab import demo
 from edgekube.provision.apt import AptDownloader, debian_sources
 from edgekube.provision.bundle import write_index
+from tests.support.layered_images import busybox_layer, data_of, digest, tar, write_image
 from tests.support.machines import cgroups
 from tests.support.machines.images import RUNTIME, Image, run
 from tests.support.machines.nspawn import Lan
@@ -112,7 +113,7 @@ class TestInstalled:
             machine = boot(lan, Image("trixie"), repository=False, read_only={"/mnt/a bundle": bundle})
             installer = "sh '/mnt/a bundle/install.sh'"
             assert [machine.run(installer).split()[-1] for _ in range(2)] == ["changed", "unchanged"]
-            assert machine.attempt("pgrep 'mosquitto|haproxy|podman|python'").stdout == ""
+            assert machine.attempt("pgrep 'docker-registry|mosquitto|haproxy|podman|python'").stdout == ""
             before = machine.state()
             machine.run(f"{installer} both --shutdown-timeout 9s --wait 180s")
             yield machine, deploy(machine), before
@@ -153,6 +154,19 @@ class TestInstalled:
             f"python3 -c 'import urllib.request as u; u.urlopen(\"http://{machine.address}\")'", seconds=60
         )
         machine.run("edgekube snapshot save /tmp/snapshot")
+
+    def test_pushed_image_and_its_delta_reach_a_pod_under_the_systemd_units(self, machine):
+        for version in (1, 2):
+            image = f"pushed:{version}"
+            name = f"pushed-{version}"
+            layers = {"ADD busybox": busybox_layer(), "COPY data": tar({"data": data_of(version)})}
+            write_image(machine.path("/root/pushed.tar"), image, layers, command=("sha256sum", "/data"))
+            machine.run(f"edgekube image push {image} --archive /root/pushed.tar && rm /root/pushed.tar")
+            apply(machine, pod_manifest(name, {"restartPolicy": "Never"}, container={"image": image}))
+            machine.wait_until(f"edgekube logs {name} | grep {digest(data_of(version))[7:]}")
+        machine.wait_until("journalctl -u edgekube-agent | grep 'was rebuilt from a delta'")
+        assert machine.run("ps -o uid= -C docker-registry").split() == ["65527"]
+        machine.run("edgekube delete pod pushed-1 pushed-2")
 
     def test_reinstall_restarts_only_reconfigured_systemd_services_and_keeps_pods_running(
         self, machine, installation
@@ -253,7 +267,9 @@ class TestInstalled:
     def test_uninstall_leaves_no_files_or_systemd_units_or_processes(self, machine, installation):
         assert "--yes" in machine.attempt("edgekube uninstall").stderr
         machine.run("edgekube uninstall --yes && rm -rf /root/.kube /root/.cache")
-        assert machine.attempt("pgrep -a 'httpd|conmon|mosquitto|haproxy|podman|python'").stdout == ""
+        assert (
+            machine.attempt("pgrep -a 'httpd|conmon|registry|mosquitto|haproxy|podman|python'").stdout == ""
+        )
         left = left_behind(installation[2], machine.state())
         assert not left, str(left)
         assert not json.loads(machine.run("edgekube uninstall -o json"))["changed"]

@@ -25,7 +25,7 @@ ENABLED_UNITS = """
 for scope in --system --global; do systemctl $scope --root=/ list-unit-files --state=enabled --no-legend; done
 """
 RUNNING_UNITS = "systemctl list-units --no-legend --plain --state=active,failed --type=service,socket,timer"
-UNWANTED = ("edgekube", "etcd", "haproxy", "mosquitto", "netavark", "podman", "rpcbind")
+UNWANTED = ("docker-registry", "edgekube", "etcd", "haproxy", "mosquitto", "netavark", "podman", "rpcbind")
 
 
 def package_in(folder):
