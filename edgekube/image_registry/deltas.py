@@ -92,6 +92,7 @@ class _Result:
     expires_at: float
     delta: Delta | None = None
     path: Path | None = None
+    reason: str = ""
     is_postponed: bool = False
 
 
@@ -153,6 +154,7 @@ class DeltaCache:
         deltas = tuple(result.delta for result in results if result.delta)
         return DeltaList(
             deltas=deltas,
+            reasons=tuple(sorted({result.reason for result in results if result.reason})),
             is_complete=len(results) == len(keys),
             is_postponed=any(result.is_postponed for result in results),
         )
@@ -219,13 +221,17 @@ class DeltaCache:
                 delta = await self._create(namespace, pair, path=path)
         except TimeoutError:
             log.warning("the server is too busy to create a delta for image layer %s", pair.layer.digest)
-            result = _Result(expires_at=clock() + RETRY_SECONDS, is_postponed=True)
+            reason = "the server was too busy to create it"
+            result = _Result(expires_at=clock() + RETRY_SECONDS, reason=reason, is_postponed=True)
         except LimitExceeded as error:
             log.info("image layer %s has no useful delta: %s", pair.layer.digest, error)
-            result = _Result(expires_at=clock() + KEEP_SECONDS)
+            reason = "a layer is too large or has changed too much"
+            result = _Result(expires_at=clock() + KEEP_SECONDS, reason=reason)
         except (DeltaError, InsufficientStorage, OSError, EOFError, zlib.error) as error:
             log.warning("cannot create a delta for image layer %s: %s", pair.layer.digest, error)
-            result = _Result(expires_at=clock() + RETRY_SECONDS)
+            # The error can name the layers of other images, which the node may not know.
+            reason = "the server cannot create it, and has logged the cause"
+            result = _Result(expires_at=clock() + RETRY_SECONDS, reason=reason)
         else:
             log.info(
                 "created a delta of %d bytes for image layer %s of %d bytes in %.1f s",

@@ -370,7 +370,12 @@ class ImageManager(Protocol):
         ...
 
     async def pull(
-        self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
+        self,
+        image: str,
+        credentials: RegistryCredentials | None = None,
+        *,
+        max_bytes: int | None = None,
+        on_fallback: Callable[[str], None] = lambda _: None,
     ) -> str:
         """Pull an image and return its ID.
 
@@ -378,6 +383,7 @@ class ImageManager(Protocol):
             image: The image reference.
             credentials: The registry credentials, or None to use none.
             max_bytes: The maximum total size of the layers to download, or None for no limit.
+            on_fallback: Receives the reason whenever a pushed image needs a whole layer instead of a delta.
 
         Raises:
             ImagePullError: The pull failed.

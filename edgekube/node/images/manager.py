@@ -238,6 +238,11 @@ class NodeImages:
         policy = pull_policy(container)
         clock = asyncio.get_running_loop().time
         queued_at = clock()
+
+        def on_fallback(cause: str) -> None:
+            text = f'The node needs whole layers of the image "{image}", because it cannot use a delta'
+            report_event("DeltaNotUsed", f"{text}: {cause}")
+
         async with self._pull_queue.slot(namespace, parse_reference(image).repository):
             if policy != "Always" and (found := await self._usable(image, logins)) is not None:
                 return found
@@ -245,7 +250,7 @@ class NodeImages:
             report_event("Pulling", f'Pulling image "{image}"')
             public = await self._usable(image, ())
             try:
-                await self._pull(image, logins, public=public)
+                await self._pull(image, logins, public=public, on_fallback=on_fallback)
             except ImageUnavailable as error:
                 found = (
                     await self._find_local(image)
@@ -319,7 +324,14 @@ class NodeImages:
         except ImageNotFound:
             return None
 
-    async def _pull(self, image: str, logins: Sequence[PullLogin], *, public: ImageInfo | None) -> None:
+    async def _pull(
+        self,
+        image: str,
+        logins: Sequence[PullLogin],
+        *,
+        public: ImageInfo | None,
+        on_fallback: Callable[[str], None],
+    ) -> None:
         try:
             await self._pulled.begin(image, public=public)
         except OSError as error:
@@ -331,7 +343,7 @@ class NodeImages:
             if login is None and is_unavailable:
                 break  # An anonymous request would only add to the load of a busy registry.
             try:
-                identity = await self._pull_within_budget(image, login)
+                identity = await self._pull_within_budget(image, login, on_fallback=on_fallback)
             except PullTooLarge as error:
                 self._too_large.add(image)
                 message = (
@@ -354,13 +366,17 @@ class NodeImages:
         cause = RegistryUnavailable(message) if is_unavailable else ImagePullError(message)
         raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from cause
 
-    async def _pull_within_budget(self, image: str, login: PullLogin | None) -> str:
+    async def _pull_within_budget(
+        self, image: str, login: PullLogin | None, *, on_fallback: Callable[[str], None]
+    ) -> str:
         credentials = login.credentials if login else None
         if not self._deferral_reason:
-            return await self._images.pull(image, credentials)
+            return await self._images.pull(image, credentials, on_fallback=on_fallback)
         if image in self._too_large:
             raise PullTooLarge(image)
-        return await self._images.pull(image, credentials, max_bytes=SMALL_PULL_BYTES)
+        return await self._images.pull(
+            image, credentials, max_bytes=SMALL_PULL_BYTES, on_fallback=on_fallback
+        )
 
 
 def _reserved_name_reason(image: str) -> str:

@@ -3,7 +3,7 @@
 import asyncio
 import base64
 import secrets
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
@@ -112,7 +112,12 @@ class DockerImages:
             raise
 
     async def pull(
-        self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
+        self,
+        image: str,
+        credentials: RegistryCredentials | None = None,
+        *,
+        max_bytes: int | None = None,
+        on_fallback: Callable[[str], None] = lambda _: None,  # noqa: ARG002 - Docker uses no deltas
     ) -> str:
         """Pull an image with Docker's own mirror and certificate settings, and return its ID.
 
@@ -121,6 +126,7 @@ class DockerImages:
             credentials: The registry credentials, or None to use none.
             max_bytes: The download limit, or None for no limit. The image's size is not known in advance with
                 Docker, so the pull always fails if a limit is set.
+            on_fallback: Is never called.
 
         Raises:
             ImagePullError: The pull failed.

@@ -68,6 +68,8 @@ class DeltaList(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """The deltas for the layers of one manifest. A layer is omitted if it has no useful delta."""
 
     deltas: tuple[Delta, ...] = ()
+    reasons: tuple[str, ...] = ()
+    """The reasons why deltas are missing. They appear in the events of pods."""
     is_complete: bool = True
     """False if the server is still creating deltas. The node then repeats its request."""
     is_postponed: bool = False

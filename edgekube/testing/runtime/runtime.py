@@ -1,7 +1,7 @@
 """Implements the container runtime interface on top of a FakeMachine."""
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -295,7 +295,12 @@ class FakeImages:
         return self._machine.image(image).info
 
     async def pull(
-        self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
+        self,
+        image: str,
+        credentials: RegistryCredentials | None = None,
+        *,
+        max_bytes: int | None = None,
+        on_fallback: Callable[[str], None] = lambda _: None,  # noqa: ARG002 - deltas are not simulated
     ) -> str:
         """Simulate a pull and return the image ID, unless the test has configured the pull to fail.
 

@@ -431,7 +431,7 @@ async def test_pod_deletion_does_not_wait_for_image_pull(harness, pod_factory):
         def __getattr__(self, name):
             return getattr(self.images, name)
 
-        async def pull(self, image, credentials=None):
+        async def pull(self, image, credentials=None, **_):
             hanging.set()
             await asyncio.Event().wait()
 
@@ -737,7 +737,7 @@ async def test_image_pull_secret_credentials_are_passed_to_runtime(harness, pod_
     def wrap(runtime):
         pull = runtime.images.pull
 
-        async def noted(image, credentials=None):
+        async def noted(image, credentials=None, **_):
             seen.append(credentials)
             return await pull(image, credentials)
 

@@ -120,7 +120,7 @@ async def test_stalled_image_pull_does_not_block_pods_in_other_namespaces(harnes
     def wrap(runtime):
         pull = runtime.images.pull
 
-        async def slowly(image, credentials=None):
+        async def slowly(image, credentials=None, **_):
             started_pulls.append(image)
             await asyncio.sleep(YEARS if "slow" in image else 0)
             return await pull(image, credentials)

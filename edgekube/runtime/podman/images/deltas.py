@@ -14,7 +14,7 @@ as it is, and podman downloads it in full.
 import asyncio
 import logging
 import shutil
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from pathlib import Path
@@ -133,7 +133,12 @@ def plan_manifest(manifest: Manifest, diff_ids: Sequence[str], *, sizes: Mapping
 
 
 async def prepare_layers(
-    relay: PullThroughRegistry, reference: ImageReference, *, paths: StoragePaths, is_metered: bool
+    relay: PullThroughRegistry,
+    reference: ImageReference,
+    *,
+    paths: StoragePaths,
+    is_metered: bool,
+    on_fallback: Callable[[str], None],
 ) -> bytes | None:
     """Rebuild as many layers of a pushed image as possible, and return the manifest that podman should pull.
 
@@ -143,6 +148,7 @@ async def prepare_layers(
         paths: The locations of podman's files.
         is_metered: Whether the pull has a download limit. It then fails if the server is not ready with the
             deltas, because the full layers might exceed the limit.
+        on_fallback: Receives the reason whenever a delta cannot be used.
 
     Returns:
         The encoded manifest, or None if podman should pull the image unchanged.
@@ -165,7 +171,7 @@ async def prepare_layers(
         # A server refuses the node until it has received the pod. A plain pull might succeed a moment later.
         raise RegistryConnectionError(str(error)) from error
     except FALLBACK_ERRORS as error:
-        log.warning("pulling %s without deltas: %s", reference.exact, error)
+        on_fallback(str(error))
         return None
     local = {layer.diff_id: layer for image in images for layer in image.layers}
     sizes = {diff_id: layer.size for diff_id, layer in local.items()}
@@ -174,11 +180,16 @@ async def prepare_layers(
         for layer, diff_id in zip(manifest.layers, diff_ids, strict=True)
         if diff_id not in local
     }
-    deltas = await _list_deltas(relay, entry.digest, images=images, is_metered=is_metered) if missing else ()
+    found = (
+        await _list_deltas(relay, entry.digest, images=images, is_metered=is_metered)
+        if missing
+        else DeltaList()
+    )
+    if found.reasons:
+        on_fallback("; ".join(found.reasons))
     rebuilt_bytes = 0
-    for delta in deltas:
-        if delta.layer not in missing or delta.base not in local:
-            continue
+    usable = (delta for delta in found.deltas if delta.layer in missing and delta.base in local)
+    for delta in usable:
         diff_id = missing[delta.layer]
         try:
             # An earlier attempt may have rebuilt the layer.
@@ -187,7 +198,7 @@ async def prepare_layers(
                 _require_space(paths.data, delta, base=base, rebuilt_bytes=rebuilt_bytes)
                 await _rebuild(relay.blobs, delta, base=base, diff_id=diff_id)
         except FALLBACK_ERRORS as error:
-            log.warning("cannot use the delta for image layer %s, so it is pulled: %s", delta.layer, error)
+            on_fallback(f"layer {delta.layer}: {error}")
         else:
             sizes[diff_id] = delta.layer_bytes
             rebuilt_bytes += delta.layer_bytes
@@ -211,7 +222,7 @@ async def _read_diff_ids(blobs: BlobCache, manifest: Manifest) -> Sequence[str]:
 
 async def _list_deltas(
     relay: PullThroughRegistry, manifest: str, *, images: Sequence[LocalImage], is_metered: bool
-) -> Sequence[Delta]:
+) -> DeltaList:
     """Request the deltas for a manifest, and wait while the server creates them."""
     path = f"deltas/{manifest}?from={','.join(image.digest for image in images[:MAX_BASE_IMAGES])}"
     loop = asyncio.get_running_loop()
@@ -227,17 +238,15 @@ async def _list_deltas(
             failures += 1
             reason = str(error)
         except FALLBACK_ERRORS as error:
-            log.warning("pulling image manifest %s without deltas: %s", manifest, error)
-            return ()
+            return DeltaList(reasons=(str(error),))
         if found.is_postponed and is_metered:
             raise RegistryConnectionError("the server is too busy to create the deltas")
         if found.is_complete:
-            return found.deltas
+            return found
         await asyncio.sleep(POLL_SECONDS)
     if is_metered:
         raise RegistryConnectionError(reason)
-    log.warning("pulling image manifest %s without all of its deltas: %s", manifest, reason)
-    return found.deltas
+    return DeltaList(deltas=found.deltas, reasons=(*found.reasons, reason))
 
 
 def _require_space(folder: Path, delta: Delta, *, base: LocalLayer, rebuilt_bytes: int) -> None:

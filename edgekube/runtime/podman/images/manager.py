@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -130,7 +130,12 @@ class PodmanImages:
             raise
 
     async def pull(
-        self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
+        self,
+        image: str,
+        credentials: RegistryCredentials | None = None,
+        *,
+        max_bytes: int | None = None,
+        on_fallback: Callable[[str], None] = lambda _: None,
     ) -> str:
         """Pull an image and return its ID.
 
@@ -138,6 +143,7 @@ class PodmanImages:
             image: The image reference.
             credentials: The registry credentials, or None to use none.
             max_bytes: The maximum total size of the layers to download, or None for no limit.
+            on_fallback: Receives the reason whenever a pushed image needs a whole layer instead of a delta.
 
         Raises:
             ImagePullError: The pull failed.
@@ -148,7 +154,7 @@ class PodmanImages:
             # If podman cannot read the image, a complete pull may repair it.
             with suppress(ImageNotFound, EngineApiError):
                 local = await self._inspect_exactly(parse_reference(image).exact)
-            pull = partial(puller.pull, image, credentials, max_bytes=max_bytes)
+            pull = partial(puller.pull, image, credentials, max_bytes=max_bytes, on_fallback=on_fallback)
             try:
                 return await pull(local=local)
             except RegistryUnavailable:

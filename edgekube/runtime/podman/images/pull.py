@@ -6,7 +6,7 @@ import hashlib
 import logging
 import math
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -92,6 +92,7 @@ class ImagePuller:
         credentials: RegistryCredentials | None,
         *,
         max_bytes: int | None = None,
+        on_fallback: Callable[[str], None] = lambda _: None,
         local: ImageInfo | None = None,
     ) -> str:
         """Pull an image and return its ID.
@@ -100,6 +101,7 @@ class ImagePuller:
             image: The image reference. As in Kubernetes, a name without a registry means docker.io.
             credentials: The pod's registry credentials, or None if it has none.
             max_bytes: The maximum total size of the layers to download, or None for no limit.
+            on_fallback: Receives the reason whenever a pushed image needs a whole layer instead of a delta.
             local: The image that has this name on the node. It is not pulled again if it is up to date.
 
         Raises:
@@ -108,12 +110,14 @@ class ImagePuller:
         self._active_pulls += 1
         try:
             if (reference := parse_reference(image)).host == PUSHED_HOST:
-                return await self._pull_pushed(reference, max_bytes)
+                return await self._pull_pushed(reference, max_bytes, on_fallback=on_fallback)
             return await self._pull(image, credentials, max_bytes=max_bytes, local=local)
         finally:
             self._active_pulls -= 1
 
-    async def _pull_pushed(self, reference: ImageReference, max_bytes: int | None) -> str:
+    async def _pull_pushed(
+        self, reference: ImageReference, max_bytes: int | None, *, on_fallback: Callable[[str], None]
+    ) -> str:
         """Pull an image that was pushed to the cluster. Only the cluster's servers are contacted."""
         from edgekube.runtime.registry.cluster_servers import server_clients  # noqa: PLC0415 - rarely needed
 
@@ -134,7 +138,9 @@ class ImagePuller:
         relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
         async with relay:
             try:
-                image_id = await self._pull_with_deltas(relay, reference, is_metered=max_bytes is not None)
+                image_id = await self._pull_with_deltas(
+                    relay, reference, is_metered=max_bytes is not None, on_fallback=on_fallback
+                )
                 image_id = image_id or await self._pull_through_relay(relay, reference, raises=True)
             except ImagePullError as error:
                 # A server refuses the node until it has received the pod and the push, which is temporary.
@@ -149,15 +155,26 @@ class ImagePuller:
             return image_id
 
     async def _pull_with_deltas(
-        self, relay: PullThroughRegistry, reference: ImageReference, *, is_metered: bool
+        self,
+        relay: PullThroughRegistry,
+        reference: ImageReference,
+        *,
+        is_metered: bool,
+        on_fallback: Callable[[str], None],
     ) -> str:
         """Build a pushed image from the node's layers and from deltas. Return "" if that is not possible."""
         from edgekube.runtime.podman.images.deltas import prepare_layers  # noqa: PLC0415 - rarely needed
 
+        def report(reason: str) -> None:
+            log.warning("cannot use a delta for %s: %s", reference.exact, reason)
+            on_fallback(reason)
+
         if self._storage is None:
             return ""
         try:
-            manifest = await prepare_layers(relay, reference, paths=self._storage, is_metered=is_metered)
+            manifest = await prepare_layers(
+                relay, reference, paths=self._storage, is_metered=is_metered, on_fallback=report
+            )
         except RegistryConnectionError as error:
             raise RegistryUnavailable(f"{reference.exact}: {error}") from error
         image_id = ""
@@ -165,7 +182,7 @@ class ImagePuller:
             relay.replace_manifest(manifest)
             image_id = await self._pull_through_relay(relay, reference)
             if not image_id:
-                log.warning("podman cannot use the node's layers for %s, so they are pulled", reference.exact)
+                report("podman cannot use the node's layers")
         relay.replace_manifest(None)
         return image_id
 

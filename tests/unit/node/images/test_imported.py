@@ -79,7 +79,7 @@ async def test_image_import_ends_pull_backoff(harness, put):
 
 
 async def test_image_import_cancels_hanging_pull(harness, put, monkeypatch):
-    monkeypatch.setattr(FakeImages, "pull", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(FakeImages, "pull", lambda *_, **_options: asyncio.Event().wait())
     harness.start()
     pod = put("app")
     await harness.until(lambda: "Pulling" in harness.reporter.reasons())

@@ -8,6 +8,7 @@ from edgekube.api.edge.pushed_images import PushedImage, PushedImageSpec, pushed
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.node.images.manager import ImageUnavailable
 from edgekube.runtime.base import RegistryUnavailable
+from edgekube.testing.runtime.runtime import FakeImages
 from tests.support.node.pulled_images import runs, waits_for
 
 pytestmark = pytest.mark.looptime
@@ -67,6 +68,21 @@ async def test_failed_pull_uses_the_previous_version_of_the_container_and_never_
         await ensure(harness)
     assert isinstance(failure.value.__cause__, RegistryUnavailable)
     assert set(harness.machine.pulls) == {first, second}
+
+
+async def test_fallback_from_a_delta_is_reported_as_an_event(harness, monkeypatch):
+    async def pull(_self, image, _credentials, *, on_fallback):
+        on_fallback("the disk is full")
+        return harness.machine.add_image(image)
+
+    monkeypatch.setattr(FakeImages, "pull", pull)
+    harness.start()
+    push(harness, "1")
+    events = {}
+    container = core_v1.Container(name="main", image=IMAGE)
+    await harness.kubelet._images.ensure(container, (), events.setdefault, namespace="shop")
+    assert list(events) == ["Pulling", "DeltaNotUsed", "Pulled"]
+    assert 'pushed image "app:1", because it cannot use a delta: the disk is full' in events["DeltaNotUsed"]
 
 
 @pytest.mark.attack("pod", "uses the pushed image of another namespace")

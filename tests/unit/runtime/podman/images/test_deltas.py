@@ -5,7 +5,7 @@ A pull with the download limit LIMIT succeeds only if it downloads none of the l
 
 import asyncio
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
@@ -13,7 +13,7 @@ import pytest
 from edgekube.api.edge.pushed_images import local_reference
 from edgekube.client import kubeconfig
 from edgekube.network.netns import run_inside
-from edgekube.runtime.base import ClusterServers, PullTooLarge
+from edgekube.runtime.base import ClusterServers, PullTooLarge, RegistryUnavailable
 from edgekube.runtime.podman import PodmanRuntime, open_runtime
 from edgekube.runtime.podman.images import deltas
 from edgekube.runtime.podman.images.deltas import select_manifest
@@ -44,12 +44,15 @@ class Node:
     runtime: PodmanRuntime
     data: Path
     folder: Path
+    fallbacks: list[str] = field(default_factory=list)
 
     async def pull(self, layers, *, max_bytes=LIMIT, namespace="default"):
         """Push an image, pull it, and check its ID and the files of its layers."""
         result = await self.server.push(layout_of(self.folder, "app:1", layers), namespace=namespace)
         name = local_reference(result.pushed)
-        image_id = await self.runtime.images.pull(name, max_bytes=max_bytes)
+        image_id = await self.runtime.images.pull(
+            name, max_bytes=max_bytes, on_fallback=self.fallbacks.append
+        )
         assert (await self.runtime.images.inspect(name)).id == image_id == digest(configuration(layers))[7:]
         assert not any((self.data / "downloads").iterdir())
         for name, layer in zip(("lower", "upper"), layers.values(), strict=True):
@@ -91,13 +94,14 @@ def test_changed_layers_are_rebuilt_from_deltas_and_reused(run_on_node):
         await node.pull(image(2, 2))
         # Podman knows the unchanged layer only by its diff ID, and must copy it onto a new parent.
         await node.pull(image(3, 2))
+        assert node.fallbacks == []
 
     run_on_node(test)
 
 
 @pytest.mark.root
 @pytest.mark.extended
-def test_any_doubt_about_a_delta_causes_a_full_pull(run_on_node, monkeypatch, caplog):
+def test_any_doubt_about_a_delta_causes_a_full_pull(run_on_node, monkeypatch):
     async def write_wrong_layer(_base, _delta, *, output, max_bytes):
         output.write(bytes(max_bytes))
 
@@ -111,17 +115,26 @@ def test_any_doubt_about_a_delta_causes_a_full_pull(run_on_node, monkeypatch, ca
         for file in node.data.glob("layers/*/diff/upper"):
             file.write_bytes(file.read_bytes()[::-1])
         await node.pull_in_full(image(1, 4))
-        assert "xdelta3 failed" in caplog.text
-        await node.pull_in_full(image(2, 2))
-        assert "podman cannot use the node's layers" in caplog.text
+        assert "xdelta3 failed" in "".join(node.fallbacks)
+        # Podman downloads the damaged layer, unless its cache maps the compressed digest to the local copy.
+        # In that case, the node removes the copy and can use a delta. Both must result in intact files.
+        await node.pull(image(2, 2), max_bytes=None)
+        assert "podman cannot use the node's layers" in "".join(node.fallbacks)
+
+        with monkeypatch.context() as server:
+            server.setattr("edgekube.image_registry.deltas.TIME_LIMIT_SECONDS", 0)
+            with pytest.raises(RegistryUnavailable, match="the server is too busy"):
+                await node.pull(image(2, 7))
+            await node.pull(image(2, 7), max_bytes=None)
+        assert node.fallbacks[-1] == "the server was too busy to create it"
 
         monkeypatch.setattr(deltas, "apply_delta", write_wrong_layer)
         await node.pull_in_full(image(2, 5))
-        assert "the result does not match the digest" in caplog.text
+        assert "the result does not match the digest" in "".join(node.fallbacks)
 
         monkeypatch.setattr(protocol, "PROGRAM", "missing-xdelta3")
         await node.pull_in_full(image(2, 6))
-        assert "sudo apt-get install -y missing-xdelta3" in caplog.text
+        assert "sudo apt-get install -y missing-xdelta3" in "".join(node.fallbacks)
 
     run_on_node(test)
 
