@@ -61,6 +61,7 @@ RETRY_SECONDS = 600.0
 MAX_CACHE_BYTES = 1 << 30
 MAX_RESULTS = 1024
 MAX_QUEUED = 256
+MAX_QUEUED_PER_NAMESPACE = 16
 CHUNK_BYTES = 1 << 20
 VERSIONS = re.compile(r"[0-9a-f]{32,}|\d+")
 """Matches the hashes and numbers in a build instruction, which change from one version to the next."""
@@ -83,6 +84,10 @@ class LayerPair:
 
     layer: Layer
     base: Layer
+
+
+Job = tuple[str, LayerPair]
+"""The namespace and the layers of one delta."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,15 +124,30 @@ def plan(needed: Sequence[Layer], present: Sequence[Layer]) -> list[LayerPair]:
     ]
 
 
+def plan_queue(queue: Sequence[Job], requested: Sequence[Job]) -> list[Job]:
+    """Append the new jobs that fit into the queue. The node's next request adds the remaining ones."""
+    planned = list(queue)
+    for job in requested:
+        own = [each for each in planned if each[0] == job[0]]
+        if job not in own and len(own) < MAX_QUEUED_PER_NAMESPACE and len(planned) < MAX_QUEUED:
+            planned.append(job)
+    return planned
+
+
+def advance_queue(queue: Sequence[Job]) -> list[Job]:
+    """Remove the first job, and move the other jobs of its namespace behind those of all other namespaces."""
+    return sorted(queue[1:], key=lambda job: job[0] == queue[0][0])
+
+
 class DeltaCache:
     """Creates deltas on request, and keeps them in `folder`. Nothing is created unless `run` is running."""
 
     def __init__(self, storage: ImageStorage, folder: Path) -> None:
         self._storage = storage
         self._folder = folder
-        self._queue: list[tuple[str, LayerPair]] = []
-        """The namespace and the layers of each unfinished delta. The first one is being created."""
-        self._results: dict[tuple[str, LayerPair], _Result] = {}
+        self._queue: list[Job] = []
+        """The unfinished deltas. The first one is being created."""
+        self._results: dict[Job, _Result] = {}
         self._changed = Signal()
 
     async def list_deltas(self, namespace: str, manifest: str, *, bases: Sequence[str]) -> DeltaList:
@@ -144,8 +164,7 @@ class DeltaCache:
         for key in keys:
             if (known := self._results.get(key)) and not known.delta and known.expires_at <= now:
                 del self._results[key]
-            if key not in self._results and key not in self._queue and len(self._queue) < MAX_QUEUED:
-                self._queue.append(key)
+        self._queue = plan_queue(self._queue, [key for key in keys if key not in self._results])
         self._changed.notify()
         with suppress(TimeoutError):
             async with asyncio.timeout(RESPONSE_SECONDS):
@@ -182,7 +201,7 @@ class DeltaCache:
             if self._queue:
                 namespace, pair = self._queue[0]
                 self._results[namespace, pair] = await self._attempt(namespace, pair)
-                del self._queue[0]
+                self._queue = advance_queue(self._queue)
                 self._changed.notify()
             await self._expire()
 

@@ -1,6 +1,6 @@
 """Finds the images that users have pushed to the cluster for the pods on this node."""
 
-from edgekube.api.edge.pushed_images import PushedImage, local_reference, pushed_image_name
+from edgekube.api.edge.pushed_images import PushedImage, local_reference, pushed_image_name, short_image_name
 from edgekube.api.resource import Key
 from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.aio import Signal
@@ -17,7 +17,10 @@ class PushedImages:
     def resolve(self, namespace: str, image: str) -> str:
         """Return the local name of the newest push of an image, or "" if the namespace has no such push."""
         pushed = self._cache.get(Key(namespace, pushed_image_name(image))) if len(self._cache) else None
-        return "" if pushed is None else local_reference(pushed)
+        # The hash in the object's name is short enough for an attacker to find another image with that name.
+        if pushed is None or short_image_name(pushed.spec.image) != short_image_name(image):
+            return ""
+        return local_reference(pushed)
 
     def references(self) -> set[str]:
         """Return the local names of all pushed images that the node's pods use."""

@@ -9,7 +9,7 @@ import pytest
 
 from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.image_registry import deltas
-from edgekube.image_registry.deltas import Layer, plan
+from edgekube.image_registry.deltas import Layer, LayerPair, advance_queue, plan, plan_queue
 from edgekube.runtime.podman.images.deltas import MAX_WAIT_SECONDS
 from edgekube.runtime.registry.client import RegistryClient
 from edgekube.runtime.registry.configuration import RegistryEndpoint
@@ -38,6 +38,13 @@ def test_base_is_the_changed_layer_with_the_same_instruction_and_the_closest_siz
     pairs = {pair.layer.digest: pair.base.digest for pair in plan(needed, present)}
     assert pairs == {"pip": "old pip", "code": "code 2"}
     assert plan(needed, [shared]) == []
+
+
+def test_namespace_with_many_deltas_delays_another_namespace_by_only_one():
+    pairs = [LayerPair(layer(str(number), "RUN", MB), layer("base", "RUN", MB)) for number in range(300)]
+    queue = plan_queue([], [("hostile", pair) for pair in pairs])
+    queue = advance_queue(plan_queue(queue, [("shop", pairs[0])] * 2))
+    assert queue == [("shop", pairs[0]), *(("hostile", pair) for pair in pairs[1:16])]
 
 
 def layers(version):

@@ -1,14 +1,21 @@
 """Tests which users and nodes may push and download images, with a real server and docker-registry."""
 
+import asyncio
+import json
+from functools import partial
+
 import pytest
+import yaml
 
 from edgekube.api.edge.pod_updates import UPDATE_ANNOTATION, PodUpdate, encode
-from edgekube.api.errors import BadRequest, Forbidden, NotFound
+from edgekube.api.errors import BadRequest, Forbidden, NotFound, StatusError
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.types import meta_v1, rbac_v1
 from edgekube.apiserver.base.authorization import AccessRequest
 from edgekube.apiserver.base.user import User
+from edgekube.client.rest import RestClient
+from tests.support.paths import REPO_ROOT
 from tests.support.pushed_images import layer_of, registry_path, small_layout
 from tests.support.waiting import until
 
@@ -73,6 +80,27 @@ async def test_only_editors_of_a_namespace_can_push_and_download_its_images(serv
         await send(
             "PUT", f"manifests/{manifest.digest}", "editor", body=b"[]", content_type=manifest.media_type
         )
+
+
+@pytest.mark.extended
+async def test_documented_admission_policy_forbids_pushes(server, tmp_path):
+    layout = small_layout(tmp_path)
+    await server.push(layout)
+    section = (REPO_ROOT / "docs/reference/images.md").read_text().partition("### Forbidding pushes")[2]
+    manifests = yaml.safe_load_all(section.split("```")[1].removeprefix("yaml"))
+    for plural, manifest in zip(("policies", "policybindings"), manifests, strict=True):
+        path = f"/apis/{manifest['apiVersion']}/validatingadmission{plural}"
+        body = json.dumps(manifest).encode()
+        await server.call(partial(RestClient.request, method="POST", path=path, body=body))
+
+    async def push_until_the_policy_applies(image):
+        for _ in range(100):
+            await server.push(layout, image)
+            await asyncio.sleep(0.1)
+
+    for image in ("app:1", "registry.example.com/app:1"):
+        with pytest.raises(StatusError, match="Images must come from a registry"):
+            await push_until_the_policy_applies(image)
 
 
 @pytest.mark.attack("stolen board", "downloads the pushed image of another node")

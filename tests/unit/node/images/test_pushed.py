@@ -16,11 +16,11 @@ IMAGE = "app:1"
 SERVERS = "pushed.edgekube.internal"
 
 
-def push(harness, digit):
+def push(harness, digit, *, image=IMAGE):
     """Send a push of IMAGE to the node, and return its local name."""
     name = pushed_image_name(IMAGE)
     metadata = meta_v1.ObjectMeta(namespace="shop", name=name, resource_version=digit)
-    spec = PushedImageSpec(image=IMAGE, digest=f"sha256:{digit * 64}")
+    spec = PushedImageSpec(image=image, digest=f"sha256:{digit * 64}")
     harness.cache.pushed_images.set(PushedImage(metadata=metadata, spec=spec))
     return f"{SERVERS}/shop/{name}:sha256-{digit * 64}"
 
@@ -83,6 +83,15 @@ async def test_fallback_from_a_delta_is_reported_as_an_event(harness, monkeypatc
     await harness.kubelet._images.ensure(container, (), events.setdefault, namespace="shop")
     assert list(events) == ["Pulling", "DeltaNotUsed", "Pulled"]
     assert 'pushed image "app:1", because it cannot use a delta: the disk is full' in events["DeltaNotUsed"]
+
+
+async def test_push_of_another_image_with_a_colliding_object_name_is_ignored(harness):
+    harness.start()
+    push(harness, "1", image="other:1")
+    await ensure(harness)
+    name = push(harness, "2", image=f"localhost/{IMAGE}")
+    await ensure(harness)
+    assert harness.machine.pulls == [IMAGE, name]
 
 
 @pytest.mark.attack("pod", "uses the pushed image of another namespace")
