@@ -44,6 +44,7 @@ jobs:
           - system-test SUITE=release
           - system-test SUITE=security
           - system-test SUITE=validation
+          - system-test SUITE=volumes
     uses: ./.github/workflows/make.yml
     with:
       target: ${{ matrix.target }}

@@ -1,4 +1,4 @@
-"""The resources of the edgekube.io group that describe the health of the cluster, and its pushed images.
+"""The resources of the edgekube.io group that describe the cluster's health, pushed images and volumes.
 
 The kinds that describe health are read-only and are not in the store. The server derives them from other
 objects and from metrics.
@@ -8,6 +8,7 @@ from typing import Literal
 
 import msgspec
 
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE, PushedImage
 from edgekube.api.resource import Durability, Resource, Scope
 from edgekube.api.types import meta_v1
@@ -242,5 +243,14 @@ PUSHED_IMAGES = Resource(
     PushedImage,
     subresources=("status", REGISTRY_SUBRESOURCE),
 )
+LOCAL_VOLUMES = Resource(
+    "edgekube.io",
+    "v1",
+    "LocalVolume",
+    "localvolumes",
+    LocalVolume,
+    scope=Scope.CLUSTER,
+    subresources=("status",),
+)
 
-RESOURCES = (BOARDS, INTERRUPTIONS, PUSHED_IMAGES, WORKLOAD_PROBLEMS)
+RESOURCES = (BOARDS, INTERRUPTIONS, LOCAL_VOLUMES, PUSHED_IMAGES, WORKLOAD_PROBLEMS)

@@ -1,0 +1,200 @@
+"""Defines the LocalVolume kind, which records where the data of a local-path volume is.
+
+Each local-path PersistentVolume has a LocalVolume with the same name. A controller writes the spec, which
+assigns a role to each node that holds data. Those nodes receive the spec, and each reports its own entry of
+the status. An administrator changes only `spec.request` and `spec.backupRequest`.
+
+All times have RFC 3339 format and refer to the server's clock.
+"""
+
+from typing import Literal
+
+import msgspec
+
+from edgekube.api.types import meta_v1
+
+LOCAL_VOLUMES_PATH = "edgekube.io/v1/localvolumes"
+
+
+class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
+    pass
+
+
+class VolumePlacement(_Value, frozen=True, kw_only=True):
+    """The role of one node for a volume."""
+
+    node: str
+    """The name of the node."""
+    path: str
+    """The directory that pods use while this node is the primary."""
+    role: Literal["Primary", "Standby", "Retired", "Deleted"]
+    """Pods use the data on the Primary, and a Standby receives copies of it.
+
+    A Retired node sets its data aside and keeps it. A Deleted node deletes all its data of the volume.
+    """
+
+
+class VolumeSource(_Value, frozen=True, kw_only=True):
+    """The origin of the data with which the primary node starts an epoch."""
+
+    type: Literal["Empty", "Existing", "Standby", "Backup"]
+    """Existing is a directory that an earlier version of edgekube created. Standby is the node's own copy."""
+    backup: str = ""
+    """The ID of the backup to restore. If it is empty, the newest backup is restored."""
+    volume: str = ""
+    """The volume that the backup was taken from, if it is another volume."""
+
+
+class VolumeRequest(_Value, frozen=True, kw_only=True):
+    """An action that an administrator has requested."""
+
+    id: str
+    """A unique text, which `status.result` repeats."""
+    action: Literal["Move", "UseStandby", "Restore", "StartEmpty"]
+    """The action to perform."""
+    node: str = ""
+    """The node that becomes the primary. If it is empty, the controller selects one."""
+    backup: str = ""
+    """The ID of the backup to restore. If it is empty, the newest backup is restored."""
+    volume: str = ""
+    """The volume that the backup was taken from, if it is another volume."""
+
+
+class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
+    """The nodes that hold a volume's data, and the work that they must do."""
+
+    claim_namespace: str = ""
+    """The namespace of the volume's PersistentVolumeClaim."""
+    claim_name: str = ""
+    """The name of the volume's PersistentVolumeClaim."""
+    epoch: int = 1
+    """A number that rises whenever the data is replaced or gets another primary. Older data is never used."""
+    placements: tuple[VolumePlacement, ...] = ()
+    """One entry for each node that holds data. At most one is the primary."""
+    source: VolumeSource | None = None
+    """The origin of this epoch's data. The controller removes it when the primary has the data.
+
+    A node creates data only while this field is set, so lost data is never replaced by an empty directory.
+    """
+    copies: int = 1
+    """The desired number of copies, including that on the primary."""
+    copy_interval_seconds: int = 0
+    """The time between two updates of the standby copies."""
+    handover: str = ""
+    """A unique text while the volume moves. The primary then starts no pod, and makes a final copy."""
+    backup_request: str = ""
+    """A unique text. The primary takes a backup when it changes."""
+    request: VolumeRequest | None = None
+    """The action that an administrator has requested. The controller removes it when it has ended."""
+
+
+class StandbyCopy(_Value, frozen=True, kw_only=True):
+    """The state of the copy on one standby node, as the primary reports it."""
+
+    node: str
+    """The name of the standby node."""
+    time: str = ""
+    """The time of the data in the newest complete copy. It is empty if there is no such copy."""
+    is_current: bool = False
+    """Whether the last check found no change since that copy."""
+    handover: str = ""
+    """The value of `spec.handover`, if the copy was made after all pods had stopped."""
+    error: str = ""
+    """The reason why the last attempt failed."""
+
+
+class BackupAttempt(_Value, frozen=True, kw_only=True):
+    """The outcome of a node's last attempt to back up a volume."""
+
+    request: str
+    """The value of `spec.backupRequest` that caused the attempt."""
+    state: Literal["Waiting", "Running", "Succeeded", "Failed"]
+    """A backup is Waiting while the node's data budget does not allow it."""
+    id: str = ""
+    """The ID of the backup, if it has succeeded."""
+    message: str = ""
+    """The reason why the backup waits or has failed."""
+
+
+class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
+    """What one node reports about its data of a volume."""
+
+    node: str
+    """The name of the node."""
+    epoch: int = 0
+    """The epoch that the report refers to."""
+    state: Literal["Pending", "Ready", "Missing", "SetAside", "Deleted"] = "Pending"
+    """Ready means that a primary has the data, or that a standby has a complete copy."""
+    message: str = ""
+    """The reason why the node has not completed the work of its role."""
+    used_bytes: int | None = None
+    """The approximate size of the data."""
+    set_aside_path: str = ""
+    """The directory with data that the node has set aside, if there is any."""
+    standbys: tuple[StandbyCopy, ...] = ()
+    """The primary's copies to the standby nodes."""
+    backup: BackupAttempt | None = None
+    """The primary's last attempt to take a backup."""
+
+
+class VolumeBackupStatus(_Value, frozen=True, kw_only=True):
+    """The state of a volume's backups."""
+
+    id: str = ""
+    """The ID of the newest backup."""
+    time: str = ""
+    """The time of the newest backup."""
+    due_since: str = ""
+    """The time since which a backup has been due. It is empty if none is due."""
+    error: str = ""
+    """The reason why the last backup or verification failed."""
+
+
+class RequestResult(_Value, frozen=True, kw_only=True):
+    """The progress of an administrator's last request."""
+
+    id: str
+    """The ID of the request."""
+    state: Literal["Running", "Succeeded", "Failed"]
+    """The state of the request."""
+    message: str = ""
+    """The current step, the outcome, or the reason for the failure."""
+
+
+class LocalVolumeStatus(_Value, frozen=True, kw_only=True):
+    """The observed state of a volume's data."""
+
+    nodes: tuple[VolumeNodeStatus, ...] = ()
+    """The last report of each node in `spec.placements`."""
+    backup: VolumeBackupStatus | None = None
+    """The state of the backups. It is absent if backups are not configured."""
+    result: RequestResult | None = None
+    """The progress of the last request."""
+    message: str = ""
+    """The reason why the volume has too few standby nodes, or why it cannot fail over."""
+
+
+class LocalVolume(_Value, frozen=True, kw_only=True):
+    """The location, the copies and the backups of a local-path volume's data."""
+
+    api_version: str = msgspec.field(default_factory=lambda: "edgekube.io/v1")
+    kind: str = msgspec.field(default_factory=lambda: "LocalVolume")
+    metadata: meta_v1.ObjectMeta
+    spec: LocalVolumeSpec
+    status: LocalVolumeStatus = LocalVolumeStatus()
+
+
+def primary_of(volume: LocalVolume) -> VolumePlacement | None:
+    """Return the placement of a volume's primary node, or None if the volume is being deleted."""
+    return next((each for each in volume.spec.placements if each.role == "Primary"), None)
+
+
+def placement_of(volume: LocalVolume, node: str) -> VolumePlacement | None:
+    """Return a node's placement, or None if the node has no role for the volume."""
+    return next((each for each in volume.spec.placements if each.node == node), None)
+
+
+def report_of(volume: LocalVolume, node: str) -> VolumeNodeStatus | None:
+    """Return a node's report, or None if it has sent none for the current epoch."""
+    reports = (each for each in volume.status.nodes if each.epoch >= volume.spec.epoch)
+    return next((each for each in reports if each.node == node), None)
