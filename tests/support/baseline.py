@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "e34806343e017b4c7994b60b1dba97349bc18ad6"
+BASELINE = "b7115ab9bc6b39ad8fd1e60928523d00606c0b15"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
