@@ -96,6 +96,7 @@ from edgekube.transport.base import StreamHandler
 from edgekube.transport.wire import ClaimExpansion
 
 if TYPE_CHECKING:
+    from edgekube.node.local_volumes.base import VolumeFeatures
     from edgekube.node.updates.manager import PodUpdates
 
 
@@ -121,6 +122,8 @@ class KubeletHooks:
     """Returns the values of the `/metrics` page that the agent measures outside the kubelet, by name."""
     is_clock_trusted: Callable[[], bool] = lambda: True
     """Returns whether the wall clock is reliable enough to open the maintenance window of an update."""
+    volume_features: "Callable[[Kubelet], VolumeFeatures] | None" = None
+    """Creates the standby and backup features. It is called when the node gets its first local volume."""
     problems: Problems = field(default_factory=Problems)
     """Receives the lasting problems and the repairs of the kubelet's components."""
 

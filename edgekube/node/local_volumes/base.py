@@ -1,0 +1,84 @@
+"""Defines the interfaces between a volume's worker and the features that copy or restore its data."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Protocol
+
+from edgekube.api.edge.local_volumes import BackupAttempt, LocalVolume, StandbyCopy
+
+
+class VolumeHandle(Protocol):
+    """One volume on this node, as a feature uses it."""
+
+    @property
+    def volume(self) -> LocalVolume:
+        """The newest version of the object. A node receives no status."""
+
+    @property
+    def directory(self) -> Path:
+        """The directory that pods use on the primary."""
+
+    @property
+    def private_dir(self) -> Path:
+        """A directory on the same file system that no pod can reach. It is deleted with the volume."""
+
+    def changes(self) -> AbstractContextManager[asyncio.Event]:
+        """Provide an event that is set when the object or its pods change. The caller clears it."""
+
+    def running_pods(self) -> Mapping[str, str]:
+        """Return the cgroup of each pod that uses the volume and may have a running container, by pod UID.
+
+        A cgroup is a path below the cgroup mount, or "" if the agent manages no cgroups. An empty result
+        during a handover is final, because no container starts.
+        """
+
+    async def verify(self) -> None:
+        """Check that `directory` still holds the volume's data. Call this before a copy counts as complete.
+
+        Raises:
+            VolumeError: The data is missing, for example because its disk was unmounted.
+        """
+
+    def report_standbys(self, standbys: tuple[StandbyCopy, ...]) -> None:
+        """Report the primary's copies. Their times refer to this node's wall clock."""
+
+    def report_backup(self, attempt: BackupAttempt) -> None:
+        """Report the primary's last attempt to take a backup."""
+
+    def report_copy(self, *, is_complete: bool, message: str = "") -> None:
+        """Report whether this standby node has a complete copy, and why it cannot receive one."""
+
+
+PrepareData = Callable[[VolumeHandle, Path], Awaitable[Path]]
+"""Prepares the data that `spec.source` names, and returns its directory, which is below `private_dir`.
+
+The second argument is an empty scratch directory, which the function may use. The worker syncs the result,
+and renames it to `directory`. After an EdgekubeError or OSError, the worker reports the message and retries.
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VolumeTask:
+    """Work that runs for each volume in which this node has a certain role.
+
+    On a primary, the task runs only while the data is present. The worker cancels the task and waits for it
+    when the role or the epoch changes, before it moves any data. A task that fails is started again.
+    """
+
+    name: str
+    role: str
+    run: Callable[[VolumeHandle], Awaitable[None]]
+    is_needed: Callable[[LocalVolume], bool] = lambda _volume: True
+    """The task runs only while this returns True, so `run` can import its modules on first use."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VolumeFeatures:
+    """The features that the agent adds to the workers."""
+
+    tasks: tuple[VolumeTask, ...] = ()
+    sources: Mapping[str, PrepareData] = field(default_factory=dict)
+    """The functions for the source types Standby and Backup."""
