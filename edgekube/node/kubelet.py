@@ -34,6 +34,7 @@ from edgekube.node.common.container_labels import pod_of
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import image_references
 from edgekube.node.containers.cache import ContainerCache
+from edgekube.node.containers.freeze import Freezer
 from edgekube.node.containers.garbage_collection import ContainerGc
 from edgekube.node.devices.manager import DeviceManager, PrepareClaimed
 from edgekube.node.eviction.image_garbage_collection import ImageGc
@@ -223,7 +224,12 @@ class Kubelet:
             memory_cgroup_problem=memory_cgroup_problem(board.condition_failures()),
         )
         self._times = RecordedTimes(clock, asyncio.get_running_loop().time)
-        self._prober = Prober(lambda probe, target: check(probe, target, runtime.sessions), clock=clock)
+        self.freezer = Freezer(config.cgroup_mount)
+        self._prober = Prober(
+            lambda probe, target: check(probe, target, runtime.sessions),
+            clock=clock,
+            until_thawed=self.freezer.until_thawed,
+        )
         self._status_checkpoint = StatusCheckpoint(config.status_dir)
         self._allocations = Allocations(config.pods_dir)
         self._cgroups = PodCgroups(
@@ -625,6 +631,7 @@ class Kubelet:
 
     async def run(self) -> None:
         """Run the kubelet until the task is canceled."""
+        self.freezer.thaw_all(self._config.cgroup_root)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._prober.run(), name="prober")
             group.create_task(self._bring_up_network(), name="network")
@@ -788,6 +795,7 @@ class Kubelet:
             self._workers.pop(meta.uid, None)
         self._reporter.forget(meta.uid)
         self._admission.forget(meta.uid)
+        self.freezer.forget(meta.uid)
         self._images.forget(image_references(worker.pod))
         if current is not None and worker.state.removed:
             # The pod has returned during its cleanup, for example because a snapshot was restored.

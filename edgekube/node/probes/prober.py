@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
 from edgekube.api.types import core_v1
@@ -11,6 +11,8 @@ from edgekube.node.probes.check import Checker, ProbeResult, ProbeTarget
 from edgekube.node.probes.state import ProbeHistory, ProbeKind, advance
 
 log = logging.getLogger(__name__)
+MAX_ATTEMPTS = 3
+"""The limit on runs of a probe that freezes interrupt. Frequent freezes must not hide a hanging container."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,7 @@ Its last argument is the new verdict, or None if the verdict did not change.
 
 @dataclass(slots=True)
 class _Watch:
+    uid: str
     spec: ProbeSpec
     verdict: VerdictHandler
     history: ProbeHistory = ProbeHistory()  # noqa: RUF009 - frozen
@@ -46,10 +49,20 @@ class _Watch:
     task: asyncio.Task[None] | None = None
 
 
-class Prober:
-    """Schedules all probes of this node. Probes run only while `run` is active."""
+async def _never_frozen(_uid: str) -> int:
+    return 0
 
-    def __init__(self, checker: Checker, *, clock: Clock) -> None:
+
+class Prober:
+    """Schedules all probes of this node. Probes run only while `run` is active.
+
+    `until_thawed` waits until the pod with a given UID is not frozen, and returns its number of freezes.
+    """
+
+    def __init__(
+        self, checker: Checker, *, clock: Clock, until_thawed: Callable[[str], Awaitable[int]] = _never_frozen
+    ) -> None:
+        self._until_thawed = until_thawed
         self._checker = checker
         self._clock = clock
         self._watches: dict[str, dict[ProbeKey, _Watch]] = {}
@@ -84,7 +97,7 @@ class Prober:
             if key in watches:
                 watches[key].spec = spec
                 continue
-            watch = watches[key] = _Watch(spec, verdict)
+            watch = watches[key] = _Watch(uid, spec, verdict)
             first = spec.since + float(spec.probe.initial_delay_seconds or 0) - self._clock()
             self._arm(key, watch, max(first, 0.0))
         if not watches:
@@ -97,10 +110,19 @@ class Prober:
         if self._group is not None:
             watch.task = self._group.create_task(self._run_probe(key, watch), name=f"probe-{key.kind.value}")
 
+    async def _check(self, watch: _Watch) -> ProbeResult:
+        """Run a probe, and repeat it if it failed while the pod was frozen for a copy of its volume."""
+        for _ in range(MAX_ATTEMPTS):
+            freezes = await self._until_thawed(watch.uid)
+            result = await self._checker(watch.spec.probe, watch.spec.target)
+            if result.success or await self._until_thawed(watch.uid) == freezes:
+                break
+        return result
+
     async def _run_probe(self, key: ProbeKey, watch: _Watch) -> None:
         started_at = asyncio.get_running_loop().time()
         try:
-            result = await self._checker(watch.spec.probe, watch.spec.target)
+            result = await self._check(watch)
         except Exception as error:
             # A bad response from one container must not stop the probes of other containers.
             log.exception("the %s probe raised an exception", key.kind.value)
