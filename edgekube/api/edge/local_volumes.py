@@ -148,6 +148,14 @@ class VolumeBackupStatus(_Value, frozen=True, kw_only=True):
     """The time since which a backup has been due. It is empty if none is due."""
     error: str = ""
     """The reason why the last backup or verification failed."""
+    request: str = ""
+    """The last value of `spec.backupRequest` that has ended. It failed if `dueSince` is set."""
+    verified_at: str = ""
+    """The time at which the server last read all backups."""
+    damage: str = ""
+    """The damage that the last verification found. No backup is deleted while it is set."""
+    is_in_maintenance: bool = False
+    """Whether the server is verifying backups and deleting old ones. New backups wait until it has ended."""
 
 
 class RequestResult(_Value, frozen=True, kw_only=True):

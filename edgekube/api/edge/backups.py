@@ -1,0 +1,130 @@
+"""Defines how nodes and administrators use the backup service of the servers.
+
+A node reaches the restic repository of a volume below `gateway_path`. It first sends a POST request without a
+body to `OPEN_FOR_BACKUP` or `OPEN_FOR_RESTORE` below that path, and receives a `RepositoryAccess`. All other
+paths follow restic's REST protocol. A restore must use `--no-lock`, because it cannot write.
+
+A node can add data only while `is_backup_requested` is true. A restic snapshot becomes a backup when the node
+reports its full ID in a successful `BackupAttempt`. The server then records it with the server's time, and
+later deletes all other snapshots. It ignores their tags and times, which a stolen node could forge.
+"""
+
+from typing import Annotated
+
+import msgspec
+
+from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume
+
+BACKUPS_SUBRESOURCE = "backups"
+OPEN_FOR_BACKUP = "open-for-backup"
+"""Creates the repository if necessary. The status 409 means that the node must wait and try again."""
+OPEN_FOR_RESTORE = "open-for-restore"
+"""Selects the backup that `spec.source` names. Send it to the volume that the backup was taken from."""
+PACK_SIZE_MIB = 4
+"""The value of restic's `--pack-size`. Small packs limit the memory of nodes and servers."""
+
+BACKUPS_PATH = "/edgekube/v1/backups"
+"""GET returns a BackupList."""
+CONFIGURATION_PATH = f"{BACKUPS_PATH}/configuration"
+"""GET and PUT return a BackupConfiguration. PUT takes one, and tests it first. DELETE turns backups off."""
+SERVER_BACKUP_PATH = f"{BACKUPS_PATH}/server"
+"""POST uploads a new snapshot of the server, and returns the Backup."""
+VERIFY_PATH = f"{BACKUPS_PATH}/verify"
+"""POST takes a RepositoryName, reads all data of that repository, and returns a Verification."""
+DELETE_PATH = f"{BACKUPS_PATH}/delete"
+"""POST takes the RepositoryName of a volume that no longer exists, and deletes all its backups."""
+
+_Count = Annotated[int, msgspec.Meta(ge=0, le=1000)]
+
+
+class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
+    pass
+
+
+class RepositoryAccess(_Value, frozen=True, kw_only=True):
+    """What a node needs to run restic on one repository."""
+
+    password: str
+    backup: str = ""
+    """The full ID of the snapshot to restore. For a new backup, it is the parent, or "" if there is none."""
+
+
+class Destination(_Value, frozen=True, kw_only=True):
+    """The place that stores all backups, and the credentials for it."""
+
+    url: str
+    """`/DIRECTORY`, `sftp://USER@HOST[:PORT]/DIRECTORY` or `s3:https://HOST[:PORT]/BUCKET[/PREFIX]`."""
+    ssh_key: str = ""
+    """The content of a private SSH key without a passphrase."""
+    host_keys: tuple[str, ...] = ()
+    """The public keys of the SFTP server, each as `TYPE BASE64`. SFTP requires at least one."""
+    access_key_id: str = ""
+    secret_access_key: str = ""
+    region: str = ""
+
+
+class Retention(_Value, frozen=True, kw_only=True):
+    """The backups to keep of each volume and of the server. The fields work like restic's `--keep-*`."""
+
+    last: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 3
+    daily: _Count = 7
+    weekly: _Count = 4
+    monthly: _Count = 6
+
+
+class BackupConfiguration(_Value, frozen=True, kw_only=True):
+    """The backup settings of a cluster."""
+
+    destination: Destination
+    key: str = ""
+    """The master key. If a request omits it, the server keeps the current key or creates the first one."""
+    schedule: str = "0 3 * * *"
+    """The cron schedule of backups, in UTC."""
+    verify_schedule: str = "0 5 * * 0"
+    """The cron schedule, in UTC, on which the server reads all data and then applies the retention."""
+    retention: Retention = Retention()
+
+
+class Backup(_Value, frozen=True, kw_only=True):
+    """One backup of a volume or of the server."""
+
+    id: str
+    """The full ID of the restic snapshot. A restore also accepts a unique prefix."""
+    time: str
+    """The time at which the server recorded the backup, in RFC 3339 format."""
+    volume: str = ""
+    """The name of the volume, which may have been deleted since. It is empty for the server."""
+    claim_namespace: str = ""
+    claim_name: str = ""
+    node: str = ""
+    size_bytes: int | None = None
+
+
+class BackupList(_Value, frozen=True, kw_only=True):
+    """All backups at the destination. Those of each volume are in order, with the oldest first."""
+
+    items: tuple[Backup, ...] = ()
+
+
+class RepositoryName(_Value, frozen=True, kw_only=True):
+    """Selects the backups of one volume, or those of the server if `volume` is empty."""
+
+    volume: str = ""
+
+
+class Verification(_Value, frozen=True, kw_only=True):
+    """The result of reading all data of one repository."""
+
+    error: str = ""
+    """The damage that was found. It is empty if all backups are intact."""
+
+
+def gateway_path(volume: str) -> str:
+    """Return the API path of a volume's restic repository, which ends with a slash."""
+    return f"/apis/{LOCAL_VOLUMES_PATH}/{volume}/{BACKUPS_SUBRESOURCE}/"
+
+
+def is_backup_requested(volume: LocalVolume) -> bool:
+    """Return whether the server has yet to record the outcome of `spec.backupRequest`."""
+    status = volume.status.backup
+    return volume.spec.backup_request not in {"", status.request if status else ""}
