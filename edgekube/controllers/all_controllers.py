@@ -47,6 +47,7 @@ from edgekube.controllers.volumes import (
     local_path_provisioner,
     protection,
 )
+from edgekube.controllers.volumes.local_volumes import controller as local_volumes
 
 CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     deployment.build,
@@ -80,6 +81,7 @@ CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     binder.build_claims,
     binder.build_volumes,
     local_path_provisioner.build,
+    local_volumes.build,
     expander.build,
     attach_detach.build,
     csi_nodes.build,

@@ -30,6 +30,11 @@ PATH_PARAMETERS = ("path", "nodePath")
 FINALIZER = "edgekube.io/local-path"
 STORAGE_PATH = "edgekube.io/storage-path"
 """The Node annotation that sets the parent directory of the node's local-path volumes."""
+CREATE_ON_NODE = "edgekube.io/create-on-node"
+"""The annotation that a new PersistentVolume has until its LocalVolume exists. Its value is a node name.
+
+Only such a volume starts with an empty directory. Any other volume must already have data.
+"""
 DEFAULT_PATH = "/var/lib/edgekube/storage"
 MODES = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
 
@@ -52,7 +57,11 @@ def new_volume(claim: Claim, storage_class: storage_v1.StorageClass, node: core_
         node_selector_terms=(core_v1.NodeSelectorTerm(match_expressions=(requirement,)),)
     )
     return Volume(
-        metadata=meta_v1.ObjectMeta(name=name, annotations={PROVISIONED_BY: NAME}, finalizers=(FINALIZER,)),
+        metadata=meta_v1.ObjectMeta(
+            name=name,
+            annotations={PROVISIONED_BY: NAME, CREATE_ON_NODE: node.metadata.name},
+            finalizers=(FINALIZER,),
+        ),
         spec=core_v1.PersistentVolumeSpec(
             capacity={
                 "storage": (claim.spec.resources.requests if claim.spec.resources else {}).get("storage", "0")

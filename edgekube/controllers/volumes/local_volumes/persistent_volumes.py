@@ -1,0 +1,44 @@
+"""Derives a LocalVolume from its PersistentVolume, and keeps the PersistentVolume on the primary node."""
+
+from collections.abc import Mapping
+
+from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, VolumePlacement, VolumeSource
+from edgekube.api.helpers.node_labels import HOSTNAME
+from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, Volume
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.controllers.volumes.local_path_provisioner import CREATE_ON_NODE
+from edgekube.controllers.volumes.plan import PROVISIONED_BY
+
+
+def new_local_volume(persistent: Volume, nodes: Mapping[str, core_v1.Node]) -> LocalVolume | None:
+    """Build the LocalVolume for a PersistentVolume, or return None if that is not a local-path volume."""
+    meta = persistent.metadata
+    directory = persistent.spec.local or persistent.spec.host_path
+    if directory is None or meta.annotations.get(PROVISIONED_BY) != LOCAL_PATH:
+        return None
+    node = meta.annotations.get(CREATE_ON_NODE) or _node_name(persistent, nodes)
+    if not node:
+        return None
+    claim = persistent.spec.claim_ref or core_v1.ObjectReference()
+    return LocalVolume(
+        metadata=meta_v1.ObjectMeta(name=meta.name),
+        spec=LocalVolumeSpec(
+            claim_namespace=claim.namespace,
+            claim_name=claim.name,
+            placements=(VolumePlacement(node=node, path=directory.path, role="Primary"),),
+            source=VolumeSource(type="Empty" if CREATE_ON_NODE in meta.annotations else "Existing"),
+        ),
+    )
+
+
+def _node_name(persistent: Volume, nodes: Mapping[str, core_v1.Node]) -> str:
+    """Return the node that a volume's node affinity selects, or "" if it does not select exactly one."""
+    affinity = persistent.spec.node_affinity
+    terms = affinity.required.node_selector_terms if affinity and affinity.required else ()
+    requirements = [each for term in terms for each in term.match_expressions if each.key == HOSTNAME]
+    hosts = [host for each in requirements if each.operator == "In" for host in each.values]
+    if len(hosts) != 1:
+        return ""
+    # The name has priority, because a node can set its own hostname label.
+    labeled = (name for name, node in nodes.items() if node.metadata.labels.get(HOSTNAME) == hosts[0])
+    return hosts[0] if hosts[0] in nodes else min(labeled, default=hosts[0])
