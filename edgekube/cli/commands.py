@@ -198,6 +198,7 @@ COMMANDS = (
         "show, pause, resume or abort the rollout of a workload that has a RolloutPolicy",
         "cluster.staged_rollout",
     ),
+    Command(FLEET, "volume", "list, move and recover local volumes", "cluster.volume"),
     Command(FLEET, "token", "create, list and delete join tokens for nodes", "cluster.token"),
     Command(
         FLEET, "user", "give a colleague access with a kubeconfig, list users and remove them", "cluster.user"
@@ -344,6 +345,21 @@ SUBCOMMANDS = (
     Command(SUB, "node ssh", "log in to a node through its connection to the server", "node.ssh", "ssh"),
     Command(SUB, "node ssh-config", "print the settings for ssh, scp and rsync", "node.ssh", "config"),
     Command(SUB, "node proxy", "connect standard input and output to a node's SSH server", "node.proxy"),
+    Command(SUB, "volume move", "move a volume and its pods to another node", "cluster.volume", "move"),
+    Command(
+        SUB,
+        "volume use-standby",
+        "replace a volume's lost data with its standby copy",
+        "cluster.volume",
+        "use_standby",
+    ),
+    Command(
+        SUB,
+        "volume start-empty",
+        "replace a volume's lost data with an empty directory",
+        "cluster.volume",
+        "start_empty",
+    ),
     Command(SUB, "token create", "create a join token and print it", "cluster.token", "create"),
     Command(SUB, "token list", "list the join tokens", "cluster.token", "list"),
     Command(SUB, "token delete", "delete a join token", "cluster.token", "delete"),

@@ -6,9 +6,10 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from edgekube.cli.confirmation import confirm
 from edgekube.cli.machine import apply_steps, lab
 from edgekube.cli.machine.host import need_root
-from edgekube.cli.parsing import UsageError, describe
+from edgekube.cli.parsing import describe
 from edgekube.machine import installation
 from edgekube.machine.uninstall import plan_program_removal, plan_uninstall
 from edgekube.provision import settings
@@ -80,10 +81,7 @@ def _confirm(data_dir: Path, labs: list[Path], *, is_only_node: bool) -> bool:
     warning = f"This deletes {owner} keys, state and volumes in {data_dir}"
     if labs:
         warning += f", and these test clusters: {', '.join(path.name for path in labs)}"
-    if not sys.stdin.isatty():
-        raise UsageError(f"{warning}. Add --yes to confirm, or add --keep-data.")
-    print(f"{warning}. Continue? [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in {"y", "yes"}
+    return confirm(f"{warning}.", hint="Add --yes to confirm, or add --keep-data.")
 
 
 def _remove_lab(path: Path) -> None:

@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 from edgekube.cli.machine import uninstall
+from edgekube.cli.parsing import UsageError
 
 
 @pytest.mark.parametrize(("is_only_node", "owner"), [(True, "this node's"), (False, "the cluster's")])
 def test_confirmation_names_the_owner_of_the_data(monkeypatch, is_only_node, owner):
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    with pytest.raises(uninstall.UsageError, match=f"This deletes {owner} keys"):
+    with pytest.raises(UsageError, match=f"This deletes {owner} keys"):
         uninstall._confirm(Path("/data"), [], is_only_node=is_only_node)

@@ -1,0 +1,22 @@
+"""Request the user's confirmation before a command deletes or abandons data."""
+
+import sys
+
+from edgekube.cli.parsing import UsageError
+from edgekube.cli.terminal import escape_controls
+
+
+def confirm(warning: str, *, hint: str = "Add --yes to confirm.") -> bool:
+    """Print a warning on standard error, and return whether the user agrees to continue.
+
+    Args:
+        warning: Complete sentences that describe the consequences.
+        hint: The sentence that explains how a script can continue.
+
+    Raises:
+        UsageError: Standard input is not a terminal.
+    """
+    if not sys.stdin.isatty():
+        raise UsageError(f"{warning} {hint}")
+    print(f"{escape_controls(warning)} Continue? [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in {"y", "yes"}
