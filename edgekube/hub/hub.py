@@ -35,6 +35,7 @@ from edgekube.hub.sessions.leases import NodeLeases
 from edgekube.hub.sessions.registry import NodeSessions, ReportId
 from edgekube.hub.uplink.claim_reports import ClaimReportWriter
 from edgekube.hub.uplink.event_reports import EventReportWriter
+from edgekube.hub.uplink.local_volume_reports import LocalVolumeReportWriter
 from edgekube.hub.uplink.mirror_pods import MirrorPodWriter
 from edgekube.hub.uplink.node_reports import NodeReportWriter
 from edgekube.hub.uplink.pod_reports import PodReportWriter
@@ -54,6 +55,7 @@ from edgekube.transport.wire import (
     Ack,
     ClaimExpansion,
     EventReport,
+    LocalVolumeReport,
     MessageKind,
     MirrorPod,
     NodeStatusReport,
@@ -131,6 +133,9 @@ class Hub:
         self._event_reports = EventReportWriter(clients, mark_written)
         self._volume_reports = VolumeReportWriter(client, informers, mark_written)
         self._claim_reports = ClaimReportWriter(clients, informers, mark_written=mark_written, clock=clock)
+        self._local_volumes = LocalVolumeReportWriter(
+            client, informers, mark_written=mark_written, clock=clock
+        )
         self._mirror_pods = MirrorPodWriter(clients, informers, mark_written)
 
         leases = NodeLeases(clients, informers, clock=clock)
@@ -190,6 +195,7 @@ class Hub:
             self._event_reports,
             self._volume_reports,
             self._claim_reports,
+            self._local_volumes,
             self._mirror_pods,
             self._cron_pods,
             self._pod_status_requests,
@@ -227,6 +233,9 @@ class Hub:
         register(MessageKind.MIRROR_POD, MirrorPod, _report_handler(self._mirror_pods.enqueue))
         register(MessageKind.VOLUME_DELETED, VolumeDeleted, _report_handler(self._volume_reports.enqueue))
         register(MessageKind.CLAIM_EXPANSION, ClaimExpansion, _report_handler(self._claim_reports.enqueue))
+        register(
+            MessageKind.LOCAL_VOLUME_STATUS, LocalVolumeReport, _report_handler(self._local_volumes.enqueue)
+        )
         register(MessageKind.EVENT, EventReport, _report_handler(self._event_reports.enqueue))
         register(
             MessageKind.NODE_STATUS,

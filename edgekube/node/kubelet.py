@@ -98,6 +98,7 @@ from edgekube.transport.wire import ClaimExpansion
 
 if TYPE_CHECKING:
     from edgekube.node.local_volumes.base import VolumeFeatures
+    from edgekube.node.local_volumes.manager import LocalVolumes
     from edgekube.node.updates.manager import PodUpdates
 
 
@@ -123,6 +124,8 @@ class KubeletHooks:
     """Returns the values of the `/metrics` page that the agent measures outside the kubelet, by name."""
     is_clock_trusted: Callable[[], bool] = lambda: True
     """Returns whether the wall clock is reliable enough to open the maintenance window of an update."""
+    is_in_sync: Callable[[], bool] = lambda: True
+    """Returns whether the node is connected and has the server's newest objects."""
     volume_features: "Callable[[Kubelet], VolumeFeatures] | None" = None
     """Creates the standby and backup features. It is called when the node gets its first local volume."""
     problems: Problems = field(default_factory=Problems)
@@ -160,6 +163,7 @@ class Kubelet:
         self._workers: dict[str, PodWorker] = {}
         self._group: asyncio.TaskGroup | None = None
         self._updates: PodUpdates | None = None
+        self._local_volumes: LocalVolumes | None = None
         self._hardware = HardwareStatus()
         self._status_changed = asyncio.Event()
         self._network = NetworkState(config.node_ip, config.other_ip, reported_ips=self._reported_ips)
@@ -211,6 +215,7 @@ class Kubelet:
             boot_id=self._facts.boot_id,
             changed=self._status_changed.set,
             report_expansion=self._report_expansion,
+            guard=self._load_local_volumes,
             certificates=PodCertificates(self._reporter.pod_certificate),
         )
         self._specs = ContainerSpecBuilder(
@@ -443,6 +448,33 @@ class Kubelet:
         group.create_task(keep_running(updates.run, "updates"), name="updates")
         return updates
 
+    def _load_local_volumes(self) -> "LocalVolumes":
+        from edgekube.node.local_volumes import base, manager, users  # noqa: PLC0415 - imported on first use
+
+        features = self._hooks.volume_features
+        self._local_volumes = self._local_volumes or manager.LocalVolumes(
+            self._config,
+            self._cache.local_volumes,
+            users=users.VolumeUsers(
+                config=self._config,
+                claims=self._cache.claims,
+                workers=self._workers,
+                containers=self._containers,
+                runtime=self._runtime.containers,
+            ),
+            features=features(self) if features else base.VolumeFeatures(),
+            send=self._reporter.local_volume_status,
+            is_in_sync=self._hooks.is_in_sync,
+            boot_id=self._facts.boot_id,
+        )
+        return self._local_volumes
+
+    async def _run_local_volumes(self) -> None:
+        has_volume = asyncio.Event()
+        self._cache.local_volumes.subscribe(lambda _old, _new: has_volume.set())
+        await has_volume.wait()
+        await self._load_local_volumes().run()
+
     def _new_worker(self, pod: core_v1.Pod) -> PodWorker:
         worker_state = WorkerState()
         observer = PodObserver(
@@ -651,6 +683,7 @@ class Kubelet:
                 services=self._hooks.services_ready,
             )
             group.create_task(boot_order, name="boot-order")
+            group.create_task(keep_running(self._run_local_volumes, "local-volumes"), name="local-volumes")
             self._cache.config_maps.subscribe(self._config_map_changed)
             self._cache.resource_claims.subscribe(lambda _old, _new: self._plugins_changed())
             self._cache.secrets.subscribe(self._secret_changed)
@@ -858,6 +891,8 @@ class Kubelet:
         return any(pod.metadata.uid == uid for pod in self._cache.pods)
 
     def _containers_changed(self, uid: str) -> None:
+        if self._local_volumes is not None:
+            self._local_volumes.pods_changed()
         worker = self._workers.get(uid)
         if worker is not None and not worker.finished:
             worker.wake()

@@ -6,6 +6,7 @@ control plane is unreachable.
 """
 
 from edgekube.api.edge.endpoints_on_demand import EndpointSample, EndpointSubscription
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.edge.pushed_images import PushedImage
 from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.helpers.trust_bundles import TrustBundle
@@ -39,6 +40,8 @@ class ClusterCache:
         self.claims = ObjectCache[core_v1.PersistentVolumeClaim](errors=self.errors)
         self.volumes = ObjectCache[core_v1.PersistentVolume](errors=self.errors)
         """The volumes of this node's pods, and the volumes whose data this node must delete."""
+        self.local_volumes = ObjectCache[LocalVolume](errors=self.errors)
+        """The local-path volumes that this node has a role for, or that its pods use."""
         self.attachments = ObjectCache[storage_v1.VolumeAttachment](errors=self.errors)
         """The VolumeAttachments for the CSI volumes of this node's pods."""
         self.csi_drivers = ObjectCache[storage_v1.CSIDriver](errors=self.errors)

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.transport.wire import ClaimExpansion, PodCertificate, PodCertificateOrder
+from edgekube.transport.wire import ClaimExpansion, LocalVolumeReport, PodCertificate, PodCertificateOrder
 
 MAX_MESSAGE_LENGTH = 2048
 """The maximum length of a message in a pod's status or event.
@@ -62,6 +62,10 @@ class Reporter(Protocol):
 
     def volume_gone(self, name: str, uid: str) -> None:
         """Report that the data of a deleted volume has been removed."""
+        ...
+
+    def local_volume_status(self, report: LocalVolumeReport) -> None:
+        """Report the state of this node's data of a local-path volume."""
         ...
 
     def claim_expansion(self, report: ClaimExpansion) -> None:

@@ -53,6 +53,8 @@ class MessageKind(IntEnum):
     """A node requests a mirror pod for one of its static pods."""
     CLAIM_EXPANSION = 17
     """A node reports the result of its attempt to expand the volume of a claim."""
+    LOCAL_VOLUME_STATUS = 18
+    """A node reports the state of its data of a local-path volume."""
     STATS_DELTA = 20
     """A node sends the difference between its metrics summary and the previous one."""
     STATS_WANTED = 21
@@ -195,6 +197,19 @@ class VolumeDeleted(msgspec.Struct, array_like=True, frozen=True):
 
     name: str
     uid: str
+
+
+class LocalVolumeReport(msgspec.Struct, array_like=True, frozen=True):
+    """A message in which a node reports its entry in the status of a LocalVolume."""
+
+    name: str
+    uid: str
+    role: str
+    """The node's role that the report refers to."""
+    status: bytes
+    """A VolumeNodeStatus as JSON. Its times refer to the node's clock."""
+    sent_at: float = 0.0
+    """The node's Unix time when it sent the message, which lets the hub convert those times."""
 
 
 class ClaimExpansion(msgspec.Struct, array_like=True, frozen=True):

@@ -132,6 +132,7 @@ class Board:
         hooks = KubeletHooks(
             fence=FenceDependencies(link.requests.renew_pod_leases, partial(asyncio.sleep, 0)),
             services_ready=self.services_ready,
+            is_in_sync=lambda: link.in_sync,
             offline_run=autonomy.offline_run,
             on_summary=autonomy.backlog.record_usage,
             on_log_dropped=autonomy.backlog.record_log_gap,

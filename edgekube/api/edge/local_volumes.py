@@ -14,6 +14,8 @@ import msgspec
 from edgekube.api.types import meta_v1
 
 LOCAL_VOLUMES_PATH = "edgekube.io/v1/localvolumes"
+LOCAL_VOLUMES_FEATURE = "EdgekubeLocalVolumes"
+"""The entry in a Node's `status.declaredFeatures` which shows that its agent acts on LocalVolumes."""
 
 
 class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
@@ -43,6 +45,8 @@ class VolumeSource(_Value, frozen=True, kw_only=True):
     """The ID of the backup to restore. If it is empty, the newest backup is restored."""
     volume: str = ""
     """The volume that the backup was taken from, if it is another volume."""
+    epoch: int = 0
+    """The oldest epoch whose data the source Existing accepts. With 0, it accepts any directory."""
 
 
 class VolumeRequest(_Value, frozen=True, kw_only=True):

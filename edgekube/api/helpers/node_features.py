@@ -3,6 +3,7 @@
 A node declares a feature in its status if its agent supports the feature and older agent versions do not.
 """
 
+from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_FEATURE
 from edgekube.api.types import core_v1
 
 RESTART_ALL_CONTAINERS = "RestartAllContainersOnContainerExits"
@@ -18,6 +19,7 @@ DECLARED_FEATURES = (
     DOWNLOAD_FIRST,
     IN_PLACE_SWITCH,
     LOCAL_SWITCH,
+    LOCAL_VOLUMES_FEATURE,
     RESIZE_POD_LEVEL,
     RESIZE_INIT_CONTAINERS,
     RESTART_ALL_CONTAINERS,

@@ -373,6 +373,7 @@ def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
         prepare_claimed=board_devices.prepare,
         agent_metrics=renewal.metrics,
         is_clock_trusted=time_sync.is_trusted,
+        is_in_sync=lambda: link.in_sync,
         problems=problems,
     )
     kubelet = Kubelet(

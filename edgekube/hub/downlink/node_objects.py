@@ -11,6 +11,7 @@ from typing import Any
 from edgekube.api.edge.cron_pods import CRON_PODS_PATH
 from edgekube.api.edge.dns import DNS_CONFIG
 from edgekube.api.edge.endpoints_on_demand import SUBSCRIPTIONS_PATH
+from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH
 from edgekube.api.helpers.csi import attachable, attachment_name
 from edgekube.api.helpers.persistent_volumes import is_being_reclaimed, is_bound_to_claim, is_usable_on_node
 from edgekube.api.helpers.selectors import matches
@@ -20,7 +21,7 @@ from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.kinds.certificates_v1 import CLUSTER_TRUST_BUNDLES
-from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, PUSHED_IMAGES
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
 from edgekube.api.resource import AnyResource, Key, Object, key_of
 from edgekube.api.types import core_v1
@@ -63,6 +64,7 @@ PER_NODE_RESOURCES: tuple[AnyResource, ...] = (
     storage.VOLUME_ATTACHMENTS,
     CLUSTER_TRUST_BUNDLES,
     PUSHED_IMAGES,
+    LOCAL_VOLUMES,
 )
 
 
@@ -108,6 +110,9 @@ class NodeObjects:
         self._released_volumes = Index(
             informers.of(core.PERSISTENT_VOLUMES),
             lambda volume: ["going"] if is_being_reclaimed(volume) else [],
+        )
+        self._local_volumes_by_node = Index(
+            informers.of(LOCAL_VOLUMES), lambda volume: [each.node for each in volume.spec.placements]
         )
         self._policies = NetworkPolicyResolver(
             informers, self._versions, lambda node: node_changed(node, 0), cron_pods=cron_pods
@@ -163,10 +168,17 @@ class NodeObjects:
                 if ref.path == CLAIMS and obj.spec.volume_name:
                     for needed in self._claim_dependencies(node, obj):
                         self._add_version(desired, needed)
+        for ref in self._stored_volumes(node):
+            self._add_version(desired, ref)
+        return desired
+
+    def _stored_volumes(self, node: str) -> Iterable[ObjectRef]:
+        """Yield the volumes that a node receives because it holds their data, even if no pod uses them."""
         for volume in self._released_volumes.of("going"):
             if self._has_volume_data(node, volume):
-                self._add_version(desired, ObjectRef(VOLUMES, *key_of(volume)))
-        return desired
+                yield ObjectRef(VOLUMES, *key_of(volume))
+        for local_volume in self._local_volumes_by_node.of(node):
+            yield ObjectRef(LOCAL_VOLUMES_PATH, *key_of(local_volume))
 
     def _references_of(self, pod: core_v1.Pod) -> frozenset[ObjectRef]:
         known, found = self._references.get(pod.metadata.uid, (None, frozenset()))
@@ -196,6 +208,7 @@ class NodeObjects:
         volume = self._caches[VOLUMES].get(Key("", claim.spec.volume_name))
         if volume is not None and is_bound_to_claim(volume, claim):
             yield from volume_secrets(volume)
+            yield ObjectRef(LOCAL_VOLUMES_PATH, *key_of(volume))
             if source := attachable(volume.spec):
                 yield ObjectRef(ATTACHMENTS, "", attachment_name(source, node))
 
@@ -219,8 +232,8 @@ class NodeObjects:
     def _affected_nodes(self, path: str) -> Callable[[Object], Iterable[str]]:
         if path in {resource_path(core.PODS), ATTACHMENTS, CRON_PODS_PATH}:
             return node_of
-        if path == VOLUMES:
-            return self._nodes_of_volume
+        if path in {VOLUMES, LOCAL_VOLUMES_PATH}:
+            return self._nodes_of_volume if path == VOLUMES else self._nodes_of_local_volume
         if path == PEER_SLICES_PATH:
             return self._policies.nodes_using
         if path == TRUST_BUNDLES_PATH:
@@ -248,6 +261,12 @@ class NodeObjects:
         if is_being_reclaimed(volume):
             nodes |= {name for name in self._node_names() if self._has_volume_data(name, volume)}
         return nodes
+
+    def _nodes_of_local_volume(self, local_volume: Any) -> Iterable[str]:
+        """Return the nodes that have a role for a LocalVolume, and those whose pods use it."""
+        volume = self._caches[VOLUMES].get(key_of(local_volume))
+        users = self._nodes_of_volume(volume) if volume else ()
+        return {*users, *(each.node for each in local_volume.spec.placements)}
 
     def _pods_referencing(self, ref: ObjectRef) -> tuple[core_v1.Pod, ...]:
         return self._pods_by_reference.of(ref) + self._cron_pods_by_reference.of(ref)

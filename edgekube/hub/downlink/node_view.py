@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.edge.devices import DRIVER, INVENTORY_ANNOTATION
+from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
 from edgekube.api.edge.pod_updates import SWITCHED, UPDATE_READY
 from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage, PushedImageSpec
@@ -217,6 +218,15 @@ def _pushed_image(pushed: PushedImage) -> PushedImage:
     )
 
 
+def _local_volume(volume: LocalVolume) -> LocalVolume:
+    """Reduce a LocalVolume to its identity and its spec, without the request to the controller."""
+    meta = volume.metadata
+    return LocalVolume(
+        metadata=meta_v1.ObjectMeta(name=meta.name, uid=meta.uid, resource_version=meta.resource_version),
+        spec=replace(volume.spec, request=None),
+    )
+
+
 SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     NODES: _node,
     "v1/services": _trim_metadata,
@@ -226,6 +236,7 @@ SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     RESOURCE_CLAIMS_PATH: _resource_claim,
     TRUST_BUNDLES_PATH: _trust_bundle,
     PUSHED_IMAGES_PATH: _pushed_image,
+    LOCAL_VOLUMES_PATH: _local_volume,
 }
 """For each resource path, the function that reduces an object to the fields that are sent."""
 VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {

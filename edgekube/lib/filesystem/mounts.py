@@ -20,6 +20,7 @@ MS_REC = 1 << 14
 MS_PRIVATE = 1 << 18
 MS_SLAVE = 1 << 19
 MS_SHARED = 1 << 20
+FSTAB = Path("/etc/fstab")
 MNT_DETACH = 2
 UMOUNT_NOFOLLOW = 8
 PROPAGATION = {"private": MS_PRIVATE, "rslave": MS_SLAVE}
@@ -122,6 +123,23 @@ def is_mounted(path: Path) -> bool:
     The path itself is not accessed, because that would hang if its file server is unreachable.
     """
     return os.fsencode(path.parent.resolve() / path.name) in _mount_points()
+
+
+def missing_mount(path: Path) -> Path | None:
+    """Return a mount point at or above `path` that fstab(5) lists, but at which nothing is mounted."""
+    try:
+        entries = [line.split() for line in FSTAB.read_bytes().splitlines()]
+    except OSError:
+        return None
+    # Only `path` is resolved, because accessing the mount point of an unrelated file server could hang.
+    resolved = path.resolve()
+    above = {path, *path.parents, resolved, *resolved.parents} - {Path("/")}
+    for fields in entries:
+        if len(fields) > 1 and not fields[0].startswith(b"#"):
+            point = Path(os.fsdecode(_unescaped(fields[1])))
+            if point in above and not is_mounted(point.resolve()):
+                return point
+    return None
 
 
 def _mount_points() -> list[bytes]:

@@ -112,6 +112,10 @@ class ContainerCache:
             if not all(map(self._is_reflected, events)):
                 self._relist.set()
 
+    def is_starting(self, uid: str) -> bool:
+        """Return whether a pod's worker is creating or starting a container right now."""
+        return uid in self._deferred
+
     def record_created(self, info: ContainerInfo) -> None:
         """Add a container that the caller just created, unless the runtime has already reported it."""
         # A list that is still in progress may lack the container, so this counts as the later response.

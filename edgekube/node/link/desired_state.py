@@ -16,6 +16,7 @@ from edgekube.api.edge.endpoints_on_demand import (
     EndpointSample,
     EndpointSubscription,
 )
+from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume
 from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
 from edgekube.api.helpers.trust_bundles import TRUST_BUNDLES_PATH, TrustBundle
@@ -35,6 +36,7 @@ KINDS: dict[str, tuple[str, type[Any]]] = {
     "v1/secrets": ("secrets", core_v1.Secret),
     TRUST_BUNDLES_PATH: ("trust_bundles", TrustBundle),
     PUSHED_IMAGES_PATH: ("pushed_images", PushedImage),
+    LOCAL_VOLUMES_PATH: ("local_volumes", LocalVolume),
     "v1/persistentvolumeclaims": ("claims", core_v1.PersistentVolumeClaim),
     "v1/persistentvolumes": ("volumes", core_v1.PersistentVolume),
     "storage.k8s.io/v1/csidrivers": ("csi_drivers", storage_v1.CSIDriver),

@@ -101,7 +101,7 @@ class NodeLink:
 
         self._connection = HubConnection(transport, self._topics.from_node(node), epoch=secrets.token_hex(6))
         self._outbox = Outbox()
-        self._sender = ReportSender(self._connection, self._outbox, node=node)
+        self._sender = ReportSender(self._connection, self._outbox, node=node, clock=clock)
         self.events = EventJournal(self._outbox, node)
         self.requests = Requests(self._sender.send_request)
         self.service_usage = UsedServicesReporter(self._connection, self._sender)

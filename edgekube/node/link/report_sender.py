@@ -4,17 +4,28 @@ It also handles the server's responses.
 """
 
 import asyncio
+import time
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
 
 import msgspec
 
+from edgekube.lib.clock import Clock
 from edgekube.node.link.connection import HubConnection
 from edgekube.node.link.outbox import Outbox
 from edgekube.transport.base import Disconnected
 from edgekube.transport.sequence import encode
 from edgekube.transport.stats_delta import encode_delta
-from edgekube.transport.wire import MAX_BUNDLED, Ack, Bundle, MessageKind, Request, StatsReport, Written
+from edgekube.transport.wire import (
+    MAX_BUNDLED,
+    Ack,
+    Bundle,
+    LocalVolumeReport,
+    MessageKind,
+    Request,
+    StatsReport,
+    Written,
+)
 
 MAX_BUNDLED_BYTES = 16 << 10
 """Reports are sent in separate messages if one of them is larger than this."""
@@ -27,7 +38,10 @@ class ReportSender:
     Each is sent at its scheduled time. Status reports and events are resent until the server confirms them.
     """
 
-    def __init__(self, connection: HubConnection, outbox: Outbox, *, node: str) -> None:
+    def __init__(
+        self, connection: HubConnection, outbox: Outbox, *, node: str, clock: Clock = time.time
+    ) -> None:
+        self._clock = clock
         self._connection = connection
         self._outbox = outbox
         self._node = node
@@ -133,6 +147,8 @@ class ReportSender:
         for slot in slots:
             if item := self._outbox.get(slot):
                 kind, body = self._as_delta(item.kind, item.body)
+                if isinstance(body, LocalVolumeReport):
+                    body = msgspec.structs.replace(body, sent_at=self._clock())
                 envelopes.append(sequence.wrap(kind, msgspec.msgpack.encode(body)))
                 self._outbox.sent(slot, sequence.seq, asyncio.get_running_loop().time())
         if len(envelopes) > 1 and all(len(each.body) <= MAX_BUNDLED_BYTES for each in envelopes):

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from edgekube.api.edge.cron_pods import is_offline_run
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import Clock
@@ -22,6 +23,7 @@ from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import (
     MAX_USED_SERVICES,
     ClaimExpansion,
+    LocalVolumeReport,
     MessageKind,
     MirrorPod,
     NodeStatusReport,
@@ -66,6 +68,7 @@ class NodeReporter:
         self._readiness = LocalReadiness(cache, node)
         cache.pods.subscribe(self._pod_changed)
         cache.volumes.subscribe(self._volume_changed)
+        cache.local_volumes.subscribe(self._local_volume_changed)
 
     @property
     def reported_node(self) -> bytes:
@@ -107,6 +110,12 @@ class NodeReporter:
         is_cached = self._cache.volumes.get(Key("", name)) is not None
         report = VolumeDeleted(name, uid)
         self._sender.send(("volume", uid), MessageKind.VOLUME_DELETED, body=report, retain=is_cached)
+
+    def local_volume_status(self, report: LocalVolumeReport) -> None:
+        """Report the state of this node's data of a local-path volume."""
+        if self._cache.local_volumes.get(Key("", report.name)) is not None:
+            slot = ("local-volume", report.name)
+            self._sender.send(slot, MessageKind.LOCAL_VOLUME_STATUS, body=report, retain=True)
 
     def claim_expansion(self, report: ClaimExpansion) -> None:
         """Report the result of an attempt to expand the volume of a claim."""
@@ -174,6 +183,11 @@ class NodeReporter:
         elif old and new and old.metadata.deletion_timestamp and not new.metadata.deletion_timestamp:
             # A restore has undone the deletion, so the pod may run again.
             self._outbox.drop([("gone", new.metadata.uid)])
+
+    def _local_volume_changed(self, old: LocalVolume | None, _new: LocalVolume | None) -> None:
+        # The hub ignores a report that does not match the spec, so the next one is sent even if it is equal.
+        if old is not None:
+            self._outbox.drop([("local-volume", old.metadata.name)])
 
     def _volume_changed(
         self, old: core_v1.PersistentVolume | None, new: core_v1.PersistentVolume | None

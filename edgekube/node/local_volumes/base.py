@@ -1,11 +1,11 @@
 """Defines the interfaces between a volume's worker and the features that copy or restore its data."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from edgekube.api.edge.local_volumes import BackupAttempt, LocalVolume, StandbyCopy
 
@@ -70,7 +70,7 @@ class VolumeTask:
 
     name: str
     role: str
-    run: Callable[[VolumeHandle], Awaitable[None]]
+    run: Callable[[VolumeHandle], Coroutine[Any, Any, None]]
     is_needed: Callable[[LocalVolume], bool] = lambda _volume: True
     """The task runs only while this returns True, so `run` can import its modules on first use."""
 

@@ -467,6 +467,7 @@ class PodExecutor:
         containers: ContainerCache,
     ) -> None:
         self.network = network
+        self._volumes = volumes
         self._stopper = stopper
         self._containers = containers
         self._handlers: dict[type, Callable[[core_v1.Pod, Any], Awaitable[bool]]] = {
@@ -496,6 +497,8 @@ class PodExecutor:
         """
         if not isinstance(step, CreateContainer | RunContainer):
             return await self._handlers[type(step)](pod, step)
+        if not await self._volumes.verify(pod):
+            return False
         with self._containers.defer_events(pod.metadata.uid):
             return await self._handlers[type(step)](pod, step)
 

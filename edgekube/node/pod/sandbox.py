@@ -279,6 +279,7 @@ class SandboxVolumes:
                 ),
                 partial(self._tokens.get, pod),
                 resumed=bool(self._containers.of_pod(pod.metadata.uid)),
+                is_refresh=worker_state.volumes_ready,
             )
         except (EdgekubeError, OSError) as error:
             worker_state.volumes_refresh_at = self._failures.record(
@@ -287,6 +288,16 @@ class SandboxVolumes:
             return False
         worker_state.volumes_ready = True
         self._failures.clear()
+        return True
+
+    async def verify(self, pod: core_v1.Pod) -> bool:
+        """Return whether a container may start. If not, the pod waits for its volumes again."""
+        try:
+            await self._volumes.verify(pod)
+        except (EdgekubeError, OSError) as error:
+            self._worker_state.volumes_ready = False
+            self._failures.record(pod, "FailedMount", message=str(error))
+            return False
         return True
 
     async def _prepare_claims(self, pod: core_v1.Pod) -> bool:

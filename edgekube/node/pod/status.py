@@ -362,7 +362,9 @@ def _waiting(snapshot: PodSnapshot, view: ContainerView) -> core_v1.ContainerSta
         return _failed(failure, snapshot.now)
     if view.start_error is not None and snapshot.now < view.start_error.at + SHOW_FAILURE_SECONDS:
         return core_v1.ContainerStateWaiting(reason="RunContainerError", message=view.start_error.message)
-    if view.exited and view.current is not None:
+    sandbox = snapshot.worker_state.sandbox
+    lacks_volumes = sandbox and sandbox.reason == "FailedMount" and not snapshot.worker_state.volumes_ready
+    if view.exited and view.current is not None and not lacks_volumes:
         return _crash_loop(snapshot, view, view.current)
     return _creating(snapshot)
 

@@ -24,7 +24,7 @@ from edgekube.lib.problems import EXPECTED, Problem, Problems
 from edgekube.node.static_pods.manifest import MAX_MANIFEST_BYTES, InvalidManifest, read_manifest
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.node_state.reporter import NodeEvent, Reporter
-from edgekube.transport.wire import ClaimExpansion, PodCertificate, PodCertificateOrder
+from edgekube.transport.wire import ClaimExpansion, LocalVolumeReport, PodCertificate, PodCertificateOrder
 
 log = logging.getLogger(__name__)
 
@@ -301,6 +301,10 @@ class MirrorReporter:
     def volume_gone(self, name: str, uid: str) -> None:
         """Report that a volume's data has been removed."""
         self._reporter.volume_gone(name, uid)
+
+    def local_volume_status(self, report: LocalVolumeReport) -> None:
+        """Report the state of this node's data of a local-path volume."""
+        self._reporter.local_volume_status(report)
 
     def claim_expansion(self, report: ClaimExpansion) -> None:
         """Report the result of an attempt to expand the volume of a claim."""

@@ -4,8 +4,9 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import DaemonThreads
@@ -28,6 +29,21 @@ DISK_TIMEOUT_SECONDS = 30.0
 
 class VolumeError(EdgekubeError):
     """A volume cannot be set up at the moment. The message is shown in a FailedMount event."""
+
+
+class VolumeGuard(Protocol):
+    """Decides whether containers may use a local-path volume. `node.local_volumes` implements it."""
+
+    async def check(self, volume: LocalVolume) -> None:
+        """Inspect a volume's disk, so that the result of `refusal` is current."""
+
+    def refusal(self, volume: LocalVolume, path: Path) -> str:
+        """Return why no container may start with the volume at `path`, or "" if containers may start."""
+
+
+def unmounted_message(mount_point: Path) -> str:
+    """Describe a volume's disk that is not mounted, and the remedy."""
+    return f"no disk is mounted at {mount_point}. Mount it, or remove it from /etc/fstab if it is gone"
 
 
 async def on_disk(

@@ -1,6 +1,7 @@
 """Resolve a PersistentVolumeClaim to its bound volume, and set up local PersistentVolumes."""
 
 import contextlib
+from collections.abc import Iterator
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -11,19 +12,12 @@ import msgspec
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.lib.filesystem.files import private_folder
+from edgekube.lib.filesystem.mounts import missing_mount
 from edgekube.node.volumes import host_path
-from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk
+from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk, unmounted_message
 from edgekube.node.volumes.kubelet_layout import volume_directory
 from edgekube.node.volumes.ownership import apply_fs_group
 from edgekube.node_state.cluster_cache import ClusterCache
-
-NEW_VOLUME_MODE = 0o777
-"""The mode of a new volume's directory.
-
-As with local-path-provisioner, a container can write to it as any user.
-"""
-
 
 NETWORK_KINDS = ("nfs", "iscsi", "csi")
 INLINE_FILE_SYSTEMS = {"ext4": ("errors=remount-ro",), "ext3": ("errors=remount-ro",), "xfs": ()}
@@ -176,8 +170,7 @@ def path_of(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> Pa
 async def make(context: VolumeContext, volume: core_v1.Volume, folder: Path) -> MountedVolume:
     """Set up a PersistentVolumeClaim that is bound to a hostPath or local PersistentVolume.
 
-    The directory of a volume that edgekube provisioned is created on first use. Any other local volume must
-    already exist.
+    The directory of a local volume is never created here, because that would hide a loss of its data.
 
     Args:
         volume: The entry of the pod's `spec.volumes` that refers to the claim.
@@ -189,42 +182,32 @@ async def make(context: VolumeContext, volume: core_v1.Volume, folder: Path) -> 
     """
     persistent_volume = bound_volume(context.cache, context.pod, volume)
     path = path_of(context.cache, context.pod, volume)
-    if LOCAL_PATH in persistent_volume.metadata.finalizers:
-        try:
-            await on_disk(context.disks, path, partial(_create_directory, path))
-        except OSError as error:
-            raise VolumeError(f"cannot create the volume's directory {path}: {error.strerror}") from error
     if persistent_volume.spec.local is not None:
-        exists, is_directory = await on_disk(context.disks, path, lambda: (path.exists(), path.is_dir()))
-        if not exists:
-            raise VolumeError(f'path "{path}" does not exist')
-        if context.fs_group is not None and is_directory:
+        if context.fs_group is not None and await on_disk(context.disks, path, path.is_dir):
             await _apply_fs_group(context, volume, path, context.fs_group)
         return MountedVolume(path)
     host_volume = core_v1.Volume(name=volume.name, host_path=persistent_volume.spec.host_path)
     return await host_path.make(context, host_volume, folder)
 
 
-def _create_directory(volume: Path) -> None:
-    """Create the directory of a volume that edgekube provisioned, unless it exists."""
-    is_new = not volume.exists()
-    volume.mkdir(parents=True, exist_ok=True)
-    _restrict_storage_dir(volume)
-    if is_new:
-        volume.chmod(NEW_VOLUME_MODE)
+def local_paths(cache: ClusterCache, pod: core_v1.Pod) -> Iterator[tuple[str, Key, Path]]:
+    """Yield the name in the pod, the key and the path of each `local` or local-path PersistentVolume.
 
-
-def _restrict_storage_dir(volume: Path) -> None:
-    """Make the volume's parent directory private, unless it also contains unrelated files.
-
-    The volume's own directory is accessible to all users. Without a private parent, a pod could leave a
-    setuid program in the volume, and another account on the node could run that program.
+    Claims that are not bound are omitted. Setting them up or mounting them reports the error.
     """
-    with contextlib.suppress(OSError):  # Some file systems do not support modes.
-        if all(
-            each == volume or each.name.startswith(("pvc-", "lost+found")) for each in volume.parent.iterdir()
-        ):
-            private_folder(volume.parent)
+    for volume in pod.spec.volumes:
+        if volume.persistent_volume_claim is not None or volume.ephemeral is not None:
+            with contextlib.suppress(VolumeError):
+                found = bound_volume(cache, pod, volume)
+                if found.spec.local is not None or LOCAL_PATH in found.metadata.finalizers:
+                    yield volume.name, Key("", found.metadata.name), path_of(cache, pod, volume)
+
+
+def path_problem(path: Path) -> str:
+    """Return why a volume that has no LocalVolume cannot be used, or "" if it can. This call blocks."""
+    if mount_point := missing_mount(path):
+        return unmounted_message(mount_point)
+    return "" if path.exists() else f'path "{path}" does not exist'
 
 
 async def _apply_fs_group(context: VolumeContext, volume: core_v1.Volume, path: Path, group: int) -> None:

@@ -27,7 +27,7 @@ from edgekube.node.env.expand import expand, missing
 from edgekube.node.log.pod_logs import remove_pod_logs
 from edgekube.node.volumes import claim, etc, kubelet_layout
 from edgekube.node.volumes.atomic import make_mount_point
-from edgekube.node.volumes.base import TokenSource, VolumeContext, VolumeError, on_disk
+from edgekube.node.volumes.base import TokenSource, VolumeContext, VolumeError, VolumeGuard, on_disk
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.pod_namespaces import create_pod_namespaces, shared_memory
 from edgekube.node.volumes.sub_path import SubPath, SubPathMounts
@@ -52,7 +52,7 @@ PROPAGATION = {"HostToContainer": "rslave", "Bidirectional": "rshared"}
 class VolumeManager:
     """Manages the volumes of all pods on this node."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - each argument is a separate dependency
         self,
         config: KubeletConfig,
         cache: ClusterCache,
@@ -64,6 +64,7 @@ class VolumeManager:
         boot_id: str = "unknown",
         changed: Callable[[], None] = lambda: None,
         report_expansion: Callable[[core_v1.Pod, ClaimExpansion], None] = lambda _pod, _report: None,
+        guard: Callable[[], VolumeGuard] | None = None,
     ) -> None:
         """Create the volume manager.
 
@@ -73,7 +74,9 @@ class VolumeManager:
             boot_id: The ID of the current boot, used to detect mounts from before a reboot.
             changed: Called when the result of `in_use` may have changed.
             report_expansion: Called with the result of each attempt to expand a pod's volume.
+            guard: Returns the guard of local-path volumes. It is called only if a pod uses such a volume.
         """
+        self._guard = guard
         self._load_network = partial(
             _network_mounts,
             config,
@@ -93,7 +96,13 @@ class VolumeManager:
         self._sub_paths = SubPathMounts(config.sub_paths_dir, may_mount=tmpfs)
 
     async def make(
-        self, pod: core_v1.Pod, placement: PodPlacement, token: TokenSource, *, resumed: bool = False
+        self,
+        pod: core_v1.Pod,
+        placement: PodPlacement,
+        token: TokenSource,
+        *,
+        resumed: bool = False,
+        is_refresh: bool = False,
     ) -> float:
         """Set up or refresh all volumes of a pod.
 
@@ -101,6 +110,8 @@ class VolumeManager:
             placement: The pod's IP addresses and node details, for the downward API.
             token: Requests ServiceAccount tokens for the pod.
             resumed: Whether the pod already ran on this node.
+            is_refresh: Whether the volumes are already set up. Running containers then keep receiving
+                tokens and ConfigMaps, even if a local volume has a problem.
 
         Returns:
             The time of the next refresh in seconds since the epoch, or infinity if none is needed.
@@ -123,6 +134,8 @@ class VolumeManager:
             disks=self._disks,
             certificates=self._certificates,
         )
+        if not is_refresh:
+            await self.verify(pod)
         refresh_at = math.inf
         budget = TimeBudget()
         for volume in pod.spec.volumes:
@@ -133,7 +146,7 @@ class VolumeManager:
                 else:
                     mounted = await KINDS[kind_of(volume)](context, volume, folder.volume(volume.name))
             except (VolumeError, NotLoaded) as error:
-                raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}" : {error}') from error
+                raise _setup_error(volume.name, str(error)) from error
             refresh_at = min(refresh_at, mounted.refresh_at)
         self._write_etc(pod, folder, placement.pod_ips or placement.pod_ip)
         await self._add_to_kubelet_layout(pod)
@@ -142,6 +155,23 @@ class VolumeManager:
             hostname = etc.kernel_hostname(pod, self._config)[: etc.HOST_NAME_MAX]
             create_pod_namespaces(pod, folder, hostname=hostname)
         return refresh_at
+
+    async def verify(self, pod: core_v1.Pod) -> None:
+        """Check that a pod's local volumes have their data, and that a container may start with them.
+
+        Raises:
+            VolumeError: No container of the pod may start.
+        """
+        for name, key, path in claim.local_paths(self._cache, pod):
+            if self._guard and (volume := self._cache.local_volumes.get(key)):
+                await self._guard().check(volume)
+            elif problem := await on_disk(self._disks, path, partial(claim.path_problem, path)):
+                raise _setup_error(name, problem)
+        # This loop does not wait, so its result still applies when the caller starts the container.
+        for name, key, path in claim.local_paths(self._cache, pod):
+            volume = self._cache.local_volumes.get(key)
+            if self._guard and volume and (problem := self._guard().refusal(volume, path)):
+                raise _setup_error(name, problem)
 
     def data_path(self, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
         """Return the path of a volume's data on the node. Raise ConfigError if its claim is not bound."""
@@ -388,6 +418,10 @@ class VolumeManager:
         if self._config.root_dir is not None:
             kubelet_layout.remove_pod_directory(self._config.root_dir, uid)
         _remove_with_retries(lambda: remove_tree(target), target)
+
+
+def _setup_error(name: str, problem: str) -> VolumeError:
+    return VolumeError(f'MountVolume.SetUp failed for volume "{name}" : {problem}')
 
 
 def _network_mounts(

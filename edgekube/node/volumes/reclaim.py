@@ -41,6 +41,7 @@ class VolumeReclaimer:
     async def run(self) -> None:
         """Delete released volumes that no pod uses, until the task is canceled."""
         self._cache.volumes.subscribe(lambda _old, _new: self._wake.set())
+        self._cache.local_volumes.subscribe(lambda _old, _new: self._wake.set())
         self._cache.pods.subscribe(lambda _old, _new: self._wake.set())
         await self._cache.pods.synced.wait()
         self._wake.set()

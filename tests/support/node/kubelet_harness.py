@@ -37,6 +37,7 @@ class RecordingReporter:
     tokens: list[tuple[Key, str, int]] = field(default_factory=list)
     mirrors: list[core_v1.Pod] = field(default_factory=list)
     expansions: list = field(default_factory=list)
+    local_volumes: list[dict] = field(default_factory=list)
     offline: bool = False
     token_expiry: str = "2023-11-14T23:13:20Z"
 
@@ -45,6 +46,9 @@ class RecordingReporter:
 
     def pod_gone(self, key, uid):
         self.gone.append(uid)
+
+    def local_volume_status(self, report):
+        self.local_volumes.append(msgspec.json.decode(report.status))
 
     def claim_expansion(self, report):
         self.expansions.append(report)

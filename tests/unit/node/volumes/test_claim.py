@@ -63,30 +63,28 @@ async def set_up_volumes(tmp_path, pod_factory, claims=(), volumes=(), source=CL
     await manager.make(pod_factory({"volumes": [source]}), PodPlacement("10.244.0.5", "10.0.0.1"), token)
 
 
-async def test_local_path_volume_directory_is_created_writable_for_all_users(tmp_path, pod_factory):
-    folder = tmp_path / "storage" / "pv1_default_web"
-    await set_up_volumes(
-        tmp_path, pod_factory, [claim()], [volume(local_path(folder), finalizers=[LOCAL_PATH])]
-    )
-    assert folder.is_dir()
-    assert folder.stat().st_mode & 0o777 == 0o777
+async def test_local_path_volume_without_a_local_volume_object_is_never_created(tmp_path, pod_factory):
+    folder = tmp_path / "pv1_default_web"
+    volumes = [volume(local_path(folder), finalizers=[LOCAL_PATH])]
+    with pytest.raises(VolumeError, match="does not exist"):
+        await set_up_volumes(tmp_path, pod_factory, [claim()], volumes)
+    folder.mkdir()
+    await set_up_volumes(tmp_path, pod_factory, [claim()], volumes)
 
 
-@pytest.mark.attack("user", "reads pods' files from a local account on a node")
-@pytest.mark.parametrize(("sibling", "mode"), [("pvc-1_a_b", 0o700), ("photos", 0o755)])
-async def test_parent_directory_of_local_volumes_is_made_private_only_if_it_contains_nothing_else(
-    tmp_path, pod_factory, sibling, mode
+async def test_static_local_volume_is_refused_while_its_disk_is_not_mounted(
+    tmp_path, pod_factory, monkeypatch
 ):
-    disk = tmp_path / "ssd"
-    (disk / sibling).mkdir(parents=True)
-    disk.chmod(0o755)
-    await set_up_volumes(
-        tmp_path,
-        pod_factory,
-        [claim()],
-        [volume(local_path(disk / "pv1_default_web"), finalizers=[LOCAL_PATH])],
-    )
-    assert disk.stat().st_mode & 0o777 == mode
+    folder = tmp_path / "my ssd"
+    folder.mkdir()
+    fstab = tmp_path / "fstab"
+    monkeypatch.setattr("edgekube.lib.filesystem.mounts.FSTAB", fstab)
+    entry = rf"LABEL=ssd {tmp_path}/my\040ssd/ ext4 nofail"
+    fstab.write_text(entry)
+    with pytest.raises(VolumeError, match=f"no disk is mounted at {folder}"):
+        await set_up_volumes(tmp_path, pod_factory, [claim()], [volume(local_path(folder))])
+    fstab.write_text(f"#{entry}")
+    await set_up_volumes(tmp_path, pod_factory, [claim()], [volume(local_path(folder))])
 
 
 async def test_existing_volume_directory_keeps_its_mode_and_files(tmp_path, pod_factory):
@@ -104,8 +102,10 @@ async def test_generic_ephemeral_volume_uses_claim_named_after_pod_and_volume(tm
     folder = tmp_path / "e"
     name = f"{pod_factory({}).metadata.name}-data"
     found = volume(local_path(folder), claim_name=name, finalizers=[LOCAL_PATH])
+    with pytest.raises(VolumeError, match=f'path "{folder}" does not exist'):
+        await set_up_volumes(tmp_path, pod_factory, [claim(name)], [found], EPHEMERAL)
+    folder.mkdir()
     await set_up_volumes(tmp_path, pod_factory, [claim(name)], [found], EPHEMERAL)
-    assert folder.is_dir()
 
 
 @pytest.mark.parametrize(
