@@ -1,0 +1,27 @@
+"""Implement `edgekube backup`, which configures, takes and restores backups of volumes and of the server.
+
+The servers and the nodes do the work. `configure` sends the settings, `manage` lists, starts, verifies and
+deletes backups, and `restore` selects the backup for each claim.
+"""
+
+import argparse
+
+from edgekube.cli.parsing import describe
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube backup`."""
+    describe(
+        parser,
+        """
+        edgekube backs up all local-path volumes and the server's state on a schedule. restic encrypts the
+        backups, and stores them in a directory of the server, on an SFTP server or in an S3 bucket.
+        """,
+        examples="""
+        # Back up every night to a disk of the server
+        edgekube backup configure /mnt/usb/backups
+
+        # Return the volume of the claim notes to its newest backup
+        edgekube backup restore notes
+        """,
+    )
