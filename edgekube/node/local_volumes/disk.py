@@ -22,6 +22,7 @@ from edgekube.lib.filesystem.beneath import remove_tree
 from edgekube.lib.filesystem.files import private_folder, sync_file_system, sync_folder
 from edgekube.lib.filesystem.mounts import missing_mount
 from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.node.volumes.base import private_dir_of
 
 NEW_VOLUME_MODE = 0o777
 """As with local-path-provisioner, a container can write to a new volume as any user."""
@@ -76,7 +77,7 @@ class VolumeDisk:
     def __init__(self, name: str, directory: Path) -> None:
         self._name = name
         self.directory = directory
-        self.private_dir = Path(f"{directory}.edgekube")
+        self.private_dir = private_dir_of(directory)
         self._scratch = self.private_dir / "incoming"
         self._set_aside = self.private_dir / "set-aside"
         self._handed_over = self.private_dir / "handed-over"

@@ -154,7 +154,8 @@ class VolumeWorker:
         await self._update_tasks(group)
         if handle.volume.spec.handover or handle.placement.role != "Primary":
             await self._stop_users()
-        if state.has_handed_over_data and self._outcome.is_active and handle.status.state == "Ready":
+        has_newer_copy = handle.placement.role == "Standby" and handle.status.state == "Ready"
+        if state.has_handed_over_data and self._outcome.is_active and has_newer_copy:
             await handle.on_disk(handle.disk.remove_handed_over)
 
     async def _adopt(self, state: DiskState) -> bool:

@@ -41,6 +41,11 @@ class VolumeGuard(Protocol):
         """Return why no container may start with the volume at `path`, or "" if containers may start."""
 
 
+def private_dir_of(directory: Path) -> Path:
+    """Return the directory that holds the identity and the copies of a local-path volume."""
+    return Path(f"{directory}.edgekube")
+
+
 def unmounted_message(mount_point: Path) -> str:
     """Describe a volume's disk that is not mounted, and the remedy."""
     return f"no disk is mounted at {mount_point}. Mount it, or remove it from /etc/fstab if it is gone"

@@ -10,6 +10,7 @@ from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.types import core_v1
 from edgekube.lib.filesystem.beneath import remove_tree
 from edgekube.lib.filesystem.files import sync_folder
+from edgekube.node.volumes.base import private_dir_of
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.node_state.reporter import Reporter
 
@@ -75,8 +76,9 @@ class VolumeReclaimer:
 
 
 def _remove_folder(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        remove_tree(path)
+    for folder in (path, private_dir_of(path)):
+        if folder.is_dir() and not folder.is_symlink():
+            remove_tree(folder)
     # After the report, the PersistentVolume is gone. Nothing would delete data that a power cut brings back.
     with suppress(FileNotFoundError, NotADirectoryError):
         sync_folder(path.parent)
