@@ -78,7 +78,7 @@ def _host_keys(url: str, known_hosts: str | None) -> tuple[str, ...]:
     command = ["ssh-keygen", "-q", "-F", host if port == SSH_PORT else f"[{host}]:{port}"]
     command += ("-f", known_hosts) if known_hosts else ()
     try:
-        found = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+        found = subprocess.run(command, capture_output=True, text=True, check=False).stdout  # noqa: S603 - no shell
     except FileNotFoundError as error:
         raise UsageError("an SFTP destination requires ssh-keygen. Install the OpenSSH client") from error
     lines = [line.split() for line in found.splitlines() if line.strip()]
