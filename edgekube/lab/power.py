@@ -24,6 +24,7 @@ from pathlib import Path
 from edgekube.lab.disk import Disk
 from edgekube.lab.topology import LabError
 from edgekube.lib.libc import libc
+from edgekube.machine.sandbox import thaw_killed
 
 EXIT_TIMEOUT_SECONDS = 30.0
 PROC = Path("/proc")
@@ -87,6 +88,7 @@ def _kill(processes: Collection[int]) -> None:
     outside_parents = {parent for pid in processes if (parent := _parent(pid))}.difference(processes)
     for pid in processes:
         _signal(pid, signal.SIGKILL)
+    thaw_killed(processes)
     deadline = time.monotonic() + EXIT_TIMEOUT_SECONDS
     while remaining := [pid for pid in processes if _parent(pid) is not None]:
         if time.monotonic() > deadline:

@@ -11,6 +11,7 @@ removes the files.
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -195,10 +196,27 @@ def kill(handle: MachineRef) -> None:
     if not alive(handle):
         return
     _signal(handle.pid, signal.SIGKILL)
-    if not wait_for_exit(handle, 10.0):
+    if not wait_for_exit(handle, 1.0):
+        thaw_killed([handle.pid])
+    if not wait_for_exit(handle, 9.0):
         raise SandboxError(
             f"cannot kill the supervisor: process {handle.pid} did not exit within 10 s of SIGKILL"
         )
+
+
+def thaw_killed(pids: Iterable[int]) -> None:
+    """Thaw the pods among killed processes and their descendants.
+
+    An agent freezes a pod while it copies its volume. With cgroup v1, a frozen process cannot exit.
+    """
+    pending = list(pids)
+    while pending:
+        process = Path(f"/proc/{pending.pop()}")
+        with contextlib.suppress(OSError):
+            if pod := re.search(r":freezer:/((?:.*/)?pod[^/\n]+)", (process / "cgroup").read_text()):
+                (CGROUPS / "freezer" / pod[1] / "freezer.state").write_text("THAWED")
+            for children in process.glob("task/*/children"):
+                pending += map(int, children.read_text().split())
 
 
 def kill_strays(logs: Path) -> int:

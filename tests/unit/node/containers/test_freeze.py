@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from edgekube.api.types import core_v1
+from edgekube.lab.power import cut_power
 from edgekube.node.containers.freeze import FreezeError, Freezer
 from edgekube.node.probes.check import ProbeResult, ProbeTarget
 from edgekube.node.probes.prober import ProbeKey, Prober, ProbeSpec
@@ -89,6 +90,14 @@ def test_pod_is_thawed_if_the_agent_crashes_or_hangs(pod, fault, limit):
             eventually(pod.is_writing, "the pod writes again")
         finally:
             agent.kill()
+
+
+@pytest.mark.extended
+async def test_simulated_power_cut_ends_a_frozen_pod(pod, simulated_disk):
+    processes = Cgroups(pod.mount).folder("freezer", pod.cgroup) / "cgroup.procs"
+    async with Freezer(pod.mount).frozen([pod.cgroup], limit_seconds=600):
+        cut_power(simulated_disk, lambda: set(map(int, processes.read_text().split())))
+        eventually(lambda: not processes.read_text(), "the pod has exited")
 
 
 async def test_new_agent_thaws_all_pods(pod):
