@@ -8,7 +8,9 @@ KUBELET = 10250
 PROXY_HEALTH = 10256
 NEIGHBORS = 8473
 """Nodes use this port to discover their neighbors (UDP) and to serve image layers to them (TCP)."""
-MACHINE_PORTS = frozenset({SSH, NEIGHBORS, KUBELET, PROXY_HEALTH})
+VOLUME_COPIES = 8474
+"""A node listens on this port only while it holds the standby copy of a volume."""
+MACHINE_PORTS = frozenset({SSH, NEIGHBORS, VOLUME_COPIES, KUBELET, PROXY_HEALTH})
 DASHBOARD = 6446
 """The default port of the web dashboard. Only servers listen on it, and it receives passwords."""
 DASHBOARD_BROKER = 6883

@@ -23,6 +23,7 @@ from edgekube.app.agent import authority, autonomy, health, nameservers
 from edgekube.app.agent.broker_list import KEEP_ALIVE_SECONDS, BrokerList
 from edgekube.app.agent.firewall import build_firewall_keeper
 from edgekube.app.agent.kubelet_api.activation import AllowedSources, KubeletPort
+from edgekube.app.agent.local_volumes import volume_features
 from edgekube.app.agent.network import NetworkOptions, NodeNetwork, current_node_ips
 from edgekube.app.agent.removal import RemovalNotice
 from edgekube.app.agent.sites import AgentParts
@@ -244,6 +245,7 @@ async def serve(
         network=network,
         renewal=renewal,
         time_sync=time_sync,
+        paths=paths,
         problems=problems,
     )
     dns = DnsServer(
@@ -359,6 +361,7 @@ def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
     network: NodeNetwork,
     renewal: node_certificates.RenewalStatus,
     time_sync: TimeSync,
+    paths: AgentPaths,
     problems: Problems,
 ) -> tuple[Kubelet, Autonomy]:
     """Return the kubelet, and the part of the agent that keeps it working while the node is offline."""
@@ -374,6 +377,7 @@ def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
         agent_metrics=renewal.metrics,
         is_clock_trusted=time_sync.is_trusted,
         is_in_sync=lambda: link.in_sync,
+        volume_features=partial(volume_features, cache=link.cache, paths=paths),
         problems=problems,
     )
     kubelet = Kubelet(

@@ -70,7 +70,12 @@ def _merged(
     if earlier is None or earlier.epoch != entry.epoch:
         earlier = entry
     copies = {each.node: replace(each, is_current=False) for each in earlier.standbys}
-    copies |= {each.node: each for each in entry.standbys}
+    complete = {each.node for each in volume.status.nodes if each.state == "Ready"}
+    # A restarted agent does not know the time of a copy that it cannot update.
+    times = {node: each.time for node, each in copies.items() if node in complete}
+    copies |= {
+        each.node: replace(each, time=each.time or times.get(each.node, "")) for each in entry.standbys
+    }
     standbys = {each.node for each in volume.spec.placements if each.role == "Standby"}
     return replace(
         entry,

@@ -63,3 +63,12 @@ async def test_only_a_node_with_a_role_receives_the_volume_and_its_report_is_sto
         assert (await cluster.client.get(LOCAL_VOLUMES, key)).status.nodes[0].state == "Ready"
         await cluster.client.patch(LOCAL_VOLUMES, key, {"spec": {"placements": PLACEMENTS[1:]}})
         await until(lambda: not list(link.cache.local_volumes))
+
+
+@pytest.mark.parametrize(("state", "expected"), [("Ready", "2026-01-31T11:00:00Z"), ("Pending", "")])
+def test_time_of_a_copy_survives_a_restart_of_the_primary_unless_the_copy_is_lost(state, expected):
+    first = report(standbys=[{"node": "n3", "time": "2026-01-31T11:00:00Z"}])
+    volume = plan_status(VOLUME, "n1", report=first, now=NOW)
+    volume = plan_status(volume, "n3", report=report(role="Standby", state=state), now=NOW)
+    volume = plan_status(volume, "n1", report=report(standbys=[{"node": "n3", "error": "failed"}]), now=NOW)
+    assert volume.status.nodes[0].standbys == (StandbyCopy(node="n3", time=expected, error="failed"),)

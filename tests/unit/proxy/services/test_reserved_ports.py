@@ -54,7 +54,7 @@ def admitted(guard, *frontends, rule=RULE):
     return set(guard.admit(Key("a", "web"), dict.fromkeys(frontends, rule), SERVICE))
 
 
-@pytest.mark.parametrize("port", [22, 10250, 10256])
+@pytest.mark.parametrize("port", [22, 8474, 10250, 10256])
 @pytest.mark.parametrize("address", [ANY_IPV4, NODE_ADDRESS])
 def test_service_cannot_use_ssh_kubelet_or_proxy_port_on_node_address(guard, events, address, port):
     frontend = Frontend(address, TCP, port)

@@ -1,0 +1,147 @@
+"""Defines the messages between a primary and a standby. Each is msgpack, preceded by its length.
+
+    Primary          Standby
+    Hello            Directory, which describes the newest copy. If that is current, the primary disconnects.
+    Begin            Directory, which describes the directory that will be updated
+    Pass             Nothing. Both sides start rsync.
+    Data..., Exited  Data..., Exited. Another Pass may follow.
+    Commit           Directory, which describes the new copy
+
+The standby can send Failed instead of any message. Nodes may run different versions, so add only optional
+fields.
+"""
+
+import asyncio
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+
+from edgekube.lib.aio import abort
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
+
+MAX_FILES = 1_000_000
+"""The limit on the files and directories in a volume. It bounds the memory of both agents."""
+MAX_MESSAGE_BYTES = 8 * MAX_FILES + 1024
+MAX_ERROR_LENGTH = 500
+SILENCE_TIMEOUT_SECONDS = 3600.0
+"""The limit on the wait for a message. A slow disk can need this long. TCP detects a dead node sooner."""
+
+
+class CopyError(EdgekubeError):
+    """A standby copy could not be made or used."""
+
+
+class Disconnected(CopyError):
+    """The other node is unreachable, or does not accept the volume yet. Another attempt costs little."""
+
+
+class Message(msgspec.Struct, frozen=True, tag=True):
+    """The base class of all messages."""
+
+
+class Hello(Message, frozen=True):
+    """Selects the volume."""
+
+    volume: str
+    epoch: int
+
+
+class Directory(Message, frozen=True):
+    """Identifies the contents of a directory on the standby. An empty ID means that they are unknown."""
+
+    id: Annotated[str, msgspec.Meta(max_length=64)]
+    duplicate_id: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """The ID of the second directory, if the standby has just filled it with the same contents."""
+
+
+class Begin(Message, frozen=True):
+    """Starts a new copy."""
+
+
+class Pass(Message, frozen=True):
+    """Starts a run of rsync."""
+
+    changed: bytes
+    """The 8-byte path hashes of the files whose contents rsync must compare."""
+    size_bytes: int
+
+
+class Data(Message, frozen=True):
+    """A part of rsync's traffic."""
+
+    data: bytes
+
+
+class Exited(Message, frozen=True):
+    """Ends rsync's traffic in one direction."""
+
+    code: int
+    output: Annotated[str, msgspec.Meta(max_length=MAX_ERROR_LENGTH)]
+
+
+class Commit(Message, frozen=True):
+    """Declares that the new copy is complete and consistent."""
+
+
+class Failed(Message, frozen=True):
+    """Ends the connection with an error."""
+
+    message: Annotated[str, msgspec.Meta(max_length=MAX_ERROR_LENGTH)]
+    is_temporary: bool = False
+
+
+_ANY_MESSAGE: Any = Hello | Directory | Begin | Pass | Data | Exited | Commit | Failed
+M = TypeVar("M", bound=Message)
+
+
+class Channel:
+    """A connection to a node that has proved that it has the key with the digest `peer_key`."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, peer_key: str) -> None:
+        self._reader = reader
+        self._writer = writer
+        self.peer_key = peer_key
+
+    async def send(self, message: Message) -> None:
+        """Send a message. Raise Disconnected if the connection has ended."""
+        data = msgspec.msgpack.encode(message)
+        try:
+            if self._writer.is_closing():
+                raise ConnectionResetError
+            self._writer.write(len(data).to_bytes(4) + data)
+            await self._writer.drain()
+        except OSError as error:
+            raise Disconnected("the connection was interrupted") from error
+
+    async def receive(self, *expected: type[M], max_bytes: int = MAX_MESSAGE_BYTES) -> M:
+        """Return the next message. Raise CopyError if there is none of an expected type."""
+        try:
+            async with asyncio.timeout(SILENCE_TIMEOUT_SECONDS):
+                size = int.from_bytes(await self._reader.readexactly(4))
+                if size > max_bytes:
+                    raise CopyError(f"the other node sent a message of {size} bytes, which is too large")
+                message = decode_msgpack(await self._reader.readexactly(size), _ANY_MESSAGE)
+        except (OSError, EOFError) as error:
+            raise Disconnected("the connection was interrupted") from error
+        except MalformedData as error:
+            raise CopyError("the other node sent a malformed message") from error
+        if isinstance(message, Failed):
+            raise (Disconnected if message.is_temporary else CopyError)(message.message)
+        if not isinstance(message, expected):
+            raise CopyError(f"the other node sent the unexpected message {type(message).__name__}")
+        return message
+
+    async def fail(self, error: Exception) -> None:
+        """Send an error, and wait until the other node disconnects. Closing first could discard the error."""
+        try:
+            async with asyncio.timeout(30):
+                await self.send(Failed(str(error)[:MAX_ERROR_LENGTH], isinstance(error, Disconnected)))
+                while await self._reader.read(1 << 16):
+                    pass
+        except (OSError, Disconnected):
+            return
+
+    def close(self) -> None:
+        """Close the connection at once."""
+        abort(self._writer.transport)

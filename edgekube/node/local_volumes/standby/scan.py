@@ -1,0 +1,95 @@
+"""Determines the files whose contents rsync must compare.
+
+rsync skips a file whose size and modification time match, which does not prove that it is unchanged. The
+primary therefore remembers the stamps of the files in each directory of the standby. It lists the files that
+have other stamps now, and the standby gives those a wrong time. All functions block.
+"""
+
+import os
+import secrets
+import stat
+from dataclasses import dataclass
+from pathlib import Path
+
+from edgekube.lib.filesystem.changes import entries, settle
+from edgekube.lib.filesystem.disk_usage import BLOCK_BYTES
+from edgekube.node.local_volumes.standby.protocol import MAX_FILES, CopyError
+
+HASH_BYTES = 8
+MIN_HOLE_BYTES = 1 << 20
+
+
+class HashSet:
+    """A set of 8-byte hashes that needs about a tenth of the memory of a Python set."""
+
+    def __init__(self) -> None:
+        self._buckets: dict[int, bytearray] = {}
+
+    def add(self, value: bytes) -> None:
+        """Add a hash to the bucket of its first byte."""
+        self._buckets.setdefault(value[0], bytearray()).extend(value)
+
+    def __contains__(self, value: bytes) -> bool:
+        return value in self._buckets.get(value[0], b"")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scan:
+    """The state of a volume just before a pass."""
+
+    fingerprint: int
+    stamps: HashSet
+    size_bytes: int
+    has_changed_sparse_file: bool
+
+
+def scan(directory: Path, base: Scan | None) -> tuple[Scan, bytes]:
+    """Return a volume's state, and the path hashes of the files that have changed since `base`.
+
+    If `base` is None, all files count as changed. Raise CopyError if the volume has too many files.
+    """
+    stamps = HashSet()
+    changed = bytearray()
+    fingerprint = 0
+    size_bytes = 0
+    is_sparse = False
+    for count, entry in enumerate(entries(directory)):
+        if count >= MAX_FILES:
+            raise CopyError(f"the volume has more than {MAX_FILES:,} files. Protect it with backups instead")
+        is_known = base is not None and entry.stamp.to_bytes(HASH_BYTES) in base.stamps
+        stamp = entry.stamp if is_known else settle(entry)
+        stamps.add(stamp.to_bytes(HASH_BYTES))
+        fingerprint += stamp
+        info = entry.found.about
+        size_bytes += _allocated_bytes(info)
+        if not is_known and stat.S_ISREG(info.st_mode):
+            changed += entry.path_hash.to_bytes(HASH_BYTES)
+            is_sparse |= info.st_size - info.st_blocks * BLOCK_BYTES >= MIN_HOLE_BYTES
+    state = Scan(
+        fingerprint=fingerprint, stamps=stamps, size_bytes=size_bytes, has_changed_sparse_file=is_sparse
+    )
+    return state, bytes(changed)
+
+
+def invalidate(directory: Path, changed: bytes) -> int:
+    """Make rsync compare the contents of the changed files in a copy, and return the copy's size in bytes."""
+    hashes = HashSet()
+    for start in range(0, len(changed), HASH_BYTES):
+        hashes.add(changed[start : start + HASH_BYTES])
+    wrong_ns = secrets.randbits(56)
+    size_bytes = 0
+    for entry in entries(directory):
+        found = entry.found
+        if stat.S_ISREG(found.about.st_mode) and entry.path_hash.to_bytes(HASH_BYTES) in hashes:
+            if found.about.st_nlink > 1:
+                # The names may be separate files on the primary now. A write in place would change them all.
+                os.unlink(found.name, dir_fd=found.parent)
+                continue
+            os.utime(found.name, ns=(wrong_ns, wrong_ns), dir_fd=found.parent, follow_symlinks=False)
+        size_bytes += _allocated_bytes(found.about)
+    return size_bytes
+
+
+def _allocated_bytes(info: os.stat_result) -> int:
+    names = 1 if stat.S_ISDIR(info.st_mode) else max(info.st_nlink, 1)
+    return info.st_blocks * BLOCK_BYTES // names
