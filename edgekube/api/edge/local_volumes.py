@@ -17,6 +17,8 @@ LOCAL_VOLUMES_PATH = "edgekube.io/v1/localvolumes"
 LOCAL_VOLUMES_FEATURE = "EdgekubeLocalVolumes"
 """The entry in a Node's `status.declaredFeatures` which shows that its agent acts on LocalVolumes."""
 
+VolumeRole = Literal["Primary", "Standby", "Retired", "Deleted"]
+
 
 class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
     pass
@@ -29,7 +31,7 @@ class VolumePlacement(_Value, frozen=True, kw_only=True):
     """The name of the node."""
     path: str
     """The directory that pods use while this node is the primary."""
-    role: Literal["Primary", "Standby", "Retired", "Deleted"]
+    role: VolumeRole
     """Pods use the data on the Primary, and a Standby receives copies of it.
 
     A Retired node sets its data aside and keeps it. A Deleted node deletes all its data of the volume.
@@ -64,6 +66,32 @@ class VolumeRequest(_Value, frozen=True, kw_only=True):
     """The volume that the backup was taken from, if it is another volume."""
 
 
+class VolumeTransition(_Value, frozen=True, kw_only=True):
+    """A change of a volume's primary node or data that is in progress."""
+
+    id: str = ""
+    """The ID under which `status.result` shows the progress. A failover has none."""
+    action: Literal["Move", "Failover", "UseStandby", "Restore", "StartEmpty"]
+    """The kind of change."""
+    from_node: str
+    """The previous primary, to which the volume returns after a failure."""
+    from_epoch: int = 0
+    """The epoch of the data on that node."""
+    to_node: str
+    """The new primary."""
+    is_requested: bool = False
+    """Whether `spec.request` started the change. Removing the request then cancels it."""
+
+
+class VolumeFencing(_Value, frozen=True, kw_only=True):
+    """Whether the pods on the primary stop when it is offline. This includes pods deleted by force."""
+
+    has_unfenced_pods: bool = False
+    """Whether any pod keeps running."""
+    lease_seconds: int = 0
+    """The longest lease of the pods, if all of them stop."""
+
+
 class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     """The nodes that hold a volume's data, and the work that they must do."""
 
@@ -90,6 +118,10 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     """A unique text. The primary takes a backup when it changes."""
     request: VolumeRequest | None = None
     """The action that an administrator has requested. The controller removes it when it has ended."""
+    transition: VolumeTransition | None = None
+    """The move, failover, restore or empty start that is in progress."""
+    fencing: VolumeFencing | None = None
+    """The controller's record of the pods on the primary. Only a volume with several copies has it."""
 
 
 class StandbyCopy(_Value, frozen=True, kw_only=True):

@@ -18,6 +18,7 @@ from edgekube.api.types import core_v1, storage_v1
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 BIND_COMPLETED = "pv.kubernetes.io/bind-completed"
 BOUND_BY_CONTROLLER = "pv.kubernetes.io/bound-by-controller"
+PROVISIONED_BY = "pv.kubernetes.io/provisioned-by"
 NO_PROVISIONER = "kubernetes.io/no-provisioner"
 WAIT_FOR_FIRST_CONSUMER = "WaitForFirstConsumer"
 NODE_RESIZE_STATES = frozenset({"NodeResizePending", "NodeResizeInProgress"})
@@ -129,6 +130,16 @@ def find_matching_volume(
     return best
 
 
+def has_data_source(claim: Claim) -> bool:
+    """Return whether a claim requests a volume that is filled from a snapshot or another source."""
+    return claim.spec.data_source is not None or claim.spec.data_source_ref is not None
+
+
+def is_deleted_and_unbound(volume: Volume) -> bool:
+    """Return whether the deletion of a PersistentVolume can proceed. It waits for that of a bound claim."""
+    return bool(volume.metadata.deletion_timestamp) and not (volume.status and volume.status.phase == "Bound")
+
+
 def is_being_reclaimed(volume: Volume) -> bool:
     """Return whether a deleted PersistentVolume is waiting for its node to remove the data.
 
@@ -136,7 +147,7 @@ def is_being_reclaimed(volume: Volume) -> bool:
     of a volume with the reclaim policy Retain outlives the PersistentVolume.
     """
     return (
-        bool(volume.metadata.deletion_timestamp)
+        is_deleted_and_unbound(volume)
         and LOCAL_PATH in volume.metadata.finalizers
         and volume.spec.persistent_volume_reclaim_policy != "Retain"
     )
@@ -229,8 +240,11 @@ def _satisfies(volume: Volume, claim: Claim) -> bool:
 def _is_available_for(volume: Volume, claim: Claim) -> bool:
     """Return whether an unbound PersistentVolume's phase, classes and labels suit a claim.
 
-    The classes are the StorageClass and the VolumeAttributesClass.
+    The classes are the StorageClass and the VolumeAttributesClass. Unlike in Kubernetes, no such volume suits
+    a claim with a data source, because it would not contain the requested data.
     """
+    if has_data_source(claim):
+        return False
     if volume.status is not None and volume.status.phase not in {"", "Available", "Pending"}:
         return False
     if storage_class_name(volume) != storage_class_name(claim):

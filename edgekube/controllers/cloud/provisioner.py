@@ -6,7 +6,7 @@ tracks it at all times, first on the claim and then on the PersistentVolume.
 
 from edgekube.api.helpers import persistent_volumes as rules
 from edgekube.api.helpers.csi import CLOUD_DRIVER
-from edgekube.api.helpers.persistent_volumes import Claim, Volume
+from edgekube.api.helpers.persistent_volumes import PROVISIONED_BY, Claim, Volume
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key, key_of
@@ -19,7 +19,7 @@ from edgekube.controllers.cloud.load_balancers import IdleReconciler
 from edgekube.controllers.cloud.plan import VOLUME_FINALIZER, finalizer_patch
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.volumes.local_path_provisioner import MODES
-from edgekube.controllers.volumes.plan import PROVISIONED_BY, PROVISIONER
+from edgekube.controllers.volumes.plan import PROVISIONER
 
 ZONE = LABELS["zone"]
 FS_TYPE = "csi.storage.k8s.io/fstype"

@@ -168,7 +168,7 @@ class TaintEvictionReconciler:
             is_node_unreachable(node) or not self._options.is_connected(node.metadata.name)
         )
         if pod.metadata.deletion_timestamp:
-            return await self._evict_fenced(pod) if taints and is_offline and _is_fenced(pod, node) else None
+            return await self._evict_fenced(pod) if taints and is_offline and is_fenced(pod, node) else None
         requeue_after = await self._handle_reconnected_node(pod) if is_ready and offline_reason(pod) else None
         exposed_since = self._exposed_since(pod, now) if taints else now
         other_taints = {taint: max(since, exposed_since) for taint, since in taints.items()}
@@ -202,7 +202,7 @@ class TaintEvictionReconciler:
         The pod is either evicted or kept. A kept pod gets edgekube's NodeOffline condition, which shows
         that its node is offline.
         """
-        if _is_fenced(pod, node):
+        if is_fenced(pod, node):
             return await self._evict_fenced(pod)
         owner = get_controller_of(pod)
         # A node without fencing cannot stop the pod, so the pod must not be replaced.
@@ -281,7 +281,7 @@ class TaintEvictionReconciler:
             self._events.warning(pod, "NodeOffline", MESSAGES[reason])
 
 
-def _is_fenced(pod: core_v1.Pod, node: core_v1.Node) -> bool:
+def is_fenced(pod: core_v1.Pod, node: core_v1.Node) -> bool:
     """Return whether the node is guaranteed to stop this pod when the node cannot reach the server."""
     return stops_when_offline(pod) and FENCING_LABEL in node.metadata.labels and not is_mirror_pod(pod)
 

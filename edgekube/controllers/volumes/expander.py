@@ -8,13 +8,12 @@ import msgspec
 
 from edgekube.api import quantity
 from edgekube.api.helpers import persistent_volumes as rules
-from edgekube.api.helpers.persistent_volumes import Claim, Volume
+from edgekube.api.helpers.persistent_volumes import PROVISIONED_BY, Claim, Volume
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
-from edgekube.controllers.volumes.plan import PROVISIONED_BY
 
 STORAGE = "storage"
 

@@ -9,24 +9,29 @@ from collections.abc import Iterable
 
 import msgspec
 
+from edgekube.api.edge.local_volumes import primary_of
 from edgekube.api.helpers import persistent_volumes as rules
 from edgekube.api.helpers.node_labels import HOSTNAME
-from edgekube.api.helpers.persistent_volumes import Claim, Volume
+from edgekube.api.helpers.persistent_volumes import PROVISIONED_BY, Claim, Volume
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.control.index import Index
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
-from edgekube.controllers.volumes.plan import PROVISIONED_BY, PROVISIONER
+from edgekube.controllers.volumes.plan import PROVISIONER
+from edgekube.lib.formats.duration import parse_duration
 
 NAME = "edgekube.io/local-path"
 PROVISIONERS = frozenset({NAME, "rancher.io/local-path"})
 """The provisioner names that this controller serves. StorageClasses written for k3s use the second one."""
 PATH_PARAMETERS = ("path", "nodePath")
 """The StorageClass parameters that set the parent directory. Rancher's provisioner uses the second one."""
+PARAMETERS = (*PATH_PARAMETERS, "copies", "copyInterval")
+MAX_COPIES = 5
 FINALIZER = "edgekube.io/local-path"
 STORAGE_PATH = "edgekube.io/storage-path"
 """The Node annotation that sets the parent directory of the node's local-path volumes."""
@@ -39,6 +44,40 @@ DEFAULT_PATH = "/var/lib/edgekube/storage"
 MODES = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
 
 
+def storage_directory(storage_class: storage_v1.StorageClass | None, node: core_v1.Node) -> str:
+    """Return the parent directory of a StorageClass's volumes on a node."""
+    parameters = storage_class.parameters if storage_class else {}
+    roots = filter(None, map(parameters.get, PATH_PARAMETERS))
+    return next(roots, node.metadata.annotations.get(STORAGE_PATH, DEFAULT_PATH))
+
+
+def host_affinity(node: core_v1.Node) -> core_v1.VolumeNodeAffinity:
+    """Return the node affinity of a volume on a node's disk."""
+    host = node.metadata.labels.get(HOSTNAME, node.metadata.name)
+    requirement = core_v1.NodeSelectorRequirement(key=HOSTNAME, operator="In", values=(host,))
+    term = core_v1.NodeSelectorTerm(match_expressions=(requirement,))
+    return core_v1.VolumeNodeAffinity(required=core_v1.NodeSelector(node_selector_terms=(term,)))
+
+
+def copy_settings(storage_class: storage_v1.StorageClass) -> tuple[int, int]:
+    """Return the number of copies that a StorageClass requests, and their interval in seconds.
+
+    Raises:
+        ValueError: A parameter is invalid.
+    """
+    copies = storage_class.parameters.get("copies", "1")
+    if copies not in map(str, range(1, MAX_COPIES + 1)):
+        raise ValueError(f"parameters.copies must be a number from 1 to {MAX_COPIES}, got {copies!r}")
+    interval = storage_class.parameters.get("copyInterval", "5m")
+    try:
+        seconds = parse_duration(interval)
+    except ValueError as error:
+        raise ValueError(f"parameters.copyInterval: {error}") from error
+    if not parse_duration("10s") <= seconds <= parse_duration("168h"):
+        raise ValueError(f"parameters.copyInterval must be between 10s and 168h, got {interval!r}")
+    return int(copies), int(seconds)
+
+
 def new_volume(claim: Claim, storage_class: storage_v1.StorageClass, node: core_v1.Node) -> Volume:
     """Build the PersistentVolume that provides a claim with a directory on a node.
 
@@ -48,14 +87,8 @@ def new_volume(claim: Claim, storage_class: storage_v1.StorageClass, node: core_
         node: The node that the scheduler selected.
     """
     name = f"pvc-{claim.metadata.uid}"
-    roots = filter(None, map(storage_class.parameters.get, PATH_PARAMETERS))
-    root = next(roots, node.metadata.annotations.get(STORAGE_PATH, DEFAULT_PATH))
+    root = storage_directory(storage_class, node)
     path = f"{root.rstrip('/')}/{name}_{claim.metadata.namespace}_{claim.metadata.name}"
-    host = node.metadata.labels.get(HOSTNAME, node.metadata.name)
-    requirement = core_v1.NodeSelectorRequirement(key=HOSTNAME, operator="In", values=(host,))
-    selector = core_v1.NodeSelector(
-        node_selector_terms=(core_v1.NodeSelectorTerm(match_expressions=(requirement,)),)
-    )
     return Volume(
         metadata=meta_v1.ObjectMeta(
             name=name,
@@ -70,10 +103,9 @@ def new_volume(claim: Claim, storage_class: storage_v1.StorageClass, node: core_
             persistent_volume_reclaim_policy=storage_class.reclaim_policy or "Delete",
             storage_class_name=storage_class.metadata.name,
             volume_mode="Filesystem",
-            mount_options=storage_class.mount_options,
             claim_ref=rules.claim_reference(claim),
             local=core_v1.LocalVolumeSource(path=path),
-            node_affinity=core_v1.VolumeNodeAffinity(required=selector),
+            node_affinity=host_affinity(node),
         ),
     )
 
@@ -82,12 +114,33 @@ def unsupported_reason(claim: Claim) -> str:
     """Return why a local-path volume cannot satisfy a PVC, or "" if it can."""
     if claim.spec.volume_mode == "Block":
         return "volumeMode Block is not supported, because a local-path volume is a directory"
+    if rules.has_data_source(claim):
+        return (
+            "spec.dataSource and spec.dataSourceRef are not supported, because a local-path volume starts "
+            "empty. Create the claim without them, and fill it with `edgekube backup restore`"
+        )
+    if (selector := claim.spec.selector) and (selector.match_labels or selector.match_expressions):
+        return "spec.selector matches no existing volume. To get a new volume, create the claim without it"
+    if claim.spec.volume_attributes_class_name:
+        return "spec.volumeAttributesClassName requires a CSI driver. Create the claim without it"
     others = sorted(set(claim.spec.access_modes) - MODES)
     return (
         (f"a local-path volume cannot be shared between nodes; unsupported access modes: {', '.join(others)}")
         if others
         else ""
     )
+
+
+def _settings_refusal(storage_class: storage_v1.StorageClass) -> str:
+    """Return why the provisioner cannot follow the settings of a StorageClass, or "" if it can."""
+    subject = f'StorageClass "{storage_class.metadata.name}"'
+    try:
+        copy_settings(storage_class)
+    except ValueError as error:
+        return f"{subject}: {error}"
+    if storage_class.mount_options:
+        return f"{subject}: mountOptions do not apply to a directory. Remove them, and set them for the disk"
+    return ""
 
 
 def _class_refusal(storage_class: storage_v1.StorageClass, node: core_v1.Node) -> str:
@@ -97,7 +150,7 @@ def _class_refusal(storage_class: storage_v1.StorageClass, node: core_v1.Node) -
     it, they could bypass the StorageClass's provisioner and `allowedTopologies`.
     """
     if storage_class.provisioner in PROVISIONERS and rules.can_provision(storage_class, node.metadata.labels):
-        return ""
+        return _settings_refusal(storage_class)
     return (
         f'StorageClass "{storage_class.metadata.name}" does not allow a local-path volume on node '
         f'"{node.metadata.name}"'
@@ -112,6 +165,7 @@ class LocalPathProvisioner:
         self.volumes = context.informers.of(core.PERSISTENT_VOLUMES)
         self.nodes = context.informers.of(core.NODES)
         self.classes = context.informers.of(storage.STORAGE_CLASSES)
+        self.local_volumes = context.informers.of(LOCAL_VOLUMES)
         self._writer = ObjectWriter(context.client, self.claims)
         self._volume_writer = ObjectWriter(context.client, self.volumes)
         self._events = context.events.recorder(NAME)
@@ -157,7 +211,7 @@ class LocalPathProvisioner:
         self._events.normal(
             claim, "ProvisioningSucceeded", f"Successfully provisioned volume {volume.metadata.name}"
         )
-        if ignored := sorted(storage_class.parameters.keys() - PATH_PARAMETERS):
+        if ignored := sorted(storage_class.parameters.keys() - PARAMETERS):
             text = f"These StorageClass parameters are not supported and have no effect: {', '.join(ignored)}"
             self._events.warning(claim, "UnsupportedParameters", text)
 
@@ -175,6 +229,10 @@ class LocalPathProvisioner:
         is_needed = self._is_enabled and needs_finalizer(volume, self.nodes)
         if is_needed == (FINALIZER in finalizers):
             return
+        local_volume = self.local_volumes.get(key)
+        if self._is_enabled and not is_needed and local_volume and primary_of(local_volume):
+            # The LocalVolume must first record which nodes have to delete their data.
+            return
         others = tuple(name for name in finalizers if name != FINALIZER)
         finalizers = (*others, FINALIZER) if is_needed else others
         meta = msgspec.structs.replace(volume.metadata, finalizers=finalizers)
@@ -190,6 +248,8 @@ def needs_finalizer(volume: Volume, nodes: Iterable[core_v1.Node]) -> bool:
     meta = volume.metadata
     if not meta.deletion_timestamp:
         return FINALIZER in meta.finalizers or meta.annotations.get(PROVISIONED_BY) == NAME
+    if not rules.is_deleted_and_unbound(volume):
+        return FINALIZER in meta.finalizers
     return rules.is_being_reclaimed(volume) and any(
         rules.is_usable_on_node(volume, node.metadata.name, node.metadata.labels) for node in nodes
     )
@@ -209,5 +269,8 @@ def build(context: ControllerContext) -> Controller[Key]:
     )
     controller.watch(reconciler.volumes, lambda volume: [key_of(volume)])
     controller.watch(reconciler.nodes, lambda _: [key_of(volume) for volume in deleted_volumes.of("going")])
-    controller.wait_for(reconciler.classes)
+    controller.watch(reconciler.local_volumes, lambda volume: [key_of(volume)])
+    controller.watch(
+        reconciler.classes, lambda _: map(key_of, filter(_needs_local_path_volume, reconciler.claims))
+    )
     return controller

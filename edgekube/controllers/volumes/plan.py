@@ -10,14 +10,13 @@ import msgspec
 
 from edgekube.api.helpers import persistent_volumes as rules
 from edgekube.api.helpers.csi import CLOUD_DRIVER
-from edgekube.api.helpers.persistent_volumes import Claim, Volume
+from edgekube.api.helpers.persistent_volumes import PROVISIONED_BY, Claim, Volume
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control.events import NORMAL, WARNING, EventToRecord
 
-PROVISIONED_BY = "pv.kubernetes.io/provisioned-by"
 PROVISIONER = "volume.kubernetes.io/storage-provisioner"
 
 
@@ -66,12 +65,20 @@ def plan_claim(
         volume = rules.find_matching_volume(claim, volumes.values())
     if volume is not None:
         return ClaimPlan(bind=volume)
-    if waiting:
-        return ClaimPlan(
-            event=EventToRecord(
-                NORMAL, "WaitForFirstConsumer", "waiting for first consumer to be created before binding"
-            )
-        )
+    return _plan_unmatched_claim(claim, classes, is_waiting=waiting)
+
+
+def _plan_unmatched_claim(
+    claim: Claim, classes: Mapping[str, storage_v1.StorageClass], *, is_waiting: bool
+) -> ClaimPlan:
+    storage_class = classes.get(rules.storage_class_name(claim))
+    has_provisioner = storage_class is not None and storage_class.provisioner != rules.NO_PROVISIONER
+    if rules.has_data_source(claim) and not has_provisioner:
+        text = "spec.dataSource and spec.dataSourceRef require an existing StorageClass with a provisioner"
+        return ClaimPlan(event=EventToRecord(WARNING, "ProvisioningFailed", text))
+    if is_waiting:
+        text = "waiting for first consumer to be created before binding"
+        return ClaimPlan(event=EventToRecord(NORMAL, "WaitForFirstConsumer", text))
     return _plan_provisioning(claim, classes)
 
 

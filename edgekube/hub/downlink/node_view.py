@@ -20,6 +20,7 @@ from edgekube.api.edge.pod_updates import SWITCHED, UPDATE_READY
 from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage, PushedImageSpec
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices, unneeded_claims
 from edgekube.api.helpers.device_taints import device_id, results_of
+from edgekube.api.helpers.persistent_volumes import is_deleted_and_unbound
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.taints import TO_BE_DELETED
 from edgekube.api.helpers.trust_bundles import TRUST_BUNDLES_PATH, TrustBundle
@@ -218,6 +219,13 @@ def _pushed_image(pushed: PushedImage) -> PushedImage:
     )
 
 
+def _persistent_volume(volume: core_v1.PersistentVolume) -> core_v1.PersistentVolume:
+    """Omit the status, and hide a deletion until the claim is gone. The node would delete the data."""
+    if not is_deleted_and_unbound(volume):
+        volume = replace(volume, metadata=replace(volume.metadata, deletion_timestamp=""))
+    return replace(volume, status=None)
+
+
 def _local_volume(volume: LocalVolume) -> LocalVolume:
     """Reduce a LocalVolume to its identity and its spec, without the request to the controller."""
     meta = volume.metadata
@@ -242,7 +250,7 @@ SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
 VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     PODS: _pod,
     CLAIMS: _claim,
-    VOLUMES: lambda volume: replace(volume, status=None),
+    VOLUMES: _persistent_volume,
 }
 """For each resource path, the function that removes the sent fields that must not affect the version."""
 

@@ -2,9 +2,11 @@
 
 import contextlib
 
+from edgekube.api.edge.local_volumes import primary_of
 from edgekube.api.errors import NotFound
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, is_usable_on_node
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
@@ -14,6 +16,7 @@ from edgekube.hub.sessions.registry import ReportId
 from edgekube.hub.uplink.confirmation import MarkWritten, PendingLimit, add_report_id
 from edgekube.transport.wire import VolumeDeleted
 
+RETRY_SECONDS = 1.0
 MAX_PENDING_PER_NODE = 500
 """The maximum number of unwritten reports of one node.
 
@@ -31,6 +34,7 @@ class VolumeReportWriter:
         self._mark_written = mark_written
         self._volumes = informers.of(core.PERSISTENT_VOLUMES)
         self._nodes = informers.of(core.NODES)
+        self._local_volumes = informers.of(LOCAL_VOLUMES)
         self._writer = ObjectWriter(client, self._volumes)
         self._pending: dict[tuple[str, str, str], list[ReportId]] = {}
         """The IDs of the unconfirmed reports."""
@@ -38,6 +42,7 @@ class VolumeReportWriter:
         self.controller: Controller[tuple[str, str, str]] = Controller("hub-volumes", self)
         self.controller.wait_for(self._volumes)
         self.controller.wait_for(self._nodes)
+        self.controller.wait_for(self._local_volumes)
         self.controller.report_errors_on(informers.errors, lambda key: self._volumes.get(Key("", key[1])))
 
     def enqueue(self, node: str, report_id: ReportId, body: VolumeDeleted) -> None:
@@ -62,6 +67,8 @@ class VolumeReportWriter:
         if key not in self._pending:
             return None
         node, volume_name, uid = key
+        if self._is_deletion_unrecorded(Key("", volume_name)):
+            return RETRY_SECONDS
         # A Conflict propagates and causes a retry. A volume that no longer exists counts as success.
         with contextlib.suppress(NotFound):
             await self._release(node, volume_name, uid)
@@ -69,6 +76,14 @@ class VolumeReportWriter:
         # A report that arrived during the write is identical, so it is confirmed too.
         self._mark_written(node, self._pending.pop(key))
         return None
+
+    def _is_deletion_unrecorded(self, key: Key) -> bool:
+        """Return whether a deleted volume must stay until its LocalVolume orders the copies' deletion."""
+        volume = self._volumes.get(key)
+        local_volume = self._local_volumes.get(key)
+        return bool(
+            volume and volume.metadata.deletion_timestamp and local_volume and primary_of(local_volume)
+        )
 
     async def _release(self, name: str, volume_name: str, uid: str) -> None:
         volume = self._volumes.get(Key("", volume_name))

@@ -3,6 +3,7 @@
 import posixpath
 
 from edgekube.api.field_errors import FieldErrors
+from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, PROVISIONED_BY
 from edgekube.api.validation.common.placement import node_selector
 from edgekube.api.validation.pods.volumes import PERSISTENT_SOURCES, source
 from edgekube.api.validation.storage.claims import modes_and_classes, storage
@@ -73,6 +74,10 @@ def volume_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> Non
     """
     spec = tree.get("spec", {})
     before = old.get("spec", {})
+    if old.get("metadata", {}).get("annotations", {}).get(PROVISIONED_BY) == LOCAL_PATH:
+        # The node and the path of a local-path volume change when it moves.
+        movable = {"local", "hostPath", "nodeAffinity"} & spec.keys() & before.keys()
+        before = before | {name: spec[name] for name in movable}
     if any(spec.get(name) != before.get(name) for name in PERSISTENT_SOURCES):
         errors.forbidden(
             "spec.persistentvolumesource", "spec.persistentvolumesource is immutable after creation"

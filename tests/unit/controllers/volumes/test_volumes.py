@@ -8,13 +8,18 @@ import msgspec
 import pytest
 
 from edgekube.api.errors import Invalid, NotFound
-from edgekube.api.helpers.persistent_volumes import BIND_COMPLETED, SELECTED_NODE, is_being_reclaimed
+from edgekube.api.helpers.persistent_volumes import (
+    BIND_COMPLETED,
+    PROVISIONED_BY,
+    SELECTED_NODE,
+    is_being_reclaimed,
+)
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.controllers.volumes.local_path_provisioner import needs_finalizer
-from edgekube.controllers.volumes.plan import PROVISIONED_BY, plan_claim, plan_volume
+from edgekube.controllers.volumes.plan import plan_claim, plan_volume
 
 SIZE = core_v1.VolumeResourceRequirements(requests={"storage": "1Gi"})
 
