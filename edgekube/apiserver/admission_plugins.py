@@ -13,6 +13,7 @@ from edgekube.apiserver.admission.ingress_hosts import IngressHostRanks
 from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, ProtectedNames
 from edgekube.apiserver.admission.limit_ranger import LimitRanger
 from edgekube.apiserver.admission.node_taints import TaintNodesByCondition
+from edgekube.apiserver.admission.node_volumes import StrandedVolumesWarning
 from edgekube.apiserver.admission.pod_node import PodResize, PodTopologyLabels
 from edgekube.apiserver.admission.pod_updates import PodUpdateAnnotations
 from edgekube.apiserver.admission.pods import DefaultTolerationSeconds, ServiceAccount
@@ -97,6 +98,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             DefaultIngressClass(storage),
             IngressHostRanks(storage),
             ClaimResize(storage),
+            StrandedVolumesWarning(storage),
             ResourceClaimAccess(storage, authorization),
             LimitRanger(storage),
             pod_security,

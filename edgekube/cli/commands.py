@@ -345,6 +345,9 @@ SUBCOMMANDS = (
     Command(SUB, "node ssh", "log in to a node through its connection to the server", "node.ssh", "ssh"),
     Command(SUB, "node ssh-config", "print the settings for ssh, scp and rsync", "node.ssh", "config"),
     Command(SUB, "node proxy", "connect standard input and output to a node's SSH server", "node.proxy"),
+    Command(
+        SUB, "volume list", "list the local volumes with their copies and backups", "cluster.volume", "list"
+    ),
     Command(SUB, "volume move", "move a volume and its pods to another node", "cluster.volume", "move"),
     Command(
         SUB,

@@ -1,13 +1,14 @@
-"""Export Prometheus metrics about nodes and workloads on the /metrics endpoint of the leading server.
+"""Export Prometheus metrics about nodes, workloads and volumes on the /metrics endpoint of the leader.
 
 Offline nodes have no usage metrics.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage, WorkloadProblem
+from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage, VolumeSummary, WorkloadProblem
 from edgekube.dashboards.usage import NodeStats, StatsSample
 from edgekube.dashboards.workload_remedies import WORKLOADS
+from edgekube.lib.clock import parse_time
 from edgekube.lib.metrics import MetricFamily, Sample
 
 PREFIX = "edgekube_node_"
@@ -167,3 +168,47 @@ def collect_workload_metrics(problems: Iterable[WorkloadProblem]) -> Iterator[Me
             for each in problems
         ],
     )
+
+
+def collect_volume_metrics(volumes: Sequence[VolumeSummary], *, now: float) -> Iterator[MetricFamily]:
+    """Yield the Prometheus metric families for the local-path volumes. `now` is in Unix seconds."""
+    labels = ("claim_namespace", "claim")
+    claims = [((each.metadata.namespace, each.metadata.name), each) for each in volumes]
+    yield MetricFamily(
+        "edgekube_volume_info",
+        "gauge",
+        "Node and status of the claim's volume. The value is always 1.",
+        (*labels, "volume", "node", "status"),
+        [Sample((*claim, each.volume, each.node, each.status), 1) for claim, each in claims],
+    )
+    yield MetricFamily(
+        "edgekube_volume_problem",
+        "gauge",
+        "1 while the volume has the problem given in the 'type' label.",
+        (*labels, "type", "severity", "remedy"),
+        [
+            Sample((*claim, each.type, each.severity, f"{each.remedy} {each.command}".strip()), 1)
+            for claim, volume in claims
+            for each in volume.problems
+        ],
+    )
+    gauges: Mapping[str, tuple[str, Callable[[VolumeSummary], float | None]]] = {
+        "used_bytes": ("Approximate size of the volume's data, in bytes.", lambda each: each.used_bytes),
+        "standby_copies": ("Number of complete copies on other nodes.", lambda each: len(each.copies)),
+        "copy_age_seconds": (
+            "Age of the newest standby copy, or 0 if the last check found no change since that copy.",
+            lambda each: _copy_age_seconds(each, now),
+        ),
+        "backup_age_seconds": (
+            "Age of the newest backup. A volume without a backup has no sample.",
+            lambda each: now - parse_time(each.backup_time) if each.backup_time else None,
+        ),
+    }
+    for metric, (text, read_value) in gauges.items():
+        found = [Sample(claim, value) for claim, each in claims if (value := read_value(each)) is not None]
+        yield MetricFamily(f"edgekube_volume_{metric}", "gauge", text, labels, found)
+
+
+def _copy_age_seconds(volume: VolumeSummary, now: float) -> float | None:
+    ages = (0 if each.is_current else now - parse_time(each.time) for each in volume.copies if each.time)
+    return min(ages, default=None)

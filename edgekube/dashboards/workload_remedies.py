@@ -276,8 +276,8 @@ VOLUMES: Mapping[str, WorkloadRemedy] = {
     "VolumeNodeRemoved": WorkloadRemedy(
         summary="has a volume on a node that was removed",
         remedy=(
-            "If the node's disk is intact, join it again under the same name. Otherwise, delete the claim "
-            "and the pod, create the claim again, and restore its data from a backup. Show the claim:"
+            "If the node's disk is intact, join it again under the same name. Otherwise, recover the "
+            "volume as `edgekube volume list` suggests. Show the claim:"
         ),
         arguments="describe persistentvolumeclaim/{claim}",
     ),
@@ -290,8 +290,7 @@ VOLUMES: Mapping[str, WorkloadRemedy] = {
     "VolumeNodeCordoned": WorkloadRemedy(
         summary="has a volume on a cordoned node",
         remedy=(
-            "Finish the node's maintenance and uncordon it, because the pod cannot move away from its "
-            "volume. Uncordon the node:"
+            "Move the volume with `edgekube volume move`, or finish the node's maintenance and uncordon it:"
         ),
         arguments="uncordon {node}",
         is_namespaced=False,
@@ -299,8 +298,8 @@ VOLUMES: Mapping[str, WorkloadRemedy] = {
     "VolumeNodeConflict": WorkloadRemedy(
         summary="cannot run where its volume is",
         remedy=(
-            "Make the pod's node selection and devices match the location of all its volumes, or copy the "
-            "data to a new claim. List the volumes and their locations:"
+            "Make the pod's node selection and devices match the location of all its volumes, or run "
+            "`edgekube volume move`. List the volumes and their locations:"
         ),
         arguments="describe persistentvolumes",
         is_namespaced=False,

@@ -191,6 +191,16 @@ WORKLOAD_SECTIONS: Mapping[str, tuple[str, ...]] = {
 }
 """The problems of workloads that each section explains. Some of their names also exist for nodes."""
 
+VOLUME_SECTIONS: Mapping[str, tuple[str, ...]] = {
+    "volumes.md#a-volumes-data-is-missing": ("DataMissing", "DataStranded"),
+    "volumes.md#a-volume-cannot-be-prepared": ("DataNotPrepared",),
+    "volumes.md#a-volume-does-not-fail-over": ("FailoverWaiting",),
+    "volumes.md#a-standby-copy-is-missing-or-stale": ("CopyMissing", "CopyFailed", "CopyStale"),
+    "volumes.md#a-backup-fails-or-is-overdue": ("BackupFailed", "BackupOverdue"),
+    "volumes.md#a-backup-is-damaged": ("BackupDamaged",),
+}
+"""The problems of volumes that each section explains."""
+
 
 def section_of(reason: str, sections: Mapping[str, tuple[str, ...]] = SECTIONS) -> str:
     """Return the pointer for a problem's reason or a condition's type, or the index if it has no section."""

@@ -32,6 +32,21 @@ additionalPrometheusRulesMap:
             annotations:
               summary: "{{ $labels.workload_namespace }}/{{ $labels.workload }} has the problem {{ $labels.type }}."
               description: "{{ $labels.remedy }}"
+          - alert: VolumeDataUnavailable
+            expr: max by (claim_namespace, claim, type, remedy) (edgekube_volume_problem{severity="Critical"}) == 1
+            for: 5m
+            labels:
+              severity: critical
+            annotations: &volume
+              summary: "Volume {{ $labels.claim_namespace }}/{{ $labels.claim }} has the problem {{ $labels.type }}."
+              description: "{{ $labels.remedy }}"
+          # This covers stale standby copies, and backups that have failed or are overdue.
+          - alert: VolumeAtRisk
+            expr: max by (claim_namespace, claim, type, remedy) (edgekube_volume_problem{severity="Warning"}) == 1
+            for: 15m
+            labels:
+              severity: warning
+            annotations: *volume
           # Short voltage drops end before BoardProblem fires, but they can still damage the SD card.
           - alert: BoardVoltageDrops
             expr: max by (node) (increase(edgekube_node_under_voltage_total[1h])) >= 3

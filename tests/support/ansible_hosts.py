@@ -112,7 +112,10 @@ class Connection(ConnectionBase):
             later = host.get("later_facts", {}) if installed.exists() else {}
             result["ansible_facts"] = {"edgekube": host["facts"] | later}
         elif module == "command":
-            members = [{"name": each["facts"]["hostname"], "address": at} for at, each in hosts.items()]
+            members = [
+                {"name": each["facts"]["hostname"], "address": at, **each.get("board", {})}
+                for at, each in hosts.items()
+            ]
             is_list = "list" in arguments.get("argv", ())
             output = json.dumps({"members": members}) if is_list else "uncordoned"
             result |= {"rc": 0, "stdout": output, "stderr": ""}

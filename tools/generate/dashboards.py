@@ -40,6 +40,7 @@ def generate() -> dict[str, bytes]:
         "node_example": _node_example(),
         "measurements": _fields(messages.NodeState, is_required=False),
         "workload": _fields(messages.WorkloadState),
+        "volume": _fields(messages.VolumeState),
         "rollout": _fields(messages.RolloutState),
         "rollout_wave": _fields(messages.RolloutWave),
         "rollout_node": _fields(messages.RolloutNode),

@@ -89,6 +89,13 @@ def is_usable_on_node(volume: Volume, node: str, labels: Mapping[str, str]) -> b
     )
 
 
+def is_stored_on_node(volume: Volume, node: str, *, labels: Mapping[str, str]) -> bool:
+    """Return whether a volume is a directory on the node with this name and these labels."""
+    spec = volume.spec
+    is_pinned = spec.node_affinity is not None and spec.node_affinity.required is not None
+    return is_pinned and bool(spec.local or spec.host_path) and is_usable_on_node(volume, node, labels)
+
+
 def find_matching_volume(
     claim: Claim,
     volumes: Iterable[Volume],

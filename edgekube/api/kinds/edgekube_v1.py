@@ -188,6 +188,56 @@ class ServerProblem(_Value, frozen=True, kw_only=True):
     """The troubleshooting section, as a path in the repository."""
 
 
+VolumeStatus = Literal["Ready", "Pending", "Moving", "Restoring", "Offline", "Missing", "Stranded"]
+"""Offline and Stranded mean that the volume's node is offline or was removed."""
+
+
+class VolumeCopy(_Value, frozen=True, kw_only=True):
+    """A complete copy of a volume on a standby node."""
+
+    node: str
+    time: str = ""
+    """The time of the data in the copy, or "" if it is unknown."""
+    is_current: bool = False
+    """Whether both nodes are online, and the last check found no change since the copy."""
+
+
+class VolumeProblem(_Value, frozen=True, kw_only=True):
+    """A problem of a volume's data, copies or backups, and how to fix it."""
+
+    type: str
+    """The kind of problem in CamelCase, for example DataMissing."""
+    severity: Health
+    summary: str
+    """The words that follow the volume's name, for example "is missing its data"."""
+    message: str
+    remedy: str
+    command: str = ""
+    docs: str = ""
+    """The troubleshooting section, as a path in the repository."""
+
+
+class VolumeSummary(_Value, frozen=True, kw_only=True):
+    """The location and the protection of a local-path volume. It has the namespace and name of the claim."""
+
+    metadata: meta_v1.ObjectMeta
+    volume: str
+    """The name of the PersistentVolume and of the LocalVolume."""
+    node: str
+    """The node on which pods use the volume."""
+    status: VolumeStatus
+    progress: str = ""
+    """The current step of a move or a recovery."""
+    used_bytes: int | None = None
+    copies: tuple[VolumeCopy, ...] = ()
+    backup_time: str = ""
+    """The time of the newest backup, or "" if there is none."""
+    set_aside: tuple[str, ...] = ()
+    """The directories with older data that nodes have kept, each as NODE:PATH."""
+    problems: tuple[VolumeProblem, ...] = ()
+    """The current problems, with the most severe first."""
+
+
 SERVER_NOT_RESPONDING = "ServerNotResponding"
 """The type of the ServerProblem of a server that the other servers cannot reach."""
 READ_VERBS = ("get", "list", "watch")
@@ -224,6 +274,16 @@ WORKLOAD_PROBLEMS = Resource(
     verbs=READ_VERBS,
     durability=Durability.VOLATILE,
 )
+VOLUME_SUMMARIES = Resource(
+    "edgekube.io",
+    "v1",
+    "VolumeSummary",
+    "volumesummaries",
+    VolumeSummary,
+    singular="volumesummary",
+    verbs=READ_VERBS,
+    durability=Durability.VOLATILE,
+)
 SERVER_PROBLEMS = Resource(
     "edgekube.io",
     "v1",
@@ -253,4 +313,4 @@ LOCAL_VOLUMES = Resource(
     subresources=("status",),
 )
 
-RESOURCES = (BOARDS, INTERRUPTIONS, LOCAL_VOLUMES, PUSHED_IMAGES, WORKLOAD_PROBLEMS)
+RESOURCES = (BOARDS, INTERRUPTIONS, LOCAL_VOLUMES, PUSHED_IMAGES, VOLUME_SUMMARIES, WORKLOAD_PROBLEMS)

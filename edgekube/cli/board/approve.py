@@ -14,6 +14,7 @@ from edgekube.cli.board.join_requests import (
     select_application,
     set_decision,
 )
+from edgekube.cli.board.stranded_volumes import find_stranded, stranded_table
 from edgekube.cli.cluster.token import authority_hash
 from edgekube.cli.parsing import UsageError, describe, duration, node_name
 from edgekube.cli.progress import Progress
@@ -113,7 +114,18 @@ def run(options: argparse.Namespace) -> int:
                 )
             _wait_until_signed(session, path, name=application.name)
             print(f'board "{application.name}" approved (code {application.code})')
+            if annotations.get(board_annotations.REPLACES_ANNOTATION):
+                _print_volumes(session, name)
     return 0
+
+
+def _print_volumes(session: Session, name: str) -> None:
+    if stranded := find_stranded(session, (name,)):
+        print(f"\n{stranded_table(stranded)}")
+        print(
+            "The data of these volumes is on the previous board's disk. If the new board does not have that "
+            "disk, recover them as `edgekube volume list` suggests."
+        )
 
 
 def _pin(text: str) -> str:

@@ -8,6 +8,7 @@ from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import printable
 from edgekube.api.errors import Forbidden
 from edgekube.cli.board.join_requests import Application, list_applications
+from edgekube.cli.board.stranded_volumes import find_stranded
 from edgekube.cli.output import as_json, as_yaml, print_table
 from edgekube.cli.parsing import describe
 from edgekube.cli.session import open_server_session
@@ -23,6 +24,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         """
         The first table shows the boards that have joined, with their problems. The second shows the waiting
         boards, with the verification codes for `edgekube board approve`.
+
+        The JSON and YAML formats also list the volumes whose data is on each board.
         """,
         examples="""
         # List all boards
@@ -60,7 +63,11 @@ def run(options: argparse.Namespace) -> int:
                 "You do not have permission to list the boards that are waiting for approval.",
                 file=sys.stderr,
             )
-    joined = [_joined_board_entry(item) for item in items]
+        joined = [_joined_board_entry(item) for item in items]
+        if options.output and joined:
+            by_name = {each["name"]: each for each in joined}
+            for volume in find_stranded(session, by_name):
+                by_name[volume.node]["volumes"].append(volume.name)
     if options.output:
         sys.stdout.write(FORMATS[options.output]({"members": joined, "waiting": waiting}))
         return 0
@@ -86,6 +93,7 @@ def _joined_board_entry(board: dict[str, Any]) -> dict[str, Any]:
         "name": board["metadata"]["name"],
         **{field: board.get(field, "") for field in ("status", "serial", "model", "address")},
         "problems": [each["type"] for each in board.get("problems", ()) if each["type"] != "Ready"],
+        "volumes": [],
     }
 
 

@@ -9,7 +9,9 @@ import contextlib
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION, TOKEN_ANNOTATION
 from edgekube.api.edge.join_tokens import NODE_NAMES, SECRET_TYPE, TokenTerms
 from edgekube.api.errors import Forbidden, NotFound
+from edgekube.cli.board.stranded_volumes import find_stranded, stranded_table
 from edgekube.cli.cluster.token import SECRETS
+from edgekube.cli.confirmation import confirm
 from edgekube.cli.parsing import UsageError, describe, node_name
 from edgekube.cli.session import Session, open_server_session
 
@@ -21,6 +23,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         """
         The board does not have to be reachable. A board that is still running does not stop its pods, so
         move them first with `edgekube drain NAME --ignore-daemonsets`.
+
+        If the board holds the data of local volumes, the command lists them and prompts for confirmation.
         """,
         examples="""
         # Move the pods of a board, and remove it
@@ -38,6 +42,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--ignore-not-found", action="store_true", help="succeed even if the board does not exist"
     )
     parser.add_argument(
+        "-y", "--yes", action="store_true", help="do not prompt, even if the board holds the data of volumes"
+    )
+    parser.add_argument(
         "--revoke-token",
         action="store_true",
         help=(
@@ -52,6 +59,8 @@ def run(options: argparse.Namespace) -> int:
     if not all(options.names):
         raise UsageError("a board's name must not be empty")
     with open_server_session(options) as session:
+        if not _confirm_volumes(session, options):
+            return 1
         for name in options.names:
             try:
                 if options.revoke_token:
@@ -62,6 +71,18 @@ def run(options: argparse.Namespace) -> int:
                 if not options.ignore_not_found:
                     raise
     return 0
+
+
+def _confirm_volumes(session: Session, options: argparse.Namespace) -> bool:
+    stranded = find_stranded(session, options.names)
+    if not stranded:
+        return True
+    print(stranded_table(stranded), flush=True)
+    return options.yes or confirm(
+        "The cluster loses access to the data of these volumes on the removed boards.\n"
+        "If a board still works, first run `edgekube volume move CLAIM -n NAMESPACE` for each volume.\n"
+        "Otherwise, disconnect its power, because a volume with a copy starts on its standby node."
+    )
 
 
 def _revoke_token(session: Session, name: str) -> None:

@@ -1,11 +1,17 @@
 """Implement `edgekube volume`, which lists, moves and recovers local-path volumes."""
 
 import argparse
+from collections.abc import Collection, Iterator
+
+import msgspec
 
 from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.errors import Forbidden, NotFound
+from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
 from edgekube.cli.cluster.volume_requests import Action, find_volume, send_request, wait_for_result
 from edgekube.cli.confirmation import confirm
-from edgekube.cli.parsing import describe, duration, node_name
+from edgekube.cli.output import TABLE, as_json, print_table, table_rows
+from edgekube.cli.parsing import add_namespace, describe, duration, node_name
 from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.terminal import escape_controls
 
@@ -19,9 +25,31 @@ def add(parser: argparse.ArgumentParser) -> None:
         use the standby copy, restore a backup, or start with an empty volume.
         """,
         examples="""
+        # Show how each volume is protected
+        edgekube volume list
+
         # Move the volume of the claim db to the node pi3
         edgekube volume move db --to pi3
         """,
+    )
+
+
+def add_list(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube volume list`."""
+    describe(
+        parser,
+        """
+        Each row is a claim with a local-path volume. COPY and BACKUP are the ages of the standby copy and of
+        the newest backup. A copy is `current` if the last check found no change since it was made.
+        """,
+        examples="""
+        # List the volumes of all namespaces
+        edgekube volume list
+        """,
+    )
+    add_namespace(parser, "list only the volumes in this namespace (default: all namespaces)")
+    parser.add_argument(
+        "-o", "--output", choices=("wide", "json"), help="another format to print (default: a table)"
     )
 
 
@@ -30,8 +58,9 @@ def add_move(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        The data is copied while the pods run. The pods are then deleted, the last changes are copied, and the
-        workload creates new pods on the other node. No data is lost. Both nodes must be online.
+        The data is copied while the pods run. The pods are then stopped, the last changes are copied, and the
+        workload creates new pods on the other node. The other volumes of those pods move too. No data is
+        lost. Both nodes must be online.
         """,
         examples="""
         # Move a volume to the node pi3
@@ -50,7 +79,7 @@ def add_use_standby(parser: argparse.ArgumentParser) -> None:
         `edgekube volume move` instead, which loses nothing.
         """,
         examples="""
-        # Continue with the standby copy after a node has got a blank SD card
+        # Continue with the standby copy after a node has received a blank SD card
         edgekube volume use-standby db --namespace shop
         """,
     )
@@ -97,6 +126,61 @@ def _add_yes(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-y", "--yes", action="store_true", help="do not prompt for confirmation")
 
 
+def run_list(options: argparse.Namespace) -> int:
+    """Print the table of volumes, followed by their problems."""
+    with open_server_session(options) as session:
+        query = {"accept": TABLE, "includeObject": "Object"}
+        try:
+            table = session.get(VOLUME_SUMMARIES.path(options.namespace), **query)
+        except Forbidden:
+            # A user with a single namespace gets the volumes of that namespace.
+            table = session.get(VOLUME_SUMMARIES.path(session.namespace), **query)
+    items = [row["object"] for row in table["rows"] or ()]
+    if options.output == "json":
+        print(as_json({"items": items}), end="")
+    elif items:
+        print_table(*table_rows(table, wide=options.output == "wide", namespace=True))
+        for summary in msgspec.convert(items, list[VolumeSummary]):
+            for note in _notes(summary):
+                print(f"\n{escape_controls(note)}")
+    else:
+        print("No claim has a local-path volume.")
+    return 0
+
+
+def _notes(summary: VolumeSummary) -> Iterator[str]:
+    claim = f"{summary.metadata.namespace}/{summary.metadata.name}"
+    if summary.progress:
+        yield f"{claim}: {summary.progress}"
+    for each in summary.problems:
+        yield "\n  ".join(filter(None, (f"{claim} {each.summary}.", each.message, each.remedy, each.command)))
+    for location in summary.set_aside:
+        yield f"{claim} has older data that was set aside in {location}"
+
+
+def list_summaries(session: Session, namespace: str = "") -> list[VolumeSummary]:
+    """Return the summaries of the volumes in one namespace, or in all namespaces.
+
+    The list is empty if the user may not read them, or if the server is too old to provide them.
+    """
+    try:
+        return msgspec.convert(session.get(VOLUME_SUMMARIES.path(namespace))["items"], list[VolumeSummary])
+    except (Forbidden, NotFound):
+        return []
+
+
+def describe_protection(summary: VolumeSummary, *, without: Collection[str] = ()) -> str:
+    """Return a phrase that lists a volume's backup and its copies, except those on the nodes in `without`."""
+    parts = [
+        f"a copy on {each.node}" + (f" from {each.time}" if each.time else "")
+        for each in summary.copies
+        if each.node not in without
+    ]
+    if summary.backup_time:
+        parts.append(f"a backup from {summary.backup_time}")
+    return " and ".join(parts) or "no copy and no backup"
+
+
 def run_move(options: argparse.Namespace) -> int:
     """Move a volume to another node."""
     with open_server_session(options) as session:
@@ -117,7 +201,13 @@ def run_start_empty(options: argparse.Namespace) -> int:
 def _replace_data(options: argparse.Namespace, action: Action, *, warning: str) -> int:
     with open_server_session(options) as session:
         volume = find_volume(session, options.claim)
-        if not options.yes and not confirm(warning):
+        facts = "".join(
+            f"The volume of {options.claim} is {each.status} on {each.node}."
+            f" It has {describe_protection(each)}.\n"
+            for each in list_summaries(session, session.namespace)
+            if each.volume == volume.metadata.name
+        )
+        if not options.yes and not confirm(facts + warning):
             return 1
         _perform(session, volume, action=action, options=options)
     return 0

@@ -1,8 +1,8 @@
-"""Add the state of a cluster's nodes and workloads to the status report.
+"""Add the state of a cluster's nodes, volumes and workloads to the status report.
 
 The server diagnoses problems and their remedies (see `edgekube.dashboards`). It publishes them as objects of
-edgekube's own kinds Board and WorkloadProblem. This module only reads and arranges those objects, as the web
-dashboard does.
+edgekube's own kinds Board, VolumeSummary and WorkloadProblem. This module only reads and arranges those
+objects, as the web dashboard does.
 """
 
 import time
@@ -15,8 +15,9 @@ import msgspec
 
 from edgekube.api.edge.node_conditions import NODE_NOT_READY
 from edgekube.api.errors import Forbidden
-from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, WorkloadProblem
+from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, VolumeSummary, WorkloadProblem
 from edgekube.cli.cluster.doctor_fleet import server_problems
+from edgekube.cli.cluster.volume import list_summaries
 from edgekube.cli.session import Session
 from edgekube.cli.status.report import Count, Problem, StatusReport
 from edgekube.dashboards.remedies import AGENT_PROBLEM, STATES
@@ -45,6 +46,7 @@ class ClusterState:
     namespace: str
     problems: Sequence[WorkloadProblem]
     replicas: dict[str, Count]
+    volumes: Sequence[VolumeSummary] = ()
 
 
 def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> None:
@@ -105,6 +107,7 @@ def _read(session: Session, namespace: str) -> ClusterState:
         namespace=namespace,
         problems=msgspec.convert(problems, list[WorkloadProblem]),
         replicas=replicas,
+        volumes=list_summaries(session, namespace),
     )
 
 
@@ -146,6 +149,7 @@ def add_state(report: StatusReport, state: ClusterState, *, now: float) -> None:
         if kind != EXPECTED_OFFLINE:
             explained.update(map(_title_of, affected))
         report.problems.append(_describe_nodes(group, affected=affected, now=now))
+    _add_volumes(report, state.volumes)
     report.problems += [
         _describe_workload(each, now)
         for each in state.problems
@@ -179,6 +183,31 @@ def _add_counts(report: StatusReport, state: ClusterState) -> None:
     if starting:
         report.rows["Starting"] = ", ".join(_shortened(starting))
         report.is_settled = False
+
+
+def _add_volumes(report: StatusReport, volumes: Sequence[VolumeSummary]) -> None:
+    if not volumes:
+        return
+    ready = sum(each.status == "Ready" for each in volumes)
+    copied = sum(bool(each.copies) for each in volumes)
+    saved = sum(bool(each.backup_time) for each in volumes)
+    report.counts["volumes"] = Count(ready, len(volumes))
+    report.rows["Volumes"] = (
+        f"{ready} of {len(volumes)} ready, {copied} with a standby copy, {saved} with a backup"
+    )
+    report.problems += [
+        Problem(
+            reason=each.type,
+            problem=f"Volume {volume.metadata.namespace}/{volume.metadata.name} {each.summary}.",
+            fatal=each.severity == "Critical",
+            cause=each.message,
+            fix=each.remedy,
+            command=each.command,
+            docs=each.docs,
+        )
+        for volume in volumes
+        for each in volume.problems
+    ]
 
 
 def _node_problems(boards: Sequence[Board], *, local_node: str | None) -> Iterator[dict[str, BoardProblem]]:

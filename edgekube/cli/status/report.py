@@ -67,7 +67,7 @@ class StatusReport:
 
     Attributes:
         rows: The summary at the top of the output, by label.
-        counts: The counts of "nodes" and "workloads", if the user may read them.
+        counts: The counts of "nodes", "workloads" and "volumes", if the user may read them.
         local_names: The names of this machine's "server" and "agent", whose problems are already listed.
         is_settled: False if some workloads are still starting, although no problem is known.
         is_cluster_unknown: True if the cluster should have been checked but could not be.

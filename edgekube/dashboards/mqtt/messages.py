@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from edgekube.api.kinds import edgekube_rollouts_v1 as rollouts
-from edgekube.api.kinds.edgekube_v1 import BoardStatus, Health
+from edgekube.api.kinds.edgekube_v1 import BoardStatus, Health, VolumeStatus
 
 
 class _Payload(msgspec.Struct, frozen=True, rename="camel"):
@@ -19,12 +19,12 @@ class _Payload(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class FleetProblem(_Payload, frozen=True, kw_only=True):
-    """One problem of a server, a node or a workload."""
+    """One problem of a server, a node, a volume or a workload."""
 
     kind: str
-    """`server`, `node`, or the kind of a workload in lowercase, such as `deployment` or `job`."""
+    """`server`, `node`, `volume`, or the kind of a workload in lowercase, such as `deployment` or `job`."""
     name: str
-    """The name of the server or node, or `NAMESPACE.NAME` for a workload."""
+    """The name of the server or node, or `NAMESPACE.NAME` for a volume or a workload."""
     reason: str
     """The type of the problem, such as `UnderVoltage` or `ImageNotFound`."""
     severity: Literal["Critical", "Warning"]
@@ -45,7 +45,7 @@ class FleetState(_Payload, frozen=True, kw_only=True):
     health: Literal["Critical", "Warning", "Healthy"]
     """The severity of the worst problem."""
     problem: bool
-    """Whether a server, a node or a workload has a problem."""
+    """Whether a server, a node, a volume or a workload has a problem."""
     summary: str
     """The worst problems in one line, or what is not ready if there is no problem."""
     remedy: str
@@ -162,6 +162,35 @@ class WorkloadState(_Payload, frozen=True, kw_only=True):
     """The shell command that belongs to the remedy, or an empty string."""
     nodes: tuple[str, ...]
     """The nodes on which the problem occurs."""
+
+
+class VolumeState(_Payload, frozen=True, kw_only=True):
+    """The location and the protection of one local-path volume."""
+
+    status: VolumeStatus
+    """The state of the volume's data."""
+    node: str
+    """The node on which pods use the volume."""
+    used_bytes: int | UnsetType = UNSET
+    """The approximate size of the data, which is absent until the node has measured it."""
+    standbys: tuple[str, ...]
+    """The other nodes that have a complete copy."""
+    copy_time: str
+    """The time of the newest standby copy, or an empty string."""
+    copy_is_current: bool
+    """Whether the last check found no change since that copy."""
+    backup_time: str
+    """The time of the newest backup, or an empty string."""
+    problem: bool
+    """Whether the volume needs attention."""
+    problems: tuple[str, ...]
+    """The types of all problems, with the worst first."""
+    message: str
+    """The details of the worst problem, or an empty string."""
+    remedy: str
+    """The remedy for the worst problem, or an empty string."""
+    command: str
+    """The shell command that belongs to that remedy, or an empty string."""
 
 
 class RolloutWave(_Payload, frozen=True, kw_only=True):

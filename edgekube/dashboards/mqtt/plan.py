@@ -11,7 +11,15 @@ from typing import Any
 import msgspec
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
-from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, ServerProblem, WorkloadProblem
+from edgekube.api.kinds.edgekube_v1 import (
+    Board,
+    BoardProblem,
+    ServerProblem,
+    VolumeProblem,
+    VolumeSummary,
+    WorkloadProblem,
+)
+from edgekube.api.resource import key_of
 from edgekube.dashboards.mqtt.home_assistant import board_device, fleet_device, workload_device
 from edgekube.dashboards.mqtt.messages import (
     FleetProblem,
@@ -20,13 +28,23 @@ from edgekube.dashboards.mqtt.messages import (
     RolloutNode,
     RolloutState,
     RolloutWave,
+    VolumeState,
     WorkloadState,
 )
-from edgekube.dashboards.mqtt.topics import FLEET, NODE, OFFLINE, ONLINE, DashboardTopics, TopicSubject
+from edgekube.dashboards.mqtt.topics import (
+    FLEET,
+    NODE,
+    OFFLINE,
+    ONLINE,
+    VOLUME,
+    DashboardTopics,
+    TopicSubject,
+)
 from edgekube.dashboards.pod_failures import MAX_MESSAGE, printable
 from edgekube.lib.json_types import JsonObject
 
 Retained = dict[str, bytes]
+AnyProblem = ServerProblem | BoardProblem | VolumeProblem | WorkloadProblem
 MAX_PROBLEMS = 20
 """The number of problems in the fleet's state. Home Assistant does not record attributes above 16 KiB."""
 NAMED_PROBLEMS = 2
@@ -166,12 +184,36 @@ def plan_rollout(subject: TopicSubject, rollout: StagedRollout, *, topics: Dashb
     }
 
 
+def plan_volume(subject: TopicSubject, volume: VolumeSummary, *, topics: DashboardTopics) -> Retained:
+    """Return the retained MQTT messages that describe a volume, as payloads by topic."""
+    worst = volume.problems[0] if volume.problems else None
+    state = VolumeState(
+        status=volume.status,
+        node=volume.node,
+        used_bytes=msgspec.UNSET if volume.used_bytes is None else volume.used_bytes,
+        standbys=tuple(each.node for each in volume.copies),
+        copy_time=max((each.time for each in volume.copies), default=""),
+        copy_is_current=any(each.is_current for each in volume.copies),
+        backup_time=volume.backup_time,
+        problem=worst is not None,
+        problems=tuple(each.type for each in volume.problems),
+        message=worst.message if worst else "",
+        remedy=worst.remedy if worst else "",
+        command=worst.command if worst else "",
+    )
+    return {
+        topics.of(subject, "availability"): ONLINE,
+        topics.of(subject, "state"): msgspec.json.encode(state),
+    }
+
+
 def plan_fleet(
     boards: Sequence[Board],
     workloads: Mapping[TopicSubject, Any],
     *,
     workload_problems: Sequence[WorkloadProblem],
     server_problems: Sequence[ServerProblem],
+    volumes: Sequence[VolumeSummary] = (),
     topics: DashboardTopics,
 ) -> Retained:
     """Return the retained MQTT messages that summarize the health of all servers, nodes and workloads.
@@ -181,7 +223,7 @@ def plan_fleet(
         workloads: All Deployments, StatefulSets and DaemonSets.
     """
     problems = sorted(
-        _fleet_problems(boards, workload_problems, server_problems),
+        _fleet_problems(boards, workload_problems, servers=server_problems, volumes=volumes),
         key=lambda each: each.severity != "Critical",
     )
     troubled = set(map(workload_subject, workload_problems))
@@ -237,7 +279,11 @@ def plan_removal(subject: TopicSubject, topics: DashboardTopics) -> Retained:
 
 
 def _fleet_problems(
-    boards: Sequence[Board], workloads: Sequence[WorkloadProblem], servers: Sequence[ServerProblem]
+    boards: Sequence[Board],
+    workloads: Sequence[WorkloadProblem],
+    *,
+    servers: Sequence[ServerProblem],
+    volumes: Sequence[VolumeSummary],
 ) -> Iterator[FleetProblem]:
     """Yield the problems that need attention. Those that can cause the others come first."""
     for server in servers:
@@ -249,15 +295,17 @@ def _fleet_problems(
         for problem in board.problems:
             if problem.remedy:
                 yield _entry(TopicSubject(NODE, name), problem, summary=f"{name} {problem.singular}")
+    for volume in sorted(volumes, key=key_of):
+        subject = TopicSubject(VOLUME, ".".join(key_of(volume)))
+        for each in volume.problems:
+            yield _entry(subject, each, summary=f"volume {key_of(volume)} {each.summary}")
     for workload in sorted(workloads, key=workload_subject):
         if workload.severity != "Autonomous":
             summary = f"{workload.metadata.namespace}/{workload.workload_name} {workload.summary}"
             yield _entry(workload_subject(workload), workload, summary=summary)
 
 
-def _entry(
-    subject: TopicSubject, problem: ServerProblem | BoardProblem | WorkloadProblem, *, summary: str
-) -> FleetProblem:
+def _entry(subject: TopicSubject, problem: AnyProblem, *, summary: str) -> FleetProblem:
     return FleetProblem(
         kind=subject.kind,
         name=subject.name,
@@ -270,7 +318,7 @@ def _entry(
     )
 
 
-def _public_message(problem: ServerProblem | BoardProblem | WorkloadProblem) -> str:
+def _public_message(problem: AnyProblem) -> str:
     """Return a problem's message without the output of a probe.
 
     That output may contain secrets, and every client of the MQTT broker can read it, regardless of RBAC.

@@ -16,6 +16,7 @@ from edgekube.dashboards.mqtt.topics import (
     OFFLINE,
     ONLINE,
     ROLLOUT,
+    VOLUME,
     WORKLOADS,
     DashboardTopics,
     TopicSubject,
@@ -52,7 +53,7 @@ class RetainedPublisher:
     All messages are published whenever the MQTT client connects or Home Assistant starts. At other times,
     only changed messages are published.
 
-    `caches` maps each kind to a synced cache of Boards (node health summaries), workloads or staged
+    `caches` maps each kind to a synced cache of Boards (node health summaries), workloads, volumes or staged
     rollouts. The caller must run `transport`, and call `changed` whenever a cached object or one of the
     `problems` changes.
     """
@@ -146,6 +147,7 @@ class RetainedPublisher:
                 },
                 workload_problems=tuple(self._problems),
                 server_problems=self._server_problems,
+                volumes=tuple(self._caches.get(VOLUME, ())),
                 topics=self._topics,
             )
         found = None if self._is_withdrawn else self._caches[subject.kind].get(subject.key)
@@ -153,6 +155,8 @@ class RetainedPublisher:
             return plan.plan_removal(subject, self._topics)
         if subject.kind == NODE:
             return plan.plan_board(found, self._topics)
+        if subject.kind == VOLUME:
+            return plan.plan_volume(subject, found, topics=self._topics)
         if subject.kind == ROLLOUT:
             return plan.plan_rollout(subject, found, topics=self._topics)
         problem = self._problems.get(subject.problem_key)

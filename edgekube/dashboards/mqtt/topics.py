@@ -18,6 +18,7 @@ ONLINE = b"online"
 OFFLINE = b"offline"
 NODE = "node"
 ROLLOUT = "rollout"
+VOLUME = "volume"
 WORKLOADS: Mapping[str, AnyResource] = {
     "deployment": apps_v1.DEPLOYMENTS,
     "statefulset": apps_v1.STATEFUL_SETS,
@@ -32,9 +33,9 @@ wildcard would make the broker send every state message back to the server.
 
 
 class TopicSubject(NamedTuple):
-    """The node, workload, staged rollout or fleet that a topic refers to.
+    """The node, workload, staged rollout, volume or fleet that a topic refers to.
 
-    Workloads and staged rollouts are named `<namespace>.<name>`.
+    Workloads, staged rollouts and volumes are named `<namespace>.<name>`.
     """
 
     kind: str
@@ -43,7 +44,7 @@ class TopicSubject(NamedTuple):
     @property
     def key(self) -> Key:
         """The namespace and name of the node or workload that an MQTT topic refers to."""
-        is_namespaced = self.kind in WORKLOADS or self.kind == ROLLOUT
+        is_namespaced = self.kind in WORKLOADS or self.kind in {ROLLOUT, VOLUME}
         return Key(*self.name.partition(".")[::2]) if is_namespaced else Key("", self.name)
 
     @property

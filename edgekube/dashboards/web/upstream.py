@@ -24,7 +24,7 @@ _REQUESTS = r"/apis/certificates\.k8s\.io/v1/certificatesigningrequests"
 _QUERY = r"(\?[\w%=&.,+*~-]*)?"
 ALLOWED: Mapping[str, str] = {
     "GET": rf"(/apis/edgekube\.io/v1/(boards|interruptions|serverproblems|boards/{_NAME}/history)"
-    rf"|/apis/edgekube\.io/v1{_SCOPE}/(workloadproblems|stagedrollouts)"
+    rf"|/apis/edgekube\.io/v1{_SCOPE}/(workloadproblems|stagedrollouts|volumesummaries)"
     rf"|{_REQUESTS}"
     rf"|/apis/apps/v1{_SCOPE}/(deployments|statefulsets|daemonsets)"
     rf"|/apis/networking\.k8s\.io/v1{_SCOPE}/ingresses"

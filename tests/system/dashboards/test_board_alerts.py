@@ -6,7 +6,7 @@ import subprocess
 import pytest
 import yaml
 
-from edgekube.dashboards.metrics import collect_metrics, collect_workload_metrics
+from edgekube.dashboards.metrics import collect_metrics, collect_volume_metrics, collect_workload_metrics
 from tests.support.paths import REPO_ROOT
 
 PROBLEM = "edgekube_node_problem"
@@ -20,6 +20,9 @@ PROBLEM = "edgekube_node_problem"
         (PROBLEM, 'type="ExpectedOffline",severity="Autonomous"', "1x60", None),
         ("edgekube_workload_problem", 'severity="Critical"', "1x60", "WorkloadProblem"),
         ("edgekube_workload_problem", 'severity="Autonomous"', "1x60", None),
+        ("edgekube_volume_problem", 'severity="Critical"', "1x60", "VolumeDataUnavailable"),
+        ("edgekube_volume_problem", 'severity="Warning"', "1x60", "VolumeAtRisk"),
+        ("edgekube_volume_problem", 'severity="Warning"', "_x55 1x5", None),
         ("edgekube_node_under_voltage_total", "", "0+1x60", "BoardVoltageDrops"),
         ("edgekube_node_under_voltage_total", "", "7x60", None),
         ("edgekube_node_flash_written_bytes_total", "", "0+1000000000x60", "BoardWritesHeavily"),
@@ -27,10 +30,11 @@ PROBLEM = "edgekube_node_problem"
     ],
 )
 def test_alert_fires_only_for_an_unhealthy_board(tmp_path, metric, labels, values, alert):
-    assert metric in {family.name for family in (*collect_metrics((), {}), *collect_workload_metrics(()))}
+    families = (*collect_metrics((), {}), *collect_workload_metrics(()), *collect_volume_metrics((), now=0))
+    assert metric in {family.name for family in families}
     chart_values = yaml.safe_load((REPO_ROOT / "examples/prometheus/board-alerts.yaml").read_text())
     (tmp_path / "rules").write_text(json.dumps(chart_values["serverFiles"]["alerting_rules.yml"]))
-    node = "" if alert == "WorkloadProblem" else ',node="pi"'
+    node = ',node="pi"' if metric.startswith("edgekube_node_") else ""
     expected = [{"labels": f'{{alertname="{alert}"{node}}}', "value": 1}] if alert else []
     firing = 'count by (alertname, node) (ALERTS{alertstate="firing"})'
     test = {

@@ -7,6 +7,7 @@ import asyncio
 import random
 import re
 import subprocess
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -27,6 +28,7 @@ from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS
 from edgekube.api.resource import Key
 from edgekube.app.server.dashboards.page import DashboardPage
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.clock import format_time
 from tests.support.dashboards import (
     api_config,
     background,
@@ -38,6 +40,7 @@ from tests.support.dashboards import (
     until,
 )
 from tests.support.e2e.harness import BIN
+from tests.support.volume_states import add_volume
 from tests.system.dashboards.browser import check_accessibility, chromium, confirm, expect, navigate, visit
 
 __all__ = ["api_config", "background", "fleet", "isolated", "options", "served"]
@@ -533,3 +536,27 @@ async def test_dashboard_shows_a_staged_rollout_by_wave_and_node_and_controls_it
         await rollout.get_by_role("button", name="Retry").click()
         await confirm(page, "Retry")
         assert ((await spec()).attempt, (await spec()).aborted_revision) == (1, "")
+
+
+async def test_dashboard_shows_the_protection_and_the_problems_of_volumes(fleet, open_dashboard, browser):
+    for name in ("barn", "shed"):
+        await fleet.add(name)
+    earlier = {"time": format_time(time.time() - 3 * 86400)}
+    await add_volume(fleet.client, "orders", copy=earlier | {"isCurrent": True}, backup=earlier)
+    await add_volume(fleet.client, "cache")
+    async with visit(browser, await open_dashboard()) as page:
+        await expect(page.locator("h1")).to_have_text("Everything is all right.")
+        await add_volume(fleet.client, "photos", state="Missing", message="<b>No data.</b>", backup=earlier)
+        await add_volume(fleet.client, "sensors", copy=earlier)
+        await expect(page.locator("h1")).to_have_text("Volume photos is missing its data.")
+        await navigate(page, "/volumes", "4 volumes.")
+        await expect(page.locator(".rows > li")).to_contain_text(
+            [
+                "No standby copy. No backup.",
+                "Current copy on shed. Backed up 3 days ago.",
+                "barn reports: <b>No data.</b>",
+                "Volume sensors has a stale standby copy.",
+            ]
+        )
+        await expect(page.locator(".rows code")).to_have_text("edgekube backup restore photos -n default")
+        await check_accessibility(page, "volume-problems")

@@ -6,6 +6,7 @@ from edgekube.lib.troubleshooting import (
     FOLDER,
     INDEX,
     SECTIONS,
+    VOLUME_SECTIONS,
     WORKLOAD_SECTIONS,
     section_of,
     with_pointer,
@@ -25,7 +26,7 @@ def documented_sections():
 
 
 def test_every_section_that_a_problem_points_to_exists():
-    pointers = {FOLDER + section for section in (*SECTIONS, *WORKLOAD_SECTIONS)}
+    pointers = {FOLDER + section for section in (*SECTIONS, *VOLUME_SECTIONS, *WORKLOAD_SECTIONS)}
     assert pointers - documented_sections().keys() == set()
     assert (REPO_ROOT / INDEX).is_file()
 
@@ -43,7 +44,7 @@ def test_every_section_that_an_error_points_to_exists():
 
 
 def test_each_reason_has_only_one_section():
-    for sections in (SECTIONS, WORKLOAD_SECTIONS):
+    for sections in (SECTIONS, VOLUME_SECTIONS, WORKLOAD_SECTIONS):
         reasons = [reason for each in sections.values() for reason in each]
         assert sorted(reasons) == sorted(set(reasons))
 

@@ -5,8 +5,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from edgekube.dashboards import remedies
+from edgekube.dashboards.volume_plan import VOLUMES
 from edgekube.dashboards.workload_remedies import WORKLOADS
-from edgekube.lib.troubleshooting import FOLDER, SECTIONS, WORKLOAD_SECTIONS
+from edgekube.lib.troubleshooting import FOLDER, SECTIONS, VOLUME_SECTIONS, WORKLOAD_SECTIONS
 from edgekube.node.status import health_conditions, node_status, preflight_conditions
 from tools.generate.reference.pages import code, read_catalog, require_descriptions, table
 from tools.generate.reference.source import Argument, IncompleteReference, Source, passed_names
@@ -79,6 +80,22 @@ def _other_kinds(source: Source) -> str:
     return table(("Kind", "Condition", "True when"), ((kind, code(name), text) for kind, name, text in rows))
 
 
+def _volumes(repository: Path) -> str:
+    """Return the table of the problems that volumes can have."""
+    linked = links(VOLUME_SECTIONS, repository / FOLDER)
+    require_sections(set(VOLUMES), linked)
+    rows = (
+        (
+            code(name),
+            code("WARN" if text.severity == "Warning" else "FAIL"),
+            f"The volume {text.summary}.",
+            linked[name],
+        )
+        for name, text in VOLUMES.items()
+    )
+    return table(("Name", "Severity", "Meaning", "Troubleshooting"), rows)
+
+
 def blocks(source: Source, repository: Path) -> dict[str, str]:
     """Return a table for each group of conditions and problems."""
     groups = read_catalog(CATALOG)
@@ -115,5 +132,6 @@ def blocks(source: Source, repository: Path) -> dict[str, str]:
     rows = ((linked[reasons[0]], code(*sorted(reasons))) for reasons in WORKLOAD_SECTIONS.values())
     return tables | {
         "workloads": table(("Troubleshooting", "Problems"), rows),
+        "volumes": _volumes(repository),
         "other kinds": _other_kinds(source),
     }

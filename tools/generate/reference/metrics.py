@@ -72,6 +72,7 @@ def server_metrics(source: Source) -> list[MetricFamily]:
         "dashboards/metrics.py": (
             *board_metrics.collect_metrics((), {}),
             *board_metrics.collect_workload_metrics(()),
+            *board_metrics.collect_volume_metrics((), now=0),
         ),
     }
     found = [family for families in computed.values() for family in families]

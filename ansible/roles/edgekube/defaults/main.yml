@@ -10,5 +10,6 @@ edgekube_program: edgekube
 edgekube_timeout: 300
 edgekube_rollback: true
 edgekube_replace: false
+edgekube_abandon_volumes: false
 edgekube_drain: false
 edgekube_drain_flags: [--ignore-daemonsets, --delete-emptydir-data]

@@ -92,6 +92,10 @@ argument_specs:
         description: Let a freshly flashed host take over the existing Node with its name, including labels, taints and pods.
         type: bool
         default: false
+      edgekube_abandon_volumes:
+        description: Remove a node even if it holds the data of local volumes.
+        type: bool
+        default: false
       edgekube_drain:
         description: Evict a node's pods before it reboots.
         type: bool

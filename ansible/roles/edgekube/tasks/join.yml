@@ -24,3 +24,9 @@
       delegate_to: "{{ edgekube_primary }}"
       throttle: 4
       changed_when: true
+      register: edgekube_approved
+
+    - name: Show the volumes that were on the previous board
+      ansible.builtin.debug:
+        msg: "{{ edgekube_approved.stdout.splitlines()[2:] }}"
+      when: "'edgekube volume list' in edgekube_approved.stdout | default('')"

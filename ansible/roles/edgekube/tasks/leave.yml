@@ -10,9 +10,12 @@
       changed_when: false
       check_mode: false
 
-    - name: Record the names of the nodes
+    - name: Record the names of the nodes, and the volumes on the host's node
       ansible.builtin.set_fact:
         edgekube_member_names: "{{ (edgekube_boards.stdout | from_json).members | map(attribute='name') | list }}"
+        edgekube_node_volumes: >-
+          {{ (edgekube_boards.stdout | from_json).members | selectattr('name', 'eq', edgekube_node_name)
+             | map(attribute='volumes', default=[]) | flatten }}
 
     - name: Check that the host's node was found
       ansible.builtin.assert:
@@ -22,6 +25,15 @@
         fail_msg: >-
           No node is named {{ edgekube_node_name }}. Find this host's node with `edgekube board list`,
           and set node-name in its edgekube_settings.
+        quiet: true
+
+    - name: Check that the node holds no data of volumes
+      ansible.builtin.assert:
+        that: edgekube_node_volumes | length == 0 or edgekube_abandon_volumes | bool
+        fail_msg: >-
+          {{ edgekube_node_name }} holds the data of these volumes: {{ edgekube_node_volumes | join(', ') }}.
+          Move each with `edgekube volume move`. To give up the data on this host instead,
+          run the playbook again with -e edgekube_abandon_volumes=true.
         quiet: true
 
     - name: Drain the node
@@ -40,7 +52,7 @@
   block:
     - name: Remove the board
       edgekube.fleet.command:
-        argv: [edgekube, board, remove, "{{ edgekube_node_name }}"]
+        argv: "{{ ['edgekube', 'board', 'remove', edgekube_node_name] + (['--yes'] if edgekube_node_volumes else []) }}"
       when: edgekube_node_name in edgekube_member_names
       changed_when: true
 

@@ -1,9 +1,10 @@
 """Assemble the dashboard components that run only on the elected leader server."""
 
 import asyncio
+import time
 from collections.abc import Iterable
 
-from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, WORKLOAD_PROBLEMS
+from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, VOLUME_SUMMARIES, WORKLOAD_PROBLEMS
 from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.registry.read_only import ReadOnlyObjects
 from edgekube.apiserver.server import ApiServer
@@ -19,7 +20,8 @@ from edgekube.dashboards.history import UsageHistory
 from edgekube.dashboards.history_file import HistoryFile
 from edgekube.dashboards.history_recorder import HistoryRecorder
 from edgekube.dashboards.interruptions import InterruptionLog
-from edgekube.dashboards.metrics import collect_metrics, collect_workload_metrics
+from edgekube.dashboards.metrics import collect_metrics, collect_volume_metrics, collect_workload_metrics
+from edgekube.dashboards.volumes import VolumeSummaryController
 from edgekube.dashboards.workloads import WorkloadController
 from edgekube.lib.aio import keep_running
 from edgekube.lib.metrics import MetricFamily
@@ -30,7 +32,7 @@ MQTT_USER = "system:edgekube-mqtt"
 class Dashboards:
     """Runs the components that provide data to dashboards.
 
-    They serve the Board, Interruption and WorkloadProblem resources, usage history, metrics and MQTT topics.
+    They serve the read-only resources such as Boards, usage history, metrics and MQTT topics.
     """
 
     name = "dashboards"
@@ -48,6 +50,8 @@ class Dashboards:
         interruptions = self._log.interruptions
         workloads = WorkloadController(informers)
         self.workload_problems = workloads.problems
+        volumes = VolumeSummaryController(informers)
+        self.volume_summaries = volumes.summaries
         self._parts: tuple[Runnable, ...] = (
             self.controller,
             self.history,
@@ -58,6 +62,7 @@ class Dashboards:
                 informers,
                 boards=boards,
                 problems=workloads.problems,
+                volumes=volumes.summaries,
                 own=dashboard_broker_options(options),
                 commanding=lambda key: Client(
                     api.local(User(f"{MQTT_USER}:{key or 'users'}", (MASTERS,))),
@@ -68,6 +73,10 @@ class Dashboards:
                 boards, ReadOnlyObjects(storage, BOARDS), name="boards-api", can_wait=differs_in_metrics_only
             ),
             ApiPublisher(interruptions, ReadOnlyObjects(storage, INTERRUPTIONS), name="interruptions-api"),
+            volumes,
+            ApiPublisher(
+                volumes.summaries, ReadOnlyObjects(storage, VOLUME_SUMMARIES), name="volume-summaries-api"
+            ),
             workloads,
             ApiPublisher(
                 workloads.problems, ReadOnlyObjects(storage, WORKLOAD_PROBLEMS), name="workload-problems-api"
@@ -92,3 +101,4 @@ class Dashboards:
     def _metrics(self) -> Iterable[MetricFamily]:
         yield from collect_metrics(self.controller.boards, self.controller.samples)
         yield from collect_workload_metrics(self.workload_problems)
+        yield from collect_volume_metrics(tuple(self.volume_summaries), now=time.time())

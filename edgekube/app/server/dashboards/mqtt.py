@@ -16,7 +16,7 @@ from typing import Any
 from edgekube.api.errors import NotFound, StatusError
 from edgekube.api.kinds.core_v1 import EVENTS, NODES, SECRETS
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
-from edgekube.api.kinds.edgekube_v1 import SERVER_PROBLEMS, Board, WorkloadProblem
+from edgekube.api.kinds.edgekube_v1 import SERVER_PROBLEMS, Board, VolumeSummary, WorkloadProblem
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.app.server.dashboards.broker import DashboardBroker
@@ -36,7 +36,7 @@ from edgekube.dashboards.mqtt.settings import (
     BrokerSettings,
     InvalidSettings,
 )
-from edgekube.dashboards.mqtt.topics import NODE, ROLLOUT, WORKLOADS, DashboardTopics
+from edgekube.dashboards.mqtt.topics import NODE, ROLLOUT, VOLUME, WORKLOADS, DashboardTopics
 from edgekube.lib.aio import Loop, cancel_and_wait, keep_running
 from edgekube.lib.clock import format_time
 from edgekube.transport.mqtt import open_transport
@@ -72,6 +72,7 @@ class MqttDashboards:
         informers: The informers for Secrets, Nodes and workloads.
         boards: The Board objects to publish, each of which summarizes one node's health.
         problems: The problems of the workloads.
+        volumes: The summaries of the local volumes.
         own: The settings of the server's built-in broker for dashboard clients.
         commanding: A function that takes a broker's name and returns an API client. That client executes the
             commands that arrive from the broker.
@@ -86,6 +87,7 @@ class MqttDashboards:
         *,
         boards: Lister[Board],
         problems: Lister[WorkloadProblem],
+        volumes: Lister[VolumeSummary],
         own: BrokerOptions,
         commanding: Callable[[str], Client],
     ) -> None:
@@ -96,6 +98,7 @@ class MqttDashboards:
         self._commanding = commanding
         self._caches: dict[str, Lister[Any]] = {
             NODE: boards,
+            VOLUME: volumes,
             ROLLOUT: informers.of(STAGED_ROLLOUTS),
             **{kind: informers.of(resource) for kind, resource in WORKLOADS.items()},
         }
@@ -185,7 +188,7 @@ class MqttDashboards:
             topics,
             broker=key,
             client=self._commanding(key),
-            caches={kind: cache for kind, cache in self._caches.items() if kind != ROLLOUT},
+            caches={kind: self._caches[kind] for kind in (NODE, *WORKLOADS)},
             problems=self._problems,
             nodes=self._nodes,
         )

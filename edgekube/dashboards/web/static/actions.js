@@ -51,7 +51,7 @@ function evictionOf({ metadata: { name, namespace, uid, annotations = {}, ownerR
   const owner = ownerReferences.find(({ controller }) => controller), hasEnded = ["Succeeded", "Failed"].includes(status.phase);
   if ("kubernetes.io/config.mirror" in annotations || (owner?.kind === "DaemonSet" && owner.apiVersion === "apps/v1" && !hasEnded)) return null;
   const loss = hasEnded ? "" : !owner ? "It has no controller, so it is not created again." : volumes.some(({ emptyDir }) => emptyDir) ? "Its emptyDir data is lost." : "";
-  const note = volumes.some(({ persistentVolumeClaim }) => persistentVolumeClaim) ? "If its volume is local, it cannot run on another node." : "";
+  const note = volumes.some(({ persistentVolumeClaim }) => persistentVolumeClaim) ? "If its volume is local and has no standby copy, it cannot run on another node." : "";
   return { name, namespace, uid, loss, note, isTerminating: !!deletionTimestamp };
 }
 

@@ -4,6 +4,7 @@ import { session } from "./api.js";
 import { Confirm, Permissions, act } from "./confirm.js";
 import { ORDER } from "./model.js";
 import { Command, Component, Denied, StatusLight, Picture, html } from "./parts.js";
+import { protectionOf } from "./resources.js";
 import { SIGNER, sources, state } from "./state.js";
 import { duration, plural, sentence, when } from "./words.js";
 
@@ -31,20 +32,26 @@ const decide = ({ request: { metadata: { name, resourceVersion } } }, decision, 
 const Deny = ({ joinRequest: a, close }) => html`<${Confirm} title="Deny ${a.name}?" verb="Deny" run=${() => decide(a, "Denied")} close=${close}>
   <p>The board with the code <b>${a.code}</b> does not join the cluster.</p><//>`;
 
+function StrandedVolumes({ node }) {
+  const volumes = sources.volumes.all.filter((volume) => volume.node === node);
+  return volumes.length > 0 && html`<p><b>Unless the board has the old disk, the pods of these volumes wait until you recover their data.</b></p>
+    <ul class="evictions">${volumes.map((volume) => html`<li><b>${volume.name}</b> <small>${volume.namespace}</small><p>${protectionOf(volume)}</p></li>`)}</ul>`;
+}
+
 /* A board can claim any name and serial number, so the node to replace is never preselected. */
 class Approve extends Component {
   state = { mode: CONFLICTS.has(this.props.joinRequest.reason) ? "" : "add" };
-  render({ joinRequest: a, mayReplace, close }, { mode }) {
+  render({ joinRequest: a, mayReplace, close }, { mode, replaced }) {
     const offline = state.fleet.boards.filter((b) => b.isOffline).sort((x, y) => ORDER.compare(x.name, y.name)), isKnown = a.reason === "KnownKey";
-    const option = (value, text) => html`<label><input type="radio" name="mode" required checked=${mode === value} onChange=${() => this.setState({ mode: value })} /> ${text}</label>`;
+    const option = (value, text) => html`<label><input type="radio" name="mode" required checked=${mode === value} onChange=${() => this.setState({ mode: value, replaced: "" })} /> ${text}</label>`;
     return html`<${Confirm} title="Approve ${a.name}?" verb="Approve" run=${({ replaces }) => decide(a, "Approved", replaces)} close=${close}>
       <p>Continue only if the board shows the code <b>${a.code}</b>.</p>
       ${isKnown ? html`<p>It gets new certificates for its node ${a.name}.</p>` : option("add", `Add it as the new node ${a.name}`)}
       ${!isKnown && (mayReplace && offline.length > 0 ? option("replace", "Replace an offline node")
         : html`<p class="muted">${mayReplace ? "To replace a node instead, switch its board off and wait until it is offline." : "You do not have permission to replace a node."}</p>`)}
-      ${mode === "replace" && html`<label>Node to replace <select name="replaces" required><option value="">Select a node</option>
+      ${mode === "replace" && html`<label>Node to replace <select name="replaces" required onChange=${(event) => this.setState({ replaced: event.target.value })}><option value="">Select a node</option>
           ${offline.map((b) => html`<option key=${b.name} value=${b.name}>${b.name} (${sentence(b)})</option>`)}</select></label>
-        <p>The board gets that node's name, labels, taints and pods, including their Secrets. The old board can no longer connect. Data in local volumes is not copied.</p>`}<//>`;
+        <p>The board gets that node's name, labels, taints and pods, including their Secrets. The old board can no longer connect. Data in local volumes is not copied.</p><${StrandedVolumes} node=${replaced} />`}<//>`;
   }
 }
 

@@ -26,6 +26,14 @@ export const claimOf = ({ metadata: { name, namespace, annotations }, spec, stat
   node: annotations?.["volume.kubernetes.io/selected-node"],
 });
 
+/* Convert a VolumeSummary. Each of its problems becomes a task. */
+export const volumeOf = ({ metadata: { name, namespace, uid }, problems = [], ...rest }) => ({
+  copies: [], ...rest, name, namespace,
+  tasks: problems.map(({ type, severity, summary, message, remedy, command, docs }) => ({
+    problem: { type: `${uid} ${type}` }, level: LEVEL_OF[severity], title: `Volume ${name} ${summary}`, href: "#/volumes", why: message, fix: remedy, run: command, docs,
+  })),
+});
+
 export const workloadOf = (kind, { metadata: { name, namespace, uid, annotations }, spec, status = {} }) => ({
   kind, name, namespace, uid, id: idOf({ kind, name, namespace }), rolloutPolicy: annotations?.["edgekube.io/rollout-policy"],
   ...connectionsOf(spec.template), claimPrefixes: spec.volumeClaimTemplates?.map(({ metadata }) => `${metadata?.name}-${name}-`),
@@ -106,7 +114,8 @@ export function fleetOf(sources, namespace) {
   const byNamespace = (items) => { const groups = groupBy(items, (item) => item.namespace); return (name) => groups.get(name) || []; };
   return {
     workloadsIn: byNamespace(workloads), servicesIn: byNamespace(sources.services.all), ingressesIn: byNamespace(sources.ingresses.all),
-    boards, workloads, joinRequests, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads, sources.serverProblems.all),
+    boards, workloads, joinRequests, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads, sources.serverProblems.all, sources.volumes.all),
+    volumesIn: byNamespace(sources.volumes.all),
     waiting: joinRequests.filter((a) => !a.decision).length, isLarge: boards.length > 24, board: (name) => boards.find((b) => b.name === name),
   };
 }

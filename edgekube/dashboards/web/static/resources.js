@@ -2,9 +2,9 @@
 
 import { selects, serviceAddresses, workloadAddresses } from "./addresses.js";
 import { ORDER } from "./model.js";
-import { Addresses, Command, Denied, StatusLight, html } from "./parts.js";
+import { Addresses, Advice, Command, Denied, StatusLight, html } from "./parts.js";
 import { set, sources, state } from "./state.js";
-import { count, plural } from "./words.js";
+import { count, duration, nonBreaking, plural } from "./words.js";
 
 const MAX_ROWS = 200, MAX_LINKED_WORKLOADS = 3;
 
@@ -19,12 +19,12 @@ export function SystemSwitch({ items, noun }) {
     Show ${plural(hidden, `system ${noun}`)}</label>`;
 }
 
-/* A list of objects. `columns(item)` returns the two cells that follow an object's name. */
-function Rows({ items, columns }) {
+/* A list of objects. `columns(item)` returns the two cells that follow an object's name, and `below(item)` can add a full row. */
+function Rows({ items, columns, below }) {
   const sorted = visible(items).sort((a, b) => ORDER.compare(a.namespace, b.namespace) || ORDER.compare(a.name, b.name));
   const shown = state.showsAllRows ? sorted : sorted.slice(0, MAX_ROWS);
   return html`<ul class="rows">${shown.map((item) => html`<li key="${item.namespace}/${item.name}">
-      <div><b>${item.name}</b><small>${item.namespace}</small></div>${columns(item).map((cell) => html`<div>${cell}</div>`)}</li>`)}</ul>
+      <div><b>${item.name}</b><small>${item.namespace}</small></div>${columns(item).map((cell) => html`<div>${cell}</div>`)}${below?.(item)}</li>`)}</ul>
     ${shown.length < sorted.length && html`<button class="more" onClick=${() => set({ showsAllRows: true })}>Show ${count(sorted.length - shown.length)} more</button>`}`;
 }
 
@@ -61,11 +61,34 @@ export function ServicesPage() {
 /* A StatefulSet's claims are named TEMPLATE-STATEFULSET-ORDINAL. */
 const usesClaim = (workload, { name }) => workload.claims?.includes(name) || workload.claimPrefixes?.includes(name.replace(/\d+$/, ""));
 
-function ClaimState({ claim: { phase, node, size } }) {
+const volumeOfClaim = (claim) => state.fleet.volumesIn(claim.namespace).find(({ name }) => name === claim.name);
+const ago = (time) => nonBreaking(`${duration(new Date(time))} ago`);
+const formatBytes = (bytes) => nonBreaking(bytes < 1e9 ? `${+(bytes / 1e6).toFixed(1)} MB` : `${+(bytes / 1e9).toFixed(1)} GB`);
+const NodeLink = ({ name }) => (state.fleet.board(name) ? html`<a href="#/board/${name}">${name}</a>` : name);
+const VOLUME_NOTES = { Pending: ", not confirmed by the node", Moving: ", moving", Restoring: ", being restored", Offline: ", which is offline", Stranded: ", which was removed" };
+
+export function protectionOf({ copies, backupTime }) {
+  const copied = copies.map(({ node, time, isCurrent }) => (isCurrent ? `Current copy on ${node}.` : `Copied to ${node}${time ? ` ${ago(time)}` : ""}.`));
+  return `${copied.join(" ") || "No standby copy."} ${backupTime ? `Backed up ${ago(backupTime)}.` : "No backup."}`;
+}
+
+function VolumeState({ volume, size }) {
+  const { node, status, usedBytes, tasks, progress } = volume;
+  const level = tasks[0]?.level || { Ready: "healthy", Offline: state.fleet.board(node)?.level }[status] || "gone";
+  const amount = status === "Missing" ? "Missing" : usedBytes === undefined ? size : `${formatBytes(usedBytes)} of ${size}`;
+  return html`<span class="status"><${StatusLight} level=${level} /><span>${amount} on <${NodeLink} name=${node} />${VOLUME_NOTES[status]}</span></span>
+    <small>${protectionOf(volume)} ${progress}</small>`;
+}
+
+const claimProblems = (claim) => volumeOfClaim(claim)?.tasks.map((task) => html`<${Advice} ...${task} why="${task.title}. ${task.why}" />`);
+
+function ClaimState({ claim }) {
+  const { phase, node, size } = claim, volume = volumeOfClaim(claim);
+  if (volume && phase === "Bound") return html`<${VolumeState} volume=${volume} size=${size} />`;
   const board = state.fleet.board(node), isRemoved = node && !board && !state.namespace && !sources.boards.isDenied;
   const [level, text] = phase === "Pending" ? ["gone", "Waiting for a volume"] : phase === "Lost" ? ["critical", "Its volume was deleted"]
     : isRemoved ? ["critical", `${size}, created on ${node}, which was removed`]
-    : [board?.isOffline ? board.level : "healthy", html`${size}${node && html` on ${board ? html`<a href="#/board/${node}">${node}</a>` : node}`}${board?.isOffline && ", which is offline"}`];
+    : [board?.isOffline ? board.level : "healthy", html`${size}${node && html` on <${NodeLink} name=${node} />`}${board?.isOffline && ", which is offline"}`];
   return html`<span class="status"><${StatusLight} level=${level} /><span>${text}</span></span>`;
 }
 
@@ -73,11 +96,11 @@ const claimColumns = (claim) => [html`<${ClaimState} claim=${claim} />${claim.st
   html`<${WorkloadLinks} list=${state.fleet.workloadsIn(claim.namespace).filter((workload) => usesClaim(workload, claim))} />`];
 
 export function VolumesPage() {
-  const { all, isDenied } = sources.claims, shown = visible(all).length;
+  const { isDenied } = sources.claims, all = sources.claims.all.map((claim) => ({ ...claim, problem: volumeOfClaim(claim)?.tasks[0] })), shown = visible(all).length;
   if (isDenied) return html`<h1 tabindex="-1">You do not have permission to view volumes.</h1>`;
   return html`<div class="bar"><h1 tabindex="-1">${shown ? plural(shown, "volume") : "No volumes yet"}.</h1><${SystemSwitch} items=${all} noun="volume" /></div>
-    <p>This page lists PersistentVolumeClaims. A local volume keeps its data on one node, so its pods can run only there.</p>
-    ${shown > 0 && html`<${Rows} items=${all} columns=${claimColumns} />`}`;
+    <p>This page lists PersistentVolumeClaims. A local volume keeps its data on one node, so its pods can run only there. Without a standby copy or a backup, the data is lost if that node's disk fails.</p>
+    ${shown > 0 && html`<${Rows} items=${all} columns=${claimColumns} below=${claimProblems} />`}`;
 }
 
 /* The addresses and the volumes of one workload. */

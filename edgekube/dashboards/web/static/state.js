@@ -2,7 +2,7 @@
 
 import { ingressOf, serviceOf } from "./addresses.js";
 import { Source, Watch, session } from "./api.js";
-import { joinRequestOf, boardOf, claimOf, fleetOf, interruptionOf, serverProblemOf, workloadProblemOf, workloadOf } from "./model.js";
+import { joinRequestOf, boardOf, claimOf, fleetOf, interruptionOf, serverProblemOf, volumeOf, workloadProblemOf, workloadOf } from "./model.js";
 
 export const REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests", SIGNER = "edgekube.io/board";
 const HEARTBEATS_PER_POLL = 3;
@@ -22,6 +22,7 @@ function sourcesOf(namespace) {
     services: new Source(`/api/v1${scope}/services`, {}, serviceOf),
     ingresses: new Source(`/apis/networking.k8s.io/v1${scope}/ingresses`, {}, ingressOf),
     claims: new Source(`/api/v1${scope}/persistentvolumeclaims`, {}, claimOf),
+    volumes: new Source(`/apis/edgekube.io/v1${scope}/volumesummaries`, {}, volumeOf),
     // For the whole cluster, the Boards already describe the pods that have a node.
     pods: new Source(`/api/v1${scope}/pods`, namespace ? {} : { fieldSelector: "spec.nodeName=" }),
     joinRequests: ofCluster(REQUESTS, { fieldSelector: `spec.signerName=${SIGNER}` }, joinRequestOf),

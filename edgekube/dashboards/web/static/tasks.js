@@ -21,7 +21,7 @@ export function runState({ board, run }) {
 }
 
 /* Return the tasks, worst and newest first. Three or more nodes with the same problem share one task. */
-export function tasksOf(boards, workloads, serverTasks) {
+export function tasksOf(boards, workloads, serverTasks, volumes) {
   const each = boards.flatMap((board) => board.problems.filter((p) => p.remedy).map((p) => ({
     problem: p, board, boards: 1, level: p.level, since: p.since, part: p.part, why: p.message, fix: p.remedy, run: p.command, docs: p.docs,
     title: `${board.name} ${p.singular}`, href: `#/board/${board.name}`,
@@ -36,6 +36,6 @@ export function tasksOf(boards, workloads, serverTasks) {
       fix: same("fix") || "Open each board's page to see how to fix it.", href: `#/problem/${encodeURIComponent(problem.type)}` };
   });
   for (const w of workloads) if (w.problem) found.push({ ...w.problem, title: `${w.name} ${w.problem.what}`, href: `#/workload/${w.id}` });
-  // The problems of a server come first within their level, because they can cause the others.
-  return [...serverTasks, ...found.sort((a, b) => b.since - a.since)].sort((a, b) => worst([a]) - worst([b]));
+  // The problems of servers and volumes come first within their level, because they can cause the others.
+  return [...serverTasks, ...volumes.flatMap(({ tasks }) => tasks), ...found.sort((a, b) => b.since - a.since)].sort((a, b) => worst([a]) - worst([b]));
 }

@@ -13,6 +13,7 @@ import pytest
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.app.server.dashboards import mqtt
 from edgekube.app.server.dashboards.broker import dashboard_access, dashboard_broker_options
@@ -32,6 +33,7 @@ from edgekube.transport.options import TransportOptions
 from tests.support.apiserver.audit import AuditEvents
 from tests.support.dashboards import until
 from tests.support.ports import free_port
+from tests.support.volume_states import add_volume
 
 PI = "edgekube/farm/node/pi.barn"
 FLEET = "edgekube/farm/fleet/all"
@@ -402,3 +404,19 @@ def test_mqtt_user_secret_cannot_inject_lines_into_the_password_file():
 )
 def test_dashboard_broker_stays_off_the_lan_if_the_server_listens_only_on_loopback(options, bind, expected):
     assert dashboard_broker_options(replace(options, bind=bind)).bind == expected
+
+
+@pytest.mark.extended
+async def test_volume_is_published_and_a_failed_backup_is_a_problem(
+    subscriber, external_broker, fleet, served
+):
+    await fleet.add("barn")
+    await add_volume(fleet.client, backup={"time": "2026-01-31T12:00:00Z", "error": "The disk is full."})
+    await served.edgekube("mqtt", "connect", external_broker.url, "--wait=60s")
+    state = await until(lambda: subscriber.json("edgekube/farm/volume/default.db/state"))
+    assert (state["node"], state["usedBytes"]) == ("barn", 82_000_000)
+    assert (state["backupTime"], state["problems"]) == ("2026-01-31T12:00:00Z", ["BackupFailed"])
+    (problem,) = await until(lambda: subscriber.json(f"{FLEET}/state").get("problems"))
+    assert problem["summary"] == "volume default/db could not be backed up"
+    await fleet.client.delete(LOCAL_VOLUMES, Key("", "pvc-db"))
+    await until(lambda: not any("/volume/" in each for each in subscriber))

@@ -61,6 +61,7 @@ async def test_session_of_a_namespace_user_can_read_only_that_namespace(served, 
             "/api/v1{}/pods",
             "/apis/apps/v1{}/deployments",
             "/apis/edgekube.io/v1{}/workloadproblems",
+            "/apis/edgekube.io/v1{}/volumesummaries",
         ):
             scopes = ("/namespaces/default", "/namespaces/kube-system", "")
             assert [await status(path.format(scope)) for scope in scopes] == [200, 403, 403]

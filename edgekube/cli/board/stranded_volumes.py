@@ -1,0 +1,76 @@
+"""Find the volumes whose data is left behind when boards are removed or replaced."""
+
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from edgekube.api.errors import Forbidden
+from edgekube.api.helpers.persistent_volumes import is_stored_on_node
+from edgekube.api.kinds.edgekube_v1 import VolumeSummary
+from edgekube.api.types import core_v1
+from edgekube.cli.cluster.volume import describe_protection, list_summaries
+from edgekube.cli.output import plain_table
+from edgekube.cli.session import Session
+
+
+class StrandedVolume(NamedTuple):
+    """A volume whose newest available data is on a node that leaves the cluster."""
+
+    name: str
+    """NAMESPACE/CLAIM, or the name of the PersistentVolume if it is not bound."""
+    node: str
+    protection: str
+    """The copies and backups that remain."""
+
+
+def find_stranded(session: Session, names: Collection[str]) -> list[StrandedVolume]:
+    """Return the volumes that depend on these nodes. Print a warning if the user may not list them."""
+    try:
+        volumes = session.get("/api/v1/persistentvolumes")["items"]
+        nodes = session.get("/api/v1/nodes")["items"] if volumes else ()
+    except Forbidden as error:
+        print(f"Warning: the volumes of the boards were not checked: {error}", file=sys.stderr)
+        return []
+    metas = (node["metadata"] for node in nodes)
+    return plan_stranded(
+        msgspec.convert(volumes, list[core_v1.PersistentVolume]),
+        list_summaries(session),
+        leaving={meta["name"]: meta.get("labels", {}) for meta in metas if meta["name"] in names},
+    )
+
+
+def plan_stranded(
+    volumes: Sequence[core_v1.PersistentVolume],
+    summaries: Sequence[VolumeSummary],
+    *,
+    leaving: Mapping[str, Mapping[str, str]],
+) -> list[StrandedVolume]:
+    """Return the volumes that depend on the nodes in `leaving`, which maps their names to their labels.
+
+    A standby node counts only if the volume's own node is unavailable, because its copy may be the last one.
+    """
+    by_volume = {each.volume: each for each in summaries}
+    found = []
+    for volume in volumes:
+        summary = by_volume.get(volume.metadata.name)
+        if summary:
+            nodes = {summary.node} & leaving.keys()
+        else:
+            nodes = {
+                name for name, labels in leaving.items() if is_stored_on_node(volume, name, labels=labels)
+            }
+        if summary and summary.status in {"Missing", "Stranded", "Offline"}:
+            nodes.update(each.node for each in summary.copies if each.node in leaving)
+        claim = volume.spec.claim_ref
+        is_bound = volume.status.phase != "Released"
+        name = f"{claim.namespace}/{claim.name}" if claim and is_bound else volume.metadata.name
+        protection = describe_protection(summary, without=leaving) if summary else "no known copy or backup"
+        found += [StrandedVolume(name, node, protection) for node in nodes]
+    return sorted(found)
+
+
+def stranded_table(volumes: Sequence[StrandedVolume]) -> str:
+    """Format volumes as a table that ends with a line break."""
+    return plain_table(("VOLUME", "NODE", "WHAT REMAINS"), volumes)

@@ -1,0 +1,99 @@
+"""Tests how the commands show the summaries of volumes and act on volumes, with a real API server."""
+
+import asyncio
+import io
+import time
+
+import pytest
+
+from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.resource import Key
+from edgekube.cli.cluster import volume_requests
+from edgekube.cli.parsing import UsageError
+from edgekube.lib.clock import format_time
+from tests.support.dashboards import until
+from tests.support.volume_states import add_claim, add_persistent_volume, add_volume
+
+COPY = {"time": "2026-01-31T12:00:00Z", "isCurrent": True}
+VOLUME = Key("", "pvc-db")
+
+
+@pytest.fixture
+async def client(fleet):
+    for name in ("barn", "shed"):
+        await fleet.add(name)
+    return fleet.client
+
+
+def printed(capsys):
+    return " ".join("".join(capsys.readouterr()).split())
+
+
+async def test_list_and_status_show_protection_and_problems(client, fleet, served, capsys):
+    await add_claim(client, Key("kube-public", "stolen"), volume="pvc-db")
+    await add_volume(client, copy=COPY, backup={"time": format_time(time.time() - 10 * 3600)})
+    await add_volume(client, "logs", state="Missing", message="It is gone.\x1b[2J")
+    assert await served.edgekube("volume", "list") == 0
+    text = printed(capsys)
+    assert "default db Ready barn 82.0MB shed current 10h <none>" in text
+    assert "default logs Missing barn 82.0MB <none> <none> <none> DataMissing" in text
+    assert "barn reports: It is gone. [2J" in text
+    assert "stolen" not in text
+
+    assert await served.edgekube("status") == 3
+    text = printed(capsys)
+    assert "Volumes: 1 of 2 ready, 1 with a standby copy, 1 with a backup" in text
+    assert "FAIL DataMissing: Volume default/logs is missing its data." in text
+
+    await fleet.report("barn", ready="Unknown")
+    await until(lambda: fleet.dashboards.volume_summaries.get(Key("default", "db")).status == "Offline")
+
+
+async def test_board_with_data_is_removed_only_after_confirmation(client, fleet, served, capsys, monkeypatch):
+    await add_volume(client, copy=COPY)
+    await add_persistent_volume(client, "manual", node="barn")
+    await fleet.add("empty")
+    monkeypatch.setattr("sys.stdin", answers := io.StringIO("n\ny\n"))
+    assert await served.edgekube("board", "remove", "empty") == 0
+    assert printed(capsys) == 'board "empty" removed'
+    with pytest.raises(UsageError, match="Add --yes"):
+        await served.edgekube("board", "remove", "shed", "barn")
+    assert "default/db barn no copy and no backup manual barn no known copy" in printed(capsys)
+
+    answers.isatty = lambda: True
+    assert await served.edgekube("board", "remove", "barn") == 1
+    assert "default/db barn a copy on shed from 2026-01-31T12:00:00Z" in printed(capsys)
+    assert len((await client.list(NODES)).items) == 2
+    assert await served.edgekube("board", "remove", "barn") == 0
+    assert "Warning: node barn holds the data of 2 local volumes" in printed(capsys)
+
+
+async def test_standby_counts_as_stranded_only_if_its_copy_is_the_last_one(client, served, capsys):
+    await add_volume(client, "fine", copy=COPY)
+    await add_volume(client, "lost", copy=COPY, state="Missing")
+    assert await served.edgekube("board", "remove", "shed", "--yes") == 0
+    assert printed(capsys).endswith('REMAINS default/lost shed no copy and no backup board "shed" removed')
+
+
+async def test_request_needs_confirmation_and_reports_its_result(client, served, monkeypatch):
+    monkeypatch.setattr(volume_requests, "POLL_SECONDS", 0.02)
+    await add_volume(client)
+
+    async def request():
+        return (await client.get(LOCAL_VOLUMES, VOLUME)).spec.request
+
+    with pytest.raises(UsageError, match=r"db is Ready on barn\. It has no copy and no backup"):
+        await served.edgekube("volume", "start-empty", "db")
+    assert await request() is None
+
+    move = asyncio.create_task(served.edgekube("volume", "move", "db", "--to=shed", "--timeout=60s"))
+    sent = await until(request)
+    assert (sent.action, sent.node) == ("Move", "shed")
+    with pytest.raises(volume_requests.VolumeError, match="Move is still in progress"):
+        await served.edgekube("volume", "start-empty", "db", "--yes")
+    result = {"id": sent.id, "state": "Failed", "message": "The disk is full."}
+    await client.patch(LOCAL_VOLUMES, VOLUME, {"status": {"result": result}}, subresource="status")
+    await client.patch(LOCAL_VOLUMES, VOLUME, {"spec": {"request": None}})
+    with pytest.raises(volume_requests.VolumeError, match="default/db: The disk is full"):
+        await move
