@@ -203,6 +203,7 @@ COMMANDS = (
     Command(
         FLEET, "user", "give a colleague access with a kubeconfig, list users and remove them", "cluster.user"
     ),
+    Command(FLEET, "backup", "back up volumes and the server with restic, and restore them", "backup"),
     Command(FLEET, "snapshot", "save the cluster's state to a file, or restore it", "machine.snapshot"),
     Command(
         FLEET, "etcd", "list or remove the etcd members of a cluster with several servers", "cluster.etcd"
@@ -363,6 +364,20 @@ SUBCOMMANDS = (
         "cluster.volume",
         "start_empty",
     ),
+    Command(
+        SUB,
+        "backup configure",
+        "set the destination, the schedule and the retention of backups",
+        "backup.configure",
+        "configure",
+    ),
+    Command(SUB, "backup key", "print the key that encrypts the backups", "backup.configure", "key"),
+    Command(SUB, "backup disable", "stop taking backups", "backup.configure", "disable"),
+    Command(SUB, "backup list", "list the backups", "backup.manage", "list"),
+    Command(SUB, "backup run", "take backups now", "backup.manage", "run"),
+    Command(SUB, "backup verify", "check that the backups are intact", "backup.manage", "verify"),
+    Command(SUB, "backup delete", "delete the backups of a deleted volume", "backup.manage", "delete"),
+    Command(SUB, "backup restore", "replace the data of volumes with their backups", "backup.restore"),
     Command(SUB, "token create", "create a join token and print it", "cluster.token", "create"),
     Command(SUB, "token list", "list the join tokens", "cluster.token", "list"),
     Command(SUB, "token delete", "delete a join token", "cluster.token", "delete"),

@@ -1,0 +1,50 @@
+"""Tests which backup `edgekube backup restore` selects."""
+
+import pytest
+
+from edgekube.api.edge.backups import Backup
+from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec
+from edgekube.api.types import meta_v1
+from edgekube.cli.backup.restore import select_backup
+from edgekube.cli.parsing import UsageError
+from edgekube.lib.clock import parse_time
+
+
+def volume(*, epoch=1):
+    spec = LocalVolumeSpec(claim_namespace="shop", claim_name="db", epoch=epoch)
+    return LocalVolume(metadata=meta_v1.ObjectMeta(name="present"), spec=spec)
+
+
+def backup(day, source, *, namespace="shop"):
+    time = f"2026-05-0{day}T03:00:00Z"
+    return Backup(id=f"a{day}ff", time=time, volume=source, claim_namespace=namespace, claim_name="db")
+
+
+def test_newest_backup_of_the_same_claim_is_selected():
+    backups = [backup(1, "present"), backup(2, "present"), backup(3, "other", namespace="blog")]
+    assert select_backup(volume(), backups) == backups[1]
+    assert select_backup(volume(), backups, before=parse_time("2026-05-02T00:00:00Z")) == backups[0]
+    assert select_backup(volume(), backups[2:]) is None
+
+
+def test_claim_that_was_created_again_gets_the_backup_of_its_last_volume():
+    backups = [backup(2, "deleted"), backup(1, "deleted-earlier")]
+    assert select_backup(volume(), backups) == backups[0]
+
+
+def test_backup_of_a_new_volume_does_not_hide_that_of_the_deleted_one():
+    backups = [backup(1, "deleted"), backup(2, "present")]
+    with pytest.raises(UsageError, match="the deleted volume is a1ff"):
+        select_backup(volume(), backups)
+    assert select_backup(volume(), backups, before=parse_time("2026-05-02T00:00:00Z")) == backups[0]
+    assert select_backup(volume(epoch=2), backups) == backups[1]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "problem"), [("a", "several"), ("b", "is not the ID"), ("a3", "is not the ID")]
+)
+def test_id_must_identify_one_backup_of_a_volume(prefix, problem):
+    backups = [backup(1, "present"), backup(2, "other", namespace="blog"), Backup(id="a3ff", time="")]
+    assert select_backup(volume(), backups, backup_id="a2") == backups[1]
+    with pytest.raises(UsageError, match=problem):
+        select_backup(volume(), backups, backup_id=prefix)
