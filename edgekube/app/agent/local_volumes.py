@@ -2,7 +2,7 @@
 
 # ruff: noqa: PLC0415 - a node must not pay memory for features that it does not use
 
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,31 +11,66 @@ from edgekube.api.resource import Key
 from edgekube.config.paths import AgentPaths
 from edgekube.node.containers.freeze import Freezer
 from edgekube.node.kubelet import Kubelet
+from edgekube.node.status.budget import BudgetMeter
 from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.runtime.base import ClusterServers
 
 if TYPE_CHECKING:
+    from edgekube.node.local_volumes.backup.service import BackupService
     from edgekube.node.local_volumes.base import VolumeFeatures, VolumeHandle
     from edgekube.node.local_volumes.standby.peers import Peers
     from edgekube.node.local_volumes.standby.receiver import Receiver
     from edgekube.node.local_volumes.standby.schedule import CopyScheduler
 
 
-def volume_features(kubelet: Kubelet, *, cache: ClusterCache, paths: AgentPaths) -> "VolumeFeatures":
+def volume_features(
+    kubelet: Kubelet, *, cache: ClusterCache, paths: AgentPaths, servers: ClusterServers
+) -> "VolumeFeatures":
     """Return the tasks and the data sources for the workers of this node's volumes."""
     from edgekube.node.local_volumes.base import VolumeFeatures, VolumeTask
 
     copies = _StandbyCopies(cache, paths, freezer=kubelet.freezer)
+    backups = _Backups(servers, kubelet.budget, freezer=kubelet.freezer)
     return VolumeFeatures(
         tasks=(
             VolumeTask(name="send-copies", role="Primary", run=copies.send, is_needed=_has_standby),
             VolumeTask(name="receive-copies", role="Standby", run=copies.receive),
+            VolumeTask(name="back-up", role="Primary", run=backups.take, is_needed=_has_backup_request),
         ),
-        sources={"Standby": copies.promote},
+        sources={"Standby": copies.promote, "Backup": backups.restore},
     )
 
 
 def _has_standby(volume: LocalVolume) -> bool:
     return any(each.role == "Standby" for each in volume.spec.placements)
+
+
+def _has_backup_request(volume: LocalVolume) -> bool:
+    return bool(volume.spec.backup_request)
+
+
+class _Backups:
+    def __init__(self, servers: ClusterServers, budget: BudgetMeter, *, freezer: Freezer) -> None:
+        self._servers = servers
+        self._budget = budget
+        self._freezer = freezer
+
+    async def take(self, handle: "VolumeHandle") -> None:
+        await self._service.follow_requests(handle)
+
+    async def restore(self, handle: "VolumeHandle", scratch: Path) -> Path:
+        return await self._service.restore(handle, scratch)
+
+    @cached_property
+    def _service(self) -> "BackupService":
+        from edgekube.node.local_volumes.backup.gateway import open_repository
+        from edgekube.node.local_volumes.backup.service import BackupService
+
+        return BackupService(
+            partial(open_repository, self._servers),
+            freezer=self._freezer,
+            budget_obstacle=lambda: self._budget.status.pulls_wait,
+        )
 
 
 class _StandbyCopies:

@@ -246,6 +246,7 @@ async def serve(
         renewal=renewal,
         time_sync=time_sync,
         paths=paths,
+        servers=_cluster_servers(member, paths, transport=transport),
         problems=problems,
     )
     dns = DnsServer(
@@ -362,6 +363,7 @@ def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
     renewal: node_certificates.RenewalStatus,
     time_sync: TimeSync,
     paths: AgentPaths,
+    servers: ClusterServers,
     problems: Problems,
 ) -> tuple[Kubelet, Autonomy]:
     """Return the kubelet, and the part of the agent that keeps it working while the node is offline."""
@@ -377,7 +379,7 @@ def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
         agent_metrics=renewal.metrics,
         is_clock_trusted=time_sync.is_trusted,
         is_in_sync=lambda: link.in_sync,
-        volume_features=partial(volume_features, cache=link.cache, paths=paths),
+        volume_features=partial(volume_features, cache=link.cache, paths=paths, servers=servers),
         problems=problems,
     )
     kubelet = Kubelet(

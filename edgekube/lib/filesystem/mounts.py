@@ -15,6 +15,7 @@ MS_RDONLY = 1
 MS_NOSUID = 2
 MS_NODEV = 4
 MS_NOEXEC = 8
+MS_REMOUNT = 32
 MS_BIND = 1 << 12
 MS_REC = 1 << 14
 MS_PRIVATE = 1 << 18
@@ -87,6 +88,16 @@ def mount_bind(descriptor: int, target: Path, *, propagation: str) -> None:
     _check(libc().mount(source, os.fsencode(target), None, MS_BIND, None), target)
     if kind := PROPAGATION.get(propagation):
         _check(libc().mount(None, os.fsencode(target), None, kind, None), target)
+
+
+def set_bind_flags(target: Path, flags: int) -> None:
+    """Replace the flags of a bind mount, such as MS_RDONLY. Its source is not affected."""
+    _check(libc().mount(None, os.fsencode(target), None, MS_REMOUNT | MS_BIND | flags, None), target)
+
+
+def make_rslave(folder: Path) -> None:
+    """Keep new mounts below the mount point `folder` from propagating to other mount namespaces."""
+    _check(libc().mount(None, os.fsencode(folder), None, MS_SLAVE | MS_REC, None), folder)
 
 
 def make_rshared(folder: Path) -> None:

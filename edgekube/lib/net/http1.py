@@ -144,11 +144,13 @@ class ClientConnection(_Connection):
 
         Args:
             target: The path and query string.
-            body: Bytes are sent with a Content-Length, and an iterator is sent with chunked encoding.
+            body: Bytes are sent with a Content-Length. An iterator is sent with chunked encoding, unless
+                `headers` contains its length.
         """
         fields = _fields(headers)
         if not isinstance(body, bytes):
-            fields.append(("Transfer-Encoding", "chunked"))
+            if not _has_length(fields):
+                fields.append(("Transfer-Encoding", "chunked"))
         elif body:
             fields.append(("Content-Length", str(len(body))))
         try:
@@ -201,7 +203,7 @@ class ServerConnection(_Connection):
             body: The response body, which is omitted for a HEAD request.
         """
         fields = _fields(headers)
-        if not any(name.lower() == "content-length" for name, _ in fields):
+        if not _has_length(fields):
             fields.append(("Content-Length", str(len(body))))
         await self.start_response(status, fields)
         if body and not self._head_only:
@@ -230,6 +232,10 @@ class ServerConnection(_Connection):
 
 def _fields(headers: Headers) -> list[tuple[str, str]]:
     return list(headers.items() if isinstance(headers, Mapping) else headers)
+
+
+def _has_length(fields: Iterable[tuple[str, str]]) -> bool:
+    return any(name.lower() == "content-length" for name, _ in fields)
 
 
 def _joined(fields: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:

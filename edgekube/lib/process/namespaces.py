@@ -22,6 +22,7 @@ T = TypeVar("T")
 class Namespace(Enum):
     """A kind of namespace. The value is its flag for unshare(2) and setns(2)."""
 
+    MOUNT = 0x00020000
     UTS = 0x04000000
     IPC = 0x08000000
     NET = 0x40000000
@@ -41,13 +42,18 @@ def create_namespace(path: Path, kind: Namespace, *, hostname: str = "") -> None
     path.touch(mode=0o444)
 
     def unshare_and_mount() -> None:
-        _call("unshare", kind.value)
+        unshare(kind)
         if kind is Namespace.UTS:
             socket.sethostname(hostname)
         source = f"/proc/thread-self/ns/{kind.name.lower()}"
         _call("mount", source.encode(), bytes(path), b"none", ctypes.c_ulong(MS_BIND), None)
 
     in_thread(unshare_and_mount)
+
+
+def unshare(kind: Namespace) -> None:
+    """Move the calling thread into a new namespace. Raise OSError if that fails."""
+    _call("unshare", kind.value)
 
 
 def is_namespace(path: Path) -> bool:

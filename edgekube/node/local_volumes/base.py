@@ -45,8 +45,8 @@ class VolumeHandle(Protocol):
     def report_standbys(self, standbys: tuple[StandbyCopy, ...]) -> None:
         """Report the primary's copies. Their times refer to this node's wall clock."""
 
-    def report_backup(self, attempt: BackupAttempt) -> None:
-        """Report the primary's last attempt to take a backup."""
+    def report_backup(self, attempt: BackupAttempt | None) -> None:
+        """Report the primary's last attempt to take a backup, or None if the server has recorded it."""
 
     def report_copy(self, *, is_complete: bool, message: str = "") -> None:
         """Report whether this standby node has a complete copy, and why it cannot receive one."""

@@ -99,7 +99,7 @@ class NodeVolume:
         """Report the primary's copies."""
         self.report(standbys=standbys)
 
-    def report_backup(self, attempt: BackupAttempt) -> None:
+    def report_backup(self, attempt: BackupAttempt | None) -> None:
         """Report the primary's last attempt to take a backup."""
         self.report(backup=attempt)
 

@@ -1,6 +1,7 @@
 """Lets a node pull pushed images from the cluster's servers, with its own client certificate."""
 
 import ssl
+from functools import partial
 from urllib.parse import urlsplit
 
 from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE
@@ -11,6 +12,13 @@ from edgekube.runtime.registry.configuration import RegistryEndpoint
 from edgekube.runtime.registry.reference import ImageReference
 
 
+def client_context(servers: ClusterServers) -> ssl.SSLContext:
+    """Read the node's TLS files. Do not keep the result, because renewals and CA rotations replace them."""
+    context = ignore_dates(verifying_context(cafile=servers.authority))
+    context.load_cert_chain(servers.certificate, servers.key)
+    return context
+
+
 def server_clients(servers: ClusterServers, reference: ImageReference) -> list[RegistryClient]:
     """Return a client for each server, in the order in which to try them. They use no HTTP proxy.
 
@@ -19,13 +27,7 @@ def server_clients(servers: ClusterServers, reference: ImageReference) -> list[R
     """
     namespace, _, name = reference.path.partition("/")
     path = f"namespaces/{namespace}/pushedimages/{name}/{REGISTRY_SUBRESOURCE}"
-
-    def tls() -> ssl.SSLContext:
-        # The files are read for each connection, because renewals and CA rotations replace them.
-        context = ignore_dates(verifying_context(cafile=servers.authority))
-        context.load_cert_chain(servers.certificate, servers.key)
-        return context
-
+    tls = partial(client_context, servers)
     return [
         RegistryClient(
             RegistryEndpoint(urlsplit(url).netloc, path, url=f"{url}/apis/edgekube.io/v1"), None, tls=tls
