@@ -22,7 +22,8 @@ from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 
 MAX_FILES = 1_000_000
 """The limit on the files and directories in a volume. It bounds the memory of both agents."""
-MAX_MESSAGE_BYTES = 8 * MAX_FILES + 1024
+MAX_SPARSE_FILES = 1000
+MAX_MESSAGE_BYTES = 8 * MAX_FILES + 16 * MAX_SPARSE_FILES + 1024
 MAX_ERROR_LENGTH = 500
 SILENCE_TIMEOUT_SECONDS = 3600.0
 """The limit on the wait for a message. A slow disk can need this long. TCP detects a dead node sooner."""
@@ -65,6 +66,8 @@ class Pass(Message, frozen=True):
     changed: bytes
     """The 8-byte path hashes of the files whose contents rsync must compare."""
     size_bytes: int
+    holes: Annotated[bytes, msgspec.Meta(max_length=16 * MAX_SPARSE_FILES)] = b""
+    """For each changed sparse file, its path hash and the total size of its holes, in 8 bytes each."""
 
 
 class Data(Message, frozen=True):

@@ -184,7 +184,7 @@ class _StandbyVolume:
 
     async def _receive_pass(self, channel: Channel, request: Pass) -> bool:
         store = self._store
-        size_bytes = await _finish_in_thread(partial(invalidate, store.partial, request.changed))
+        size_bytes = await _finish_in_thread(partial(invalidate, store.partial, request))
         try:
             # This avoids writing a copy that cannot fit. The primary may lie, so the disk is also watched.
             await asyncio.to_thread(store.require_space, max(request.size_bytes - size_bytes, 0))

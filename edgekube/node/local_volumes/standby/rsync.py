@@ -28,7 +28,7 @@ exec setpriv --inh-caps=-all --bounding-set=-all,+dac_read_search rsync "$@" ./ 
 """
 _SENDER_OPTIONS = (
     *("--archive", "--no-devices", "--hard-links", "--acls", "--xattrs", "--numeric-ids"),
-    *("--delete-during", "--inplace", "--modify-window=-1", "--timeout=600", "--blocking-io"),
+    *("--delete-during", "--modify-window=-1", "--timeout=600", "--blocking-io"),
     # This remote shell connects rsync to the agent's pipes.
     "--rsh=sh -c 'exec 5<&0; cat <&5 >&4 & exec cat <&3'",
 )
@@ -46,13 +46,19 @@ gid = 0
 read only = no
 write only = yes
 refuse options = * !recursive !links !perms !times !group !owner !specials !hard-links !acls !xattrs \
-    !numeric-ids !delete !delete-during !inplace !partial !modify-window !timeout !sparse
+    !numeric-ids !delete !delete-during !inplace !partial !modify-window !timeout !sparse !ignore-existing
 """
 
 
-async def send(channel: Channel, directory: Path, *, is_sparse: bool) -> Exited:
-    """Send a directory, and return the outcome of both ends. `is_sparse` turns runs of zeros into holes."""
-    options = (*_SENDER_OPTIONS, "--sparse") if is_sparse else _SENDER_OPTIONS
+async def send(channel: Channel, directory: Path, *, create_sparse: bool = False) -> Exited:
+    """Send a directory, and return the outcome of both ends.
+
+    With `create_sparse`, only missing files are sent, and their runs of zeros become holes. Otherwise, files
+    are updated in place, which keeps their existing holes.
+    """
+    # Never combine --sparse with --inplace. rsync 3.2.7 then leaves old data in a hole at the end of a file,
+    # and reports success. It also rewrites unchanged pages that contain zeros.
+    options = _SENDER_OPTIONS + (("--sparse", "--ignore-existing") if create_sparse else ("--inplace",))
     command = ("--mount", "--propagation=slave", "sh", "-c", _SENDER, "rsync", *options)
     return await _run(channel, command, directory=directory)
 
@@ -97,6 +103,8 @@ async def _run(channel: Channel, command: Sequence[str], *, directory: Path) -> 
         process.stdin.close()
         # The pipes end only when every process in the namespace has exited, and can no longer write files.
         await process.communicate()
+        with contextlib.suppress(ConnectionError):
+            await process.stdin.wait_closed()
     output = f"{local.result().output} {remote.result().output}".strip()
     return Exited(local.result().code or remote.result().code, output)
 

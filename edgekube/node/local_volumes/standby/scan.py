@@ -8,15 +8,17 @@ have other stamps now, and the standby gives those a wrong time. All functions b
 import os
 import secrets
 import stat
+import struct
 from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.lib.filesystem.changes import entries, settle
 from edgekube.lib.filesystem.disk_usage import BLOCK_BYTES
-from edgekube.node.local_volumes.standby.protocol import MAX_FILES, CopyError
+from edgekube.node.local_volumes.standby.protocol import MAX_FILES, MAX_SPARSE_FILES, CopyError, Pass
 
 HASH_BYTES = 8
 MIN_HOLE_BYTES = 1 << 20
+_HOLES = struct.Struct(">QQ")
 
 
 class HashSet:
@@ -39,12 +41,10 @@ class Scan:
 
     fingerprint: int
     stamps: HashSet
-    size_bytes: int
-    has_changed_sparse_file: bool
 
 
-def scan(directory: Path, base: Scan | None) -> tuple[Scan, bytes]:
-    """Return a volume's state, and the path hashes of the files that have changed since `base`.
+def scan(directory: Path, base: Scan | None) -> tuple[Scan, Pass]:
+    """Return a volume's state, and the message that lists the files that have changed since `base`.
 
     If `base` is None, all files count as changed. Raise CopyError if the volume has too many files.
     """
@@ -52,7 +52,7 @@ def scan(directory: Path, base: Scan | None) -> tuple[Scan, bytes]:
     changed = bytearray()
     fingerprint = 0
     size_bytes = 0
-    is_sparse = False
+    holes: list[bytes] = []
     for count, entry in enumerate(entries(directory)):
         if count >= MAX_FILES:
             raise CopyError(f"the volume has more than {MAX_FILES:,} files. Protect it with backups instead")
@@ -64,25 +64,28 @@ def scan(directory: Path, base: Scan | None) -> tuple[Scan, bytes]:
         size_bytes += _allocated_bytes(info)
         if not is_known and stat.S_ISREG(info.st_mode):
             changed += entry.path_hash.to_bytes(HASH_BYTES)
-            is_sparse |= info.st_size - info.st_blocks * BLOCK_BYTES >= MIN_HOLE_BYTES
-    state = Scan(
-        fingerprint=fingerprint, stamps=stamps, size_bytes=size_bytes, has_changed_sparse_file=is_sparse
-    )
-    return state, bytes(changed)
+            hole_bytes = info.st_size - info.st_blocks * BLOCK_BYTES
+            if hole_bytes >= MIN_HOLE_BYTES and len(holes) < MAX_SPARSE_FILES:
+                holes.append(_HOLES.pack(entry.path_hash, hole_bytes))
+    return Scan(fingerprint=fingerprint, stamps=stamps), Pass(bytes(changed), size_bytes, b"".join(holes))
 
 
-def invalidate(directory: Path, changed: bytes) -> int:
+def invalidate(directory: Path, request: Pass) -> int:
     """Make rsync compare the contents of the changed files in a copy, and return the copy's size in bytes."""
+    if len(request.holes) % _HOLES.size:
+        raise CopyError("the primary sent a malformed list of sparse files")
+    holes = dict(_HOLES.iter_unpack(request.holes))
     hashes = HashSet()
-    for start in range(0, len(changed), HASH_BYTES):
-        hashes.add(changed[start : start + HASH_BYTES])
+    for start in range(0, len(request.changed), HASH_BYTES):
+        hashes.add(request.changed[start : start + HASH_BYTES])
     wrong_ns = secrets.randbits(56)
     size_bytes = 0
     for entry in entries(directory):
         found = entry.found
         if stat.S_ISREG(found.about.st_mode) and entry.path_hash.to_bytes(HASH_BYTES) in hashes:
-            if found.about.st_nlink > 1:
-                # The names may be separate files on the primary now. A write in place would change them all.
+            # Hard links may be separate files on the primary now, and a write in place would change them all.
+            # A sparse file that has grown by more than all its data is cheaper to create than to extend.
+            if found.about.st_nlink > 1 or found.about.st_size < holes.get(entry.path_hash, 0):
                 os.unlink(found.name, dir_fd=found.parent)
                 continue
             os.utime(found.name, ns=(wrong_ns, wrong_ns), dir_fd=found.parent, follow_symlinks=False)

@@ -106,9 +106,13 @@ class Sender:
 
     async def _run_pass(self, channel: Channel, base: Scan | None) -> tuple[Scan, Exited]:
         directory = self._handle.directory
-        contents, changed = await asyncio.to_thread(scan, directory, base)
-        await channel.send(Pass(changed, contents.size_bytes))
-        return contents, await rsync.send(channel, directory, is_sparse=contents.has_changed_sparse_file)
+        contents, request = await asyncio.to_thread(scan, directory, base)
+        await channel.send(request)
+        if request.holes:
+            # The outcome does not matter, because the next run sends any file that is still missing.
+            await rsync.send(channel, directory, create_sparse=True)
+            await channel.send(Pass(b"", 0))
+        return contents, await rsync.send(channel, directory)
 
     async def _has_changed(self, contents: Scan) -> bool:
         return await asyncio.to_thread(has_changed, self._handle.directory, contents.fingerprint)

@@ -47,7 +47,7 @@ async def dishonest_pass(pair):
     """Run rsync after announcing an empty volume."""
     async with session(pair) as channel:
         await channel.send(Pass(b"", 0))
-        outcome = await rsync.send(channel, pair.data, is_sparse=False)
+        outcome = await rsync.send(channel, pair.data)
         if outcome.code == 0:
             await channel.send(Commit())
             await channel.receive(Directory)

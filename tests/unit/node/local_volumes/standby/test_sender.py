@@ -89,6 +89,18 @@ async def test_write_that_keeps_size_and_time_reaches_both_directories(pair):
 
 
 @pytest.mark.extended
+async def test_sparse_file_stays_sparse_when_it_grows_or_changes(pair):
+    file = pair.data / "file"
+    await pair.sender.copy()
+    os.truncate(file, 16 << 20)
+    for size in (10, 5000, 20_000):
+        overwrite(file, os.urandom(size))
+        await pair.sender.copy()
+        assert describe(pair.newest) == describe(pair.data)
+        assert (pair.newest / "file").stat().st_blocks < 200
+
+
+@pytest.mark.extended
 async def test_separated_hard_links_changed_types_and_new_holes_are_copied(pair):
     data = pair.data
     os.link(data / "file", data / "second")
