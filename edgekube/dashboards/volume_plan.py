@@ -117,6 +117,7 @@ def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float)
         status=_status(volume, report, online=online),
         progress=printable(result.message, MAX_MESSAGE) if result and result.state == "Running" else "",
         used_bytes=report.used_bytes,
+        standby_nodes=tuple(_standby_nodes(volume, online)),
         copies=tuple(_copies(volume, report, online=online)),
         backup_time=_valid_time(volume.status.backup.time) if volume.status.backup else "",
         set_aside=tuple(
@@ -128,6 +129,8 @@ def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float)
     messages = dict(_data_problems(volume, summary, report=report))
     if summary.status == "Ready":
         messages.update(_copy_problems(volume, summary, report=report, online=online, now=now))
+    elif summary.status == "Pending" and volume.status.message:
+        messages["CopyMissing"] = volume.status.message
     if volume.status.backup:
         messages.update(_backup_problems(volume.status.backup, report, now=now))
     problems = (_describe(kind, summary, message=messages[kind]) for kind in VOLUMES if kind in messages)
@@ -141,10 +144,8 @@ def _status(volume: LocalVolume, report: VolumeNodeStatus, *, online: Mapping[st
         return "Missing"
     if not online[report.node]:
         return "Offline"
-    if volume.spec.request and volume.spec.request.action in _BUSY:
-        return _BUSY[volume.spec.request.action]
-    if volume.spec.handover:
-        return "Moving"
+    if volume.spec.transition:
+        return _BUSY.get(volume.spec.transition.action, "Pending")
     return "Ready" if report.state == "Ready" else "Pending"
 
 
@@ -179,7 +180,10 @@ def _data_problems(
 ) -> Iterator[tuple[str, str]]:
     node = summary.node
     if summary.status == "Stranded":
-        yield "DataStranded", f"Its data was on {node}, which no longer belongs to the cluster."
+        yield (
+            "DataStranded",
+            f"Its data was on {node}, which no longer belongs to the cluster. {volume.status.message}",
+        )
     elif summary.status == "Missing":
         yield "DataMissing", f"{node} reports: {report.message or 'The data was not found.'}"
     elif summary.status == "Offline":
@@ -198,8 +202,8 @@ def _copy_problems(
     now: float,
 ) -> Iterator[tuple[str, str]]:
     stale_before = now - 2 * volume.spec.copy_interval_seconds - COPY_GRACE_SECONDS
-    is_new = parse_time(volume.metadata.creation_timestamp) > stale_before
-    nodes = _standby_nodes(volume, online)
+    created = volume.metadata.creation_timestamp
+    nodes = summary.standby_nodes
     if len(nodes) < volume.spec.copies - 1:
         yield "CopyMissing", volume.status.message or "No suitable standby node was found."
     copies = {each.node: each for each in summary.copies}
@@ -209,10 +213,10 @@ def _copy_problems(
         if not online[node]:
             yield "CopyStale" if copy else "CopyMissing", f"The standby node {node} is offline."
         elif error := (own.message if own else "") or _sent_to(node, report).error:
-            yield "CopyFailed", f"The copy to {node} has failed: {error}"
-        elif copy is None and not is_new:
+            yield "CopyFailed", f"The copy to {node} has failed: {error.rstrip('.')}. {volume.status.message}"
+        elif copy is None and parse_time(created) < stale_before:
             yield "CopyMissing", f"The first copy to {node} is not complete yet."
-        elif copy and not is_new and not copy.is_current and parse_time(copy.time) < stale_before:
+        elif copy and not copy.is_current and parse_time(copy.time or created) < stale_before:
             yield "CopyStale", f"The copy on {node} is from {copy.time or 'an unknown time'}."
 
 
@@ -225,7 +229,7 @@ def _backup_problems(
         yield "BackupFailed", backup.error
     elif backup.due_since and parse_time(backup.due_since) < now - BACKUP_GRACE_SECONDS:
         reason = report.backup.message if report.backup else ""
-        yield "BackupOverdue", f"A backup has been due since {backup.due_since}. {reason}".strip()
+        yield "BackupOverdue", f"A backup has been due since {backup.due_since}. {reason}"
 
 
 def _describe(kind: str, summary: VolumeSummary, *, message: str) -> VolumeProblem:
@@ -240,7 +244,7 @@ def _describe(kind: str, summary: VolumeSummary, *, message: str) -> VolumeProbl
         type=kind,
         severity=text.severity,
         summary=text.summary,
-        message=printable(message, 2 * MAX_MESSAGE),
+        message=printable(message.strip(), 2 * MAX_MESSAGE),
         remedy=remedy,
         command=command.format(claim=claim, node=summary.node),
         docs=section_of(kind, VOLUME_SECTIONS),
@@ -253,5 +257,10 @@ def _recovery(summary: VolumeSummary) -> tuple[str, str]:
         return "Otherwise, use the standby copy:", "edgekube volume use-standby {claim}"
     if summary.backup_time:
         return "Otherwise, restore the newest backup:", "edgekube backup restore {claim}"
+    if summary.standby_nodes:
+        return (
+            "Otherwise, try the standby node, which may have an older copy:",
+            "edgekube volume use-standby {claim}",
+        )
     advice = "No standby copy and no backup is known. To continue without the data, run:"
     return advice, "edgekube volume start-empty {claim}"

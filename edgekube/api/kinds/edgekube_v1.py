@@ -229,6 +229,8 @@ class VolumeSummary(_Value, frozen=True, kw_only=True):
     progress: str = ""
     """The current step of a move or a recovery."""
     used_bytes: int | None = None
+    standby_nodes: tuple[str, ...] = ()
+    """All standby nodes. One that is not in `copies` can still have a copy from before a failed restore."""
     copies: tuple[VolumeCopy, ...] = ()
     backup_time: str = ""
     """The time of the newest backup, or "" if there is none."""

@@ -62,7 +62,7 @@ def plan_stranded(
                 name for name, labels in leaving.items() if is_stored_on_node(volume, name, labels=labels)
             }
         if summary and summary.status in {"Missing", "Stranded", "Offline"}:
-            nodes.update(each.node for each in summary.copies if each.node in leaving)
+            nodes.update(leaving.keys() & summary.standby_nodes)
         claim = volume.spec.claim_ref
         is_bound = volume.status.phase != "Released"
         name = f"{claim.namespace}/{claim.name}" if claim and is_bound else volume.metadata.name

@@ -176,6 +176,8 @@ def describe_protection(summary: VolumeSummary, *, without: Collection[str] = ()
         for each in summary.copies
         if each.node not in without
     ]
+    unconfirmed = set(summary.standby_nodes).difference(without, (each.node for each in summary.copies))
+    parts += [f"an incomplete or older copy on {node}" for node in sorted(unconfirmed)]
     if summary.backup_time:
         parts.append(f"a backup from {summary.backup_time}")
     return " and ".join(parts) or "no copy and no backup"

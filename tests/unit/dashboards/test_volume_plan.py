@@ -53,6 +53,7 @@ def test_status_and_problems(state, status, problems):
     ("state", "command"),
     [
         ({}, "volume start-empty"),
+        ({"copy": {}, "standby_state": "Pending"}, "volume use-standby"),
         ({"backup": {"time": OLD}}, "backup restore"),
         ({"backup": {"time": OLD}, "copy": {"time": RECENT}}, "volume use-standby"),
         ({"backup": {"time": RECENT}, "copy": {"time": OLD}}, "backup restore"),
@@ -71,3 +72,9 @@ def test_metrics_count_a_copy_as_current_only_while_the_primary_is_online(is_onl
     assert values["edgekube_volume_copy_age_seconds"] == copy_age
     assert values["edgekube_volume_backup_age_seconds"] == 400
     assert values["edgekube_volume_used_bytes"] == 82_000_000
+
+
+def test_volume_that_an_old_agent_cannot_copy_has_a_problem():
+    tree = local_volume(copy={}) | {"status": {"message": "Node barn needs a newer version."}}
+    (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW).problems
+    assert (problem.type, problem.message) == ("CopyMissing", "Node barn needs a newer version.")
