@@ -10,9 +10,7 @@ See https://github.com/opencontainers/distribution-spec/blob/main/spec.md.
 import asyncio
 import os
 import re
-from collections import Counter
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 
 import msgspec
 from aiohttp import web
@@ -26,7 +24,6 @@ from edgekube.api.errors import (
     NotFound,
     ServiceUnavailable,
     StatusError,
-    TooManyRequests,
 )
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key
@@ -34,6 +31,12 @@ from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.request_info import parse_path
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.identity import node_of
+from edgekube.apiserver.serving.transfers import (
+    CHUNK_BYTES,
+    CHUNK_TIMEOUT_SECONDS,
+    TransferSlots,
+    send_stream,
+)
 from edgekube.control.object_cache import Lister
 from edgekube.image_registry.deltas import DeltaCache
 from edgekube.image_registry.process import RegistryProcess
@@ -52,9 +55,6 @@ REQUEST_HEADERS = ("content-type", "content-range", "range")
 RESPONSE_HEADERS = ("Content-Type", "Content-Length", "Content-Range", "Range", "Docker-Content-Digest")
 ERROR_CODES = {400: "MANIFEST_INVALID", 403: "DENIED", 404: "BLOB_UNKNOWN", 429: "TOOMANYREQUESTS"}
 MAX_REQUESTS_PER_USER = 32
-CHUNK_BYTES = 1 << 16
-WRITE_TIMEOUT_SECONDS = 300.0
-"""The time in which a client must read one chunk."""
 
 
 class RegistryGateway:
@@ -72,7 +72,7 @@ class RegistryGateway:
         self._registry = registry
         self._storage = storage
         self._images = images
-        self._requests: Counter[str] = Counter()
+        self._slots = TransferSlots("images", per_user=MAX_REQUESTS_PER_USER)
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
         """Serve an authorized request for the subresource `registry`."""
@@ -81,7 +81,7 @@ class RegistryGateway:
         try:
             if names.label(address.namespace):
                 raise NotFound("the path of a pushed image must contain a valid namespace")
-            with self._request_slot(request.user):
+            with self._slots.hold(request.user):
                 return await self._route(
                     raw, request, key=Key(address.namespace, address.name), path=address.rest
                 )
@@ -146,7 +146,7 @@ class RegistryGateway:
                 response.headers["Content-Range"] = f"bytes {start}-{size - 1}/{size}"
             await response.prepare(raw)
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
-                async with asyncio.timeout(WRITE_TIMEOUT_SECONDS):
+                async with asyncio.timeout(CHUNK_TIMEOUT_SECONDS):
                     await response.write(chunk)
             return response
 
@@ -206,26 +206,11 @@ class RegistryGateway:
                 status=reply.status,
                 headers={name: reply.headers[name] for name in RESPONSE_HEADERS if name in reply.headers},
             )
-            response.headers["Server"] = "edgekube"
             if location := reply.headers.get("Location"):
                 base = PUSHED_IMAGES.path(*key, REGISTRY_SUBRESOURCE)
                 response.headers["Location"] = f"{base}/{location.removeprefix(repository)}"
-            await response.prepare(raw)
-            async for chunk in reply.content.iter_chunked(CHUNK_BYTES):
-                async with asyncio.timeout(WRITE_TIMEOUT_SECONDS):
-                    await response.write(chunk)
+            await send_stream(raw, response, body=reply.content)
             return response
-
-    @contextmanager
-    def _request_slot(self, user: User) -> Iterator[None]:
-        """Limit the concurrent requests of one user, because API Priority and Fairness does not."""
-        if self._requests[user.name] >= MAX_REQUESTS_PER_USER:
-            raise TooManyRequests(f"{user.name} already has {MAX_REQUESTS_PER_USER} open requests for images")
-        self._requests[user.name] += 1
-        try:
-            yield
-        finally:
-            self._requests -= Counter([user.name])
 
 
 def _check_manifest(request: Request) -> None:

@@ -8,7 +8,6 @@ See https://distribution.github.io/distribution/about/configuration/.
 
 import asyncio
 import io
-import logging
 import os
 from asyncio.subprocess import Process
 from collections.abc import AsyncIterable, AsyncIterator, Mapping
@@ -18,13 +17,12 @@ from pathlib import Path
 import aiohttp
 
 from edgekube.api.errors import ServiceUnavailable
-from edgekube.lib.aio import Signal, race
+from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.beneath import open_beneath
 from edgekube.lib.process.children import end_process
 from edgekube.lib.process.helper_users import REGISTRY_USER, helper_environment
-
-log = logging.getLogger(__name__)
+from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 
 PROGRAM = "docker-registry"
 DATA = "data"
@@ -51,7 +49,6 @@ http:
 IDLE_SECONDS = 300.0
 START_TIMEOUT_SECONDS = 30.0
 START_POLL_SECONDS = 0.02
-RESTART_DELAY_SECONDS = 1.0
 RESPONSE_TIMEOUT_SECONDS = 600.0
 """The time that the registry may take to respond, which includes syncing a large layer to an SD card."""
 MAX_MESSAGE_BYTES = 400
@@ -65,12 +62,7 @@ class RegistryProcess:
 
     def __init__(self, folder: Path, *, idle_seconds: float = IDLE_SECONDS) -> None:
         self._folder = folder
-        self._idle_seconds = idle_seconds
-        self._changed = Signal()
-        self._session: aiohttp.ClientSession | None = None
-        self._active_requests = 0
-        self._finished_requests = 0
-        self._failure: OSError | None = None
+        self._process = OnDemand(self._serve, idle_seconds=idle_seconds)
 
     @asynccontextmanager
     async def request(
@@ -90,43 +82,35 @@ class RegistryProcess:
         Raises:
             ServiceUnavailable: The registry cannot be started, or the connection to it failed.
         """
-        self._active_requests += 1
-        self._changed.notify()
         try:
-            earlier_failure = self._failure
-            await self._changed.until(lambda: bool(self._session) or self._failure is not earlier_failure)
-            if self._session is None:
-                raise ServiceUnavailable(_describe(self._failure))
-            async with self._session.request(
-                method,
-                f"http://registry{path}",
-                params=query,
-                headers=headers,
-                data=io.BytesIO(body) if body and isinstance(body, bytes) else body or None,
-                allow_redirects=False,
-            ) as response:
+            async with (
+                self._process.use() as session,
+                session.request(
+                    method,
+                    f"http://registry{path}",
+                    params=query,
+                    headers=headers,
+                    data=io.BytesIO(body) if body and isinstance(body, bytes) else body or None,
+                    allow_redirects=False,
+                ) as response,
+            ):
                 yield response
         except aiohttp.ClientError as error:
             raise ServiceUnavailable(f"the server's connection to {PROGRAM} failed: {error}") from error
-        finally:
-            self._active_requests -= 1
-            self._finished_requests += 1
-            self._changed.notify()
+        except HelperUnavailable as error:
+            raise ServiceUnavailable(str(error)) from error
 
     async def run(self) -> None:
         """Run the registry whenever a request needs it, until canceled."""
-        while True:
-            await self._changed.until(lambda: self._active_requests > 0)
-            try:
-                await self._run_until_idle()
-            except OSError as error:
-                if str(error) != str(self._failure):
-                    log.warning("%s", _describe(error))
-                self._failure = error
-                self._changed.notify()
-                await asyncio.sleep(RESTART_DELAY_SECONDS)
+        await self._process.run()
 
-    async def _run_until_idle(self) -> None:
+    async def _serve(self, offer: Offer[aiohttp.ClientSession]) -> None:
+        try:
+            await self._run_until_idle(offer)
+        except OSError as error:
+            raise HelperUnavailable(_describe(error)) from error
+
+    async def _run_until_idle(self, offer: Offer[aiohttp.ClientSession]) -> None:
         command = REGISTRY_USER.command(PROGRAM, "serve", CONFIGURATION_FILE)
         await asyncio.to_thread(self._prepare_folder)
         process = await asyncio.create_subprocess_exec(
@@ -138,7 +122,7 @@ class RegistryProcess:
             stderr=asyncio.subprocess.PIPE,
         )
         try:
-            await race(_raise_on_exit(process), self._serve_until_idle())
+            await race(_raise_on_exit(process), self._serve_until_idle(offer))
         finally:
             await end_process(process)
 
@@ -149,7 +133,7 @@ class RegistryProcess:
         (data / SOCKET).unlink(missing_ok=True)
         REGISTRY_USER.give(data)
 
-    async def _serve_until_idle(self) -> None:
+    async def _serve_until_idle(self, offer: Offer[aiohttp.ClientSession]) -> None:
         descriptor = await self._wait_for_socket()
         try:
             async with aiohttp.ClientSession(
@@ -157,12 +141,7 @@ class RegistryProcess:
                 timeout=aiohttp.ClientTimeout(total=None, sock_read=RESPONSE_TIMEOUT_SECONDS),
                 auto_decompress=False,
             ) as session:
-                self._session = session
-                self._changed.notify()
-                try:
-                    await self._wait_until_idle()
-                finally:
-                    self._session = None
+                await offer(session)
         finally:
             os.close(descriptor)
 
@@ -183,12 +162,6 @@ class RegistryProcess:
                     os.close(descriptor)
         raise OSError(f"it did not start within {START_TIMEOUT_SECONDS:.0f} s")
 
-    async def _wait_until_idle(self) -> None:
-        finished = None
-        while self._active_requests or finished != self._finished_requests:
-            finished = self._finished_requests
-            await asyncio.sleep(self._idle_seconds)
-
 
 async def _raise_on_exit(process: Process) -> None:
     """Wait until the registry exits, and raise OSError with the end of its output.
@@ -203,7 +176,7 @@ async def _raise_on_exit(process: Process) -> None:
     raise OSError(f"it exited with code {await process.wait()}: {last_line}")
 
 
-def _describe(error: OSError | None) -> str:
+def _describe(error: OSError) -> str:
     if isinstance(error, FileNotFoundError) and error.filename == PROGRAM:
         return (
             f"the server needs the program {PROGRAM} to store pushed images. "
