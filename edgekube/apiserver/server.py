@@ -233,6 +233,7 @@ class ApiServer:
             self.handler,
             self.services.authentication,
             stream=self.upstreams.serve,
+            streams_body=self.upstreams.reads_body,
             metrics=self.metrics,
         )
 

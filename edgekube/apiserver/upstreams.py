@@ -60,10 +60,22 @@ class UpstreamRouter:
         self._gateway = gateway
         self._streaming = PodStreamHandler(handler, gateway)
         self._subresources: dict[tuple[str, str, str, str], Upstream] = {}
+        self._body_readers: set[Upstream] = set()
 
-    def add_subresource(self, resource: AnyResource, subresource: str, *, upstream: Upstream) -> None:
-        """Pass the authorized requests for a subresource, and for all paths below it, to `upstream`."""
+    def add_subresource(
+        self, resource: AnyResource, subresource: str, *, upstream: Upstream, reads_body: bool = False
+    ) -> None:
+        """Pass the authorized requests for a subresource, and for all paths below it, to `upstream`.
+
+        With `reads_body`, the upstream must read a large body from the connection, and limit it.
+        """
         self._subresources[resource.group, resource.version, resource.plural, subresource] = upstream
+        if reads_body:
+            self._body_readers.add(upstream)
+
+    def reads_body(self, path: str) -> bool:
+        """Return whether the upstream for a path reads large request bodies itself."""
+        return self._find(path, lambda _size: None) in self._body_readers
 
     async def serve(
         self, raw: web.BaseRequest, request: Request, hold: Hold

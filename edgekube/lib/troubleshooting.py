@@ -92,6 +92,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     "server.md#an-object-is-quarantined": ("ObjectQuarantined",),
     "server.md#a-key-or-a-manifest-is-damaged": ("KeyLost", "ManifestDamaged"),
     "server.md#a-snapshot-fails": ("SnapshotFailed", "SnapshotDamaged"),
+    "server.md#the-backup-of-the-server-fails": ("ServerBackupFailed",),
     "server.md#a-pushed-image-is-missing": ("PushedImageMissing",),
     "server.md#one-of-several-servers-fails": (
         "ServerNotResponding",

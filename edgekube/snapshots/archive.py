@@ -122,7 +122,11 @@ class Snapshots:
 
     async def get_key(self, _request: Request) -> Response:
         """Handle a request for the key that encrypts snapshots, which is returned in hexadecimal."""
-        return Response(body=f"{read_key(self._key_file).hex()}\n".encode(), content_type="text/plain")
+        return Response(body=self.export_key(), content_type="text/plain")
+
+    def export_key(self) -> bytes:
+        """Return the content of a key file for the snapshots. Raise StoreError if the key is lost."""
+        return f"{read_key(self._key_file).hex()}\n".encode()
 
     def _encrypt(self, path: Path, keys: dict[str, bytes]) -> bytes:
         """Check that a copy of the store can be read and decrypted with `keys`, and return the snapshot."""

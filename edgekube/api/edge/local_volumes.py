@@ -186,10 +186,12 @@ class VolumeBackupStatus(_Value, frozen=True, kw_only=True):
     """The reason why the last backup or verification failed."""
     request: str = ""
     """The last value of `spec.backupRequest` that has ended. It failed if `dueSince` is set."""
+    destination: str = ""
+    """The URL of the destination that holds these backups."""
     verified_at: str = ""
-    """The time at which the server last read all backups."""
+    """The time at which the server last tried to verify the backups, or recorded the first one."""
     damage: str = ""
-    """The damage that the last verification found. No backup is deleted while it is set."""
+    """The reason why the last verification failed. Old backups are deleted only after a successful one."""
     is_in_maintenance: bool = False
     """Whether the server is verifying backups and deleting old ones. New backups wait until it has ended."""
 

@@ -14,6 +14,9 @@ from edgekube.api.edge.pod_updates import update_of
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 
+BACKUP_SECRET = Key("kube-system", "edgekube-backups")
+"""The Secret with the master key of all backups. No node may read it, even if a pod refers to it."""
+
 
 def pod_secret_names(pod: core_v1.Pod) -> set[str]:
     """Return the names of the Secrets that a pod uses in its own namespace.
@@ -31,7 +34,7 @@ def pod_secret_names(pod: core_v1.Pod) -> set[str]:
     for volume in pod.spec.volumes:
         names.update(source.secret_name for source in (volume.secret, volume.azure_file) if source)
         names.update(reference.name for reference in _mount_credentials(volume))
-    return names - {""}
+    return {name for name in names if name and Key(pod.metadata.namespace, name) != BACKUP_SECRET}
 
 
 def pod_config_map_names(pod: core_v1.Pod) -> set[str]:
@@ -79,7 +82,8 @@ def persistent_volume_secrets(volume: core_v1.PersistentVolume) -> set[Key]:
     keys = {Key(reference.namespace, reference.name) for reference in _persistent_mount_credentials(spec)}
     if spec.azure_file:
         keys.add(Key(spec.azure_file.secret_namespace or "", spec.azure_file.secret_name))
-    return {Key(key.namespace or spec.claim_ref.namespace, key.name) for key in keys if key.name}
+    keys = {Key(key.namespace or spec.claim_ref.namespace, key.name) for key in keys if key.name}
+    return keys - {BACKUP_SECRET}
 
 
 def _containers(pod: core_v1.Pod) -> Iterator[core_v1.Container | core_v1.EphemeralContainer]:

@@ -34,6 +34,9 @@ ALLOWED_FOR_ALL_NODES: Mapping[Resource, frozenset[str]] = {
     ("", "events", ""): frozenset({"create"}),
     ("", "pods", ""): frozenset({"create"}),
     ("certificates.k8s.io", "certificatesigningrequests", ""): frozenset({"create"}),
+    # The gateway behind this subresource restricts a node to its own volumes, which may be restored from
+    # the backups of a volume that no longer exists.
+    ("edgekube.io", "localvolumes", "backups"): frozenset({"create", "delete", "get"}),
     ("storage.k8s.io", "csidrivers", ""): READ,
     ("node.k8s.io", "runtimeclasses", ""): READ,
 }

@@ -32,13 +32,13 @@ from edgekube.apiserver.cache.watch_stream import close
 from edgekube.apiserver.endpoints.handler import ApiHandler
 from edgekube.apiserver.endpoints.request_filters import REQUEST_TIMEOUT_SECONDS, failure
 from edgekube.apiserver.serving import responses, websocket
-from edgekube.apiserver.serving.bodies import BodyReader
+from edgekube.apiserver.serving.bodies import SMALL_BODY_BYTES, BodyReader
 from edgekube.apiserver.serving.connection_budget import ConnectionBudget
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 from edgekube.apiserver.serving.parsing import RequestHead, join_headers, parse_target
 from edgekube.apiserver.serving.reauthorization import Reauthorizer, action_of
 from edgekube.lib.aio import abort
-from edgekube.lib.net.metered_server import MeteredServer, end_backpressure, renew_allowance
+from edgekube.lib.net.metered_server import MeteredServer, end_backpressure, is_bulky, renew_allowance
 from edgekube.lib.process.machine_memory import machine_memory_bytes, resident_bytes
 from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
 
@@ -91,11 +91,13 @@ class HttpServer:
         authentication: AuthenticatorChain,
         *,
         stream: StreamHandler,
+        streams_body: Callable[[str], bool],
         metrics: RequestMetrics,
     ) -> None:
         self._handler = handler
         self._authentication = authentication
         self._stream = stream
+        self._streams_body = streams_body
         self._metrics = metrics
         self._bodies = BodyReader(machine_memory_bytes())
         self._url_parts = SourceBuckets(TokenBucket(URL_PARTS_PER_SECOND, URL_PARTS_BURST))
@@ -225,6 +227,9 @@ class HttpServer:
 
         Otherwise, a client could hold back the last byte, and use its credential for a minute after the end.
         """
+        is_large = (raw.content_length or 0) > SMALL_BODY_BYTES
+        if is_large and user.name != ANONYMOUS.name and not is_bulky(raw) and self._streams_body(head.path):
+            return b""
         must_wait = not raw.content.is_eof()
         body = await self._bodies.read(raw, user, slots=slots)
         if must_wait and user is not ANONYMOUS and await self.reauthorizer.user_of(head) != user:

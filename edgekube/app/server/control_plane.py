@@ -8,11 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from edgekube.api.edge.backups import BACKUPS_SUBRESOURCE
 from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, JOIN_USER
 from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE
 from edgekube.api.errors import NotFound, Quarantined
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, NAMESPACES, NODES, SECRETS
-from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, PUSHED_IMAGES
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import (
@@ -41,6 +42,7 @@ from edgekube.app.server.health import PeerProblems, ServerHealthMonitor
 from edgekube.app.server.leader import Leader
 from edgekube.app.server.signing import board_renewer
 from edgekube.app.server.store_damage import QuarantineReporter
+from edgekube.backups.service import BackupService
 from edgekube.broker.mosquitto import Broker, limit_connections
 from edgekube.client.typed import Client
 from edgekube.config.listeners import listening_sockets
@@ -202,6 +204,13 @@ class ControlPlane:
         self.api.upstreams.add_subresource(
             PUSHED_IMAGES, REGISTRY_SUBRESOURCE, upstream=self.images.gateway.serve
         )
+        self.backups = BackupService(
+            self.manager, self.informers, snapshots=self.snapshots, problems=problems
+        )
+        self.api.routes.add(*self.backups.routes())
+        self.api.upstreams.add_subresource(
+            LOCAL_VOLUMES, BACKUPS_SUBRESOURCE, upstream=self.backups.serve_node, reads_body=True
+        )
 
     def _routes(self, encryption: SecretsEncryption) -> Sequence[Route]:
         """Return the routes that every server has. `start` adds those whose handlers it creates."""
@@ -238,6 +247,7 @@ class ControlPlane:
             transport=transport,
             downward=downward,
             history_file=self.history_file,
+            backups=self.backups.leader_part(informers),
         )
         return self.leader
 
@@ -318,6 +328,7 @@ class ControlPlane:
         group.create_task(renewal.run(), name="renewal")
         group.create_task(self.rotation.run(), name="ca-rotation")
         group.create_task(self.images.run(), name="images")
+        group.create_task(self.backups.run(), name="backups")
         group.create_task(
             serve_discovery(self.joining, lambda: renewal.options, api=self.api.handler.answer),
             name="discovery",

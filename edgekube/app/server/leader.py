@@ -110,6 +110,7 @@ class Leader:
         transport: Transport,
         downward: Transport,
         history_file: HistoryFile,
+        backups: Runnable,
     ) -> None:
         manager = component_client(api, "system:kube-controller-manager")
         self.hub = hub = build_hub(
@@ -134,7 +135,15 @@ class Leader:
         self.dashboards = Dashboards(api, informers, options=options, history_file=history_file)
         hub.requests.register(HISTORY_REQUEST, self.dashboards.history.fill_in)
         hub.summaries.subscribe(self.dashboards.controller.observe_summary)
-        self.parts: list[Runnable] = [*controllers, self._scheduler, hub, relay, self.dashboards, informers]
+        self.parts: list[Runnable] = [
+            *controllers,
+            self._scheduler,
+            hub,
+            relay,
+            self.dashboards,
+            backups,
+            informers,
+        ]
 
     async def run(self) -> None:
         """Run the controllers, the scheduler and the other leader-only components until canceled."""

@@ -83,7 +83,6 @@ def add_restore(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "file", nargs="?", type=Path, help="the snapshot file. It is required unless you pass `--empty`"
     )
-    _add_restart(parser)
     parser.add_argument(
         "--key-file",
         type=Path,
@@ -91,17 +90,23 @@ def add_restore(parser: argparse.ArgumentParser) -> None:
         help="a file with the output of `edgekube snapshot key` (default: this server's key)",
     )
     parser.add_argument(
+        "--empty",
+        action="store_true",
+        help="replace the cluster's state with an empty one, and keep its keys",
+    )
+    add_restore_options(parser)
+
+
+def add_restore_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that `restore_file` reads."""
+    _add_restart(parser)
+    parser.add_argument(
         "--force",
         action="store_true",
         help=(
             "replace the server's data even if it belongs to another cluster than the snapshot, or "
             "restore into an empty external etcd"
         ),
-    )
-    parser.add_argument(
-        "--empty",
-        action="store_true",
-        help="replace the cluster's state with an empty one, and keep its keys",
     )
     parser.add_argument(
         "--remove-node",
@@ -274,7 +279,9 @@ def run_restore(options: argparse.Namespace) -> int:
         raise UsageError("--empty replaces the file in: edgekube snapshot restore FILE")
     if options.file is None and not options.empty:
         raise UsageError("specify the file: edgekube snapshot restore FILE")
-    return _restore(options)
+    return restore_file(
+        options, options.file, key_file=options.key_file, source=str(options.file or "an empty state")
+    )
 
 
 def _save(options: argparse.Namespace) -> int:
@@ -316,20 +323,22 @@ def run_new_key(options: argparse.Namespace) -> int:
     raise UsageError(f"the snapshot key in {root} is not lost, and existing snapshots need it")
 
 
-def _restore(options: argparse.Namespace) -> int:
+def restore_file(
+    options: argparse.Namespace, file: Path | None, *, key_file: Path | None, source: str
+) -> int:
+    """Restore a snapshot, or an empty state if `file` is None. Messages refer to it as `source`."""
     from edgekube.ha import migration  # noqa: PLC0415
     from edgekube.lib.filesystem.mirrored import remove_mirrored  # noqa: PLC0415
     from edgekube.snapshots import restore  # noqa: PLC0415 - needs Linux
     from edgekube.snapshots.server_lock import exclusive_use  # noqa: PLC0415
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
-    source = options.file or "an empty state"
     with ExitStack() as stack:
         with Progress("Reading the snapshot"):
             snapshot = stack.enter_context(
                 restore.empty_snapshot(paths)
-                if options.empty
-                else restore.decrypt_snapshot(paths, options.file, options.key_file)
+                if file is None
+                else restore.decrypt_snapshot(paths, file, key_file)
             )
         with Progress("Waiting for the server to stop"):
             stack.enter_context(exclusive_use(paths, stop_server=options.restart))
@@ -338,13 +347,12 @@ def _restore(options: argparse.Namespace) -> int:
         with suppress(EdgekubeError):
             restore.complete_restore(paths)
         member = migration.prepare_restore(paths, force=options.force)
-        replaced = restore.check(paths, snapshot.state, force=options.force or options.empty)
+        replaced = restore.check(paths, snapshot.state, force=options.force or file is None)
         admitted = restore.admitted_by(snapshot)
         is_new = restore.is_new_machine(paths, snapshot)
         if unknown := set(options.remove_node).difference(admitted.boards):
             raise UsageError(
-                f"--remove-node: these nodes are not in the snapshot {options.file}: "
-                f"{', '.join(sorted(unknown))}"
+                f"--remove-node: these nodes are not in the snapshot {source}: {', '.join(sorted(unknown))}"
             )
         if paths.store.exists():
             print(
@@ -354,7 +362,7 @@ def _restore(options: argparse.Namespace) -> int:
             print("The snapshot is from before a CA rotation, so the server keeps its current CAs and keys.")
         tokens = admitted.tokens if is_new and not options.keep_tokens else ()
         revoked = restore.Admitted(options.remove_node, tokens)
-        if options.empty:
+        if file is None:
             # A server with an empty store makes the token in this file valid, even if it had been revoked.
             remove_mirrored(paths.node_token)
             print(f"The server will write a new join token to {paths.node_token}.")

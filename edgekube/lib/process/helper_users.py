@@ -124,7 +124,8 @@ WIREGUARD_USER = HelperUser(65525)
 KUBELET_API_USER = HelperUser(65526)
 REGISTRY_USER = HelperUser(65527)
 DELTA_USER = HelperUser(65528)
-HELPER_IDS = range(NODE_BROKER_USER.id, DELTA_USER.id + 1)
+BACKUP_USER = HelperUser(65529)
+HELPER_IDS = range(NODE_BROKER_USER.id, BACKUP_USER.id + 1)
 """The IDs of all helper users."""
 
 

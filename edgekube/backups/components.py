@@ -1,0 +1,70 @@
+"""Assembles the parts that a server needs only if backups are configured."""
+
+import asyncio
+
+from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.resource import Key, key_of
+from edgekube.backups.administration import Administration
+from edgekube.backups.destination import DestinationConnection
+from edgekube.backups.gateway import BackupGateway
+from edgekube.backups.server_schedule import ServerSchedule
+from edgekube.backups.settings import Settings
+from edgekube.backups.volume_schedule import VolumeSchedule
+from edgekube.client.typed import Client
+from edgekube.control.informer import Informer
+from edgekube.control.reconcile import Controller
+from edgekube.control.writer import ObjectWriter
+from edgekube.lib.aio import keep_running, race
+from edgekube.lib.problems import Problems
+from edgekube.snapshots.archive import Snapshots
+
+
+class Components:
+    """The backup components of one server. The caller must run `destination`."""
+
+    def __init__(
+        self,
+        client: Client,
+        settings: Settings,
+        *,
+        volumes: Informer[LocalVolume],
+        snapshots: Snapshots,
+        problems: Problems,
+    ) -> None:
+        self._client = client
+        self._settings = settings
+        writer = ObjectWriter(client, volumes)
+        self.destination = DestinationConnection(settings)
+        self._server = ServerSchedule(settings, self.destination, snapshots=snapshots, problems=problems)
+        self.gateway = BackupGateway(self.destination, volumes=volumes, reader=writer)
+        self.administration = Administration(
+            settings,
+            self.destination,
+            volumes=writer,
+            snapshots=snapshots,
+            on_server_backup=self._server.retry,
+        )
+
+    async def lead(self, volumes: Informer[LocalVolume]) -> None:
+        """Run the schedules until canceled. `volumes` is the leader's informer."""
+        schedule = VolumeSchedule(
+            volumes,
+            ObjectWriter(self._client, volumes),
+            settings=self._settings,
+            destination=self.destination,
+            on_first_backup=self._server.request_backup,
+        )
+        controller = Controller[Key]("volume-backups", schedule, workers=3)
+        controller.watch(volumes, lambda volume: [key_of(volume)])
+        settings = self._settings
+        async with asyncio.TaskGroup() as group:
+            group.create_task(controller.run(), name=controller.name)
+            while True:
+                for volume in volumes:
+                    controller.queue.add(key_of(volume))
+                change = settings.changed.until_changed(settings.encoded, settings.encoded())
+                if settings.encoded():
+                    await race(keep_running(self._server.run, "server-backups"), change)
+                else:
+                    await change
+                self._server.request_backup()

@@ -1,0 +1,87 @@
+"""Defines which restic snapshots count as backups, and which of them the retention keeps.
+
+A node chooses the number, the times and the tags of its snapshots. With `restic forget`, a stolen node could
+therefore displace all good backups at once. The server instead writes one record for each backup that it has
+requested, in a directory that no node can reach.
+
+A record's file name holds everything that a restore needs, so damage to its content loses no backup.
+"""
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from edgekube.api import cron
+from edgekube.api.edge.backups import Retention
+from edgekube.api.errors import BadRequest, NotFound
+
+NAME = re.compile(r"(\d{6,12})_(\d{1,11})_([0-9a-f]{12})_([0-9a-f]{64})_([a-z0-9.-]*)\.record")
+CLOCK_CHECK_SECONDS = 600.0
+"""The longest wait for a scheduled time, because the clock can be changed."""
+
+
+@dataclass(frozen=True, slots=True, order=True, kw_only=True)
+class Record:
+    """One backup. Records are ordered by their sequence number, because the clock may have been wrong."""
+
+    volume: str
+    """The name of the volume, or "" for the server."""
+    number: int
+    time: int
+    """The server's Unix time."""
+    request: str
+    """A digest of the request that caused the backup."""
+    snapshot: str
+
+    @property
+    def name(self) -> str:
+        """The name of the record's file."""
+        return f"{self.number:06}_{self.time}_{self.request}_{self.snapshot}_{self.volume}.record"
+
+
+def parse_records(names: Iterable[str]) -> list[Record]:
+    """Return the records with these file names, oldest first for each volume. Other names are ignored."""
+    return sorted(
+        Record(number=int(found[1]), time=int(found[2]), request=found[3], snapshot=found[4], volume=found[5])
+        for name in names
+        if (found := NAME.fullmatch(name))
+    )
+
+
+def select_record(records: Sequence[Record], prefix: str, *, owner: str) -> Record:
+    """Return the backup whose ID starts with `prefix`, or the newest one if `prefix` is empty.
+
+    Raises:
+        NotFound: There is no such backup. The message names `owner`.
+        BadRequest: The prefix is ambiguous.
+    """
+    found = [record for record in records if record.snapshot.startswith(prefix)]
+    if not found:
+        raise NotFound(f"{owner} has no backup {prefix}".rstrip())
+    if prefix and len({record.snapshot for record in found}) > 1:
+        raise BadRequest(f"the IDs of several backups of {owner} start with {prefix}. Specify more digits")
+    return found[-1]
+
+
+def plan_retention(records: Sequence[Record], retention: Retention) -> set[Record]:
+    """Return the records to keep. Only periods with a backup count, so time alone deletes nothing.
+
+    The oldest backup is also kept until there are enough periods, which protects a young volume.
+    """
+    kept = set(records[-retention.last :])
+    for count, period in ((retention.daily, "%F"), (retention.weekly, "%G-%V"), (retention.monthly, "%Y-%m")):
+        newest = {datetime.fromtimestamp(record.time, UTC).strftime(period): record for record in records}
+        kept.update(sorted({*records[:1], *newest.values()}, reverse=True)[:count])
+    return kept
+
+
+def seconds_until_due(schedule: str, *, last: float | None, now: float) -> float:
+    """Return the time to wait before checking a cron schedule again, or 0 if the work is due.
+
+    `last` is the time at which the work was last done. A time in the future came from a wrong clock.
+    """
+    if last is None or last > now + CLOCK_CHECK_SECONDS:
+        return 0.0
+    due = cron.parse(schedule).next(last)
+    return CLOCK_CHECK_SECONDS if due is None else min(max(due - now, 0.0), CLOCK_CHECK_SECONDS)
