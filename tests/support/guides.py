@@ -79,7 +79,15 @@ class Plug:
     on: bool
 
 
-Step = Run | Save | Plug
+@dataclass(frozen=True, kw_only=True)
+class Destroy:
+    """Replace machines with blank ones that have the same names and addresses."""
+
+    line: int
+    machines: tuple[str, ...]
+
+
+Step = Run | Save | Plug | Destroy
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,6 +154,8 @@ def _marked_steps(kind: str, value: str, language: str | None, code: str, *, lin
         return [Save(line=line, machine=machine, path=rest, content=code, append=kind == "append")]
     elif kind in {"power", "cable"} and language is None and machine in HOSTS and rest in {"on", "off"}:
         return [Plug(line=line, machine=machine, kind=kind, on=rest == "on")]
+    elif kind == "destroy" and language is None and set(value.split()) <= set(HOSTS):
+        return [Destroy(line=line, machines=tuple(value.split()))]
     elif kind == "hidden" and language is None:
         names, _, script = value.partition(": ")
         if script and set(names.split()) <= set(HOSTS):

@@ -4,8 +4,9 @@ Booted Debian 13 containers stand in for all of them. A local apt repository, a 
 registry stand in for the Internet.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from tests.support.guides import HOSTS
 from tests.support.helm import find_helm
@@ -63,16 +64,8 @@ class Home:
     def create(self) -> None:
         """Create and boot the machines, and install the laptop's programs."""
         package = current_package()
-        read_only = {"/srv/wheels": internet.locked_wheels(IMAGE.suite)}
-        for name, host in HOSTS.items():
-            machine = self._lan.create(name, IMAGE, host=host, read_only=read_only)
-            internet.connect(machine)
-            machine.put(package, "/srv/edgekube.deb")
-            machine.path("/etc/ssh/ssh_config.d/guides.conf").write_text(SSH_CONFIG)
-            with machine.path("/etc/hosts").open("a") as hosts:
-                hosts.writelines(f"{NETWORK}.{HOSTS[other]} {other}\n" for other in HOSTS if other != name)
-            for service in DEBIAN_SERVICES:
-                machine.path(f"/etc/systemd/system/multi-user.target.wants/{service}.service").unlink()
+        for name in HOSTS:
+            self._create_machine(name, package)
         laptop = self._laptop
         laptop.path("/etc/tmpfiles.d/loop.conf").write_text(LOOP_DEVICES)
         laptop.path("/etc/pip.conf").write_text("[global]\nno-index = yes\nfind-links = /srv/wheels\n")
@@ -86,6 +79,26 @@ class Home:
         laptop.run_in_terminal(f"{CLONE}/tools/install")
         # Some pages uninstall edgekube from the laptop. Restoring these copies is faster than installing it.
         laptop.run(f"cp -a /opt/edgekube /srv/installed && cp -a {HOME} /srv/home")
+
+    def _create_machine(self, name: str, package: Path) -> None:
+        read_only = {"/srv/wheels": internet.locked_wheels(IMAGE.suite)}
+        machine = self._lan.create(name, IMAGE, host=HOSTS[name], read_only=read_only)
+        internet.connect(machine)
+        machine.put(package, "/srv/edgekube.deb")
+        machine.path("/etc/ssh/ssh_config.d/guides.conf").write_text(SSH_CONFIG)
+        with machine.path("/etc/hosts").open("a") as hosts:
+            hosts.writelines(f"{NETWORK}.{HOSTS[other]} {other}\n" for other in HOSTS if other != name)
+        for service in DEBIAN_SERVICES:
+            machine.path(f"/etc/systemd/system/multi-user.target.wants/{service}.service").unlink()
+
+    def replace(self, names: Sequence[str]) -> None:
+        """Destroy machines together with their disks, and boot new ones that have only the package."""
+        for name in names:
+            self.machines[name].destroy()
+        for name in names:
+            self._create_machine(name, self._laptop.path("/srv/edgekube.deb"))
+        self._on_each(names, Machine.start)
+        self._on_each(names, self._install_package)
 
     def make_blank(self) -> None:
         """Remove the cluster, the Pis' packages, and the files that earlier pages have left."""

@@ -4,10 +4,11 @@ import re
 import shlex
 import subprocess
 import time
+from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TextIO
 
-from tests.support.guides import HOSTS, Plug, Run, Save, Step, matches
+from tests.support.guides import HOSTS, Destroy, Plug, Run, Save, Step, matches
 from tests.support.machines.images import run
 from tests.support.machines.nspawn import BOOT_ID, NETWORK, USER, Machine
 from tests.system.guides.home import CLONE, HOME, Home
@@ -47,10 +48,7 @@ class Reader:
         self._architecture = run("dpkg", "--print-architecture").strip()
 
     def follow(self, steps: tuple[Step, ...]) -> None:
-        for name, machine in self._home.machines.items():
-            machine.path(SESSION).unlink(missing_ok=True)
-            machine.path(SESSION).write_text(f"cd {CLONE if name == 'laptop' else HOME}\n")
-            run("chroot", machine.path("/"), "chown", USER, SESSION)
+        self._start_sessions(HOSTS)
         try:
             for step in steps:
                 self._perform(step)
@@ -58,6 +56,13 @@ class Reader:
             for machine, pid_file, _ in self._background:
                 machine.attempt(f"pkill --session $(cat {pid_file})")
             self._threads.shutdown()
+
+    def _start_sessions(self, names: Iterable[str]) -> None:
+        for name in names:
+            machine = self._home.machines[name]
+            machine.path(SESSION).unlink(missing_ok=True)
+            machine.path(SESSION).write_text(f"cd {CLONE if name == 'laptop' else HOME}\n")
+            run("chroot", machine.path("/"), "chown", USER, SESSION)
 
     def _perform(self, step: Step) -> None:
         machines = self._home.machines
@@ -71,6 +76,9 @@ class Reader:
                 script = f"{sudo}mkdir -p $(dirname {step.path})\n"
                 script += f"printf %s {shlex.quote(step.content)} | {sudo}{tee}"
                 self._run(Run(line=step.line, machines=(), script=script), machines[step.machine])
+            case Destroy():
+                self._home.replace(step.machines)
+                self._start_sessions(step.machines)
             case Plug(kind="power", on=True):
                 machines[step.machine].start()
             case Plug(kind="power"):
