@@ -112,9 +112,9 @@ RECIPES = {
 }
 
 
-def build_image(name: str) -> tuple[bytes, bytes]:
-    """Return the OCI configuration and the gzipped layer of the image with this name in RECIPES."""
-    recipe = RECIPES[name]
+def build_image(name: str, recipe: Recipe | None = None) -> tuple[bytes, bytes]:
+    """Return the OCI configuration and the gzipped layer of an image. The default recipe is in RECIPES."""
+    recipe = recipe or RECIPES[name]
     folder = cached(f"app-{name}", recipe.contents, lambda path: _build_layer(recipe.contents, path))
     config = {
         "architecture": goarch(),
