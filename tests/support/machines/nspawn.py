@@ -384,10 +384,8 @@ class Machine:
         self.wait_until(f"! grep -q {before} {BOOT_ID}", seconds=300)
 
     def destroy(self) -> None:
-        (self.directory / "powered").unlink(missing_ok=True)
-        # Shutting the disk down first saves the time that the kernel would need to write it.
-        self.disk.shut_down()
-        self._kill()
+        # A power cut saves the time that the kernel would need to write the disk.
+        self.power_off()
         if (NAMESPACES / self.router).exists():
             ip(self.router, "link delete wan")
             run("ip", "netns", "delete", self.router)
