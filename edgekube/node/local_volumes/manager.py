@@ -19,7 +19,7 @@ from edgekube.node.local_volumes.worker import VolumeWorker
 from edgekube.transport.wire import LocalVolumeReport
 
 CHECK_TIMEOUT_SECONDS = 10.0
-"""How long a pod waits for a volume's worker before it gets an event."""
+"""The time for which a pod waits for a volume's worker before it gets an event."""
 SYNC_POLL_SECONDS = 1.0
 
 

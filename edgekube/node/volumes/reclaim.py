@@ -71,7 +71,6 @@ class VolumeReclaimer:
             log.warning("volume %s: cannot remove %s: %s", volume.metadata.name, path, error)
             asyncio.get_running_loop().call_later(RETRY_SECONDS, self._wake.set)
             return
-        log.info("removed the data of the released PersistentVolume %s", volume.metadata.name)
         self._reporter.volume_gone(volume.metadata.name, volume.metadata.uid)
 
 
@@ -79,6 +78,7 @@ def _remove_folder(path: Path) -> None:
     for folder in (path, private_dir_of(path)):
         if folder.is_dir() and not folder.is_symlink():
             remove_tree(folder)
+            log.info("removed %s, because its PersistentVolume was released", folder)
     # After the report, the PersistentVolume is gone. Nothing would delete data that a power cut brings back.
     with suppress(FileNotFoundError, NotADirectoryError):
         sync_folder(path.parent)
