@@ -15,6 +15,7 @@ from asyncio.subprocess import Process
 from collections.abc import AsyncIterable, AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
@@ -24,7 +25,7 @@ from edgekube.api.edge.backups import Destination
 from edgekube.api.errors import BadRequest
 from edgekube.backups.programs import background_command, go_environment, memory_file
 from edgekube.backups.settings import BackupError
-from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.aio import Signal, cancel_and_wait
 from edgekube.lib.process.children import end_process
 from edgekube.lib.process.helper_users import BACKUP_USER, HelperUser
 from edgekube.lib.process.programs import run_program
@@ -34,6 +35,7 @@ ARGUMENTS = (
     "--config=/dev/null",
     "--cache-objects=false",  # Other servers change the same files.
     "--buffer-size=0",
+    "--local-no-preallocate",
     "--contimeout=15s",
     "--timeout=2m",
     "--low-level-retries=2",
@@ -43,8 +45,11 @@ LISTENING = re.compile(r"Serving restic REST API on \[?http://(127\.0\.0\.1:\d+)
 LOG_PREFIX = re.compile(
     r"^[\d/]+ [\d:]+ (?:[A-Z]+ ?: )?(?:Failed to create file system for \S+ (?:NewFs: )?)?", re.MULTILINE
 )
+GO_VALUE = re.compile(r"list failed: &?\w+\.\w+\{")
+"""Matches a message of rclone 1.60 that prints an internal structure instead of the cause."""
 START_TIMEOUT_SECONDS = 120.0
 RESPONSE_TIMEOUT_SECONDS = 600.0
+LOG_WAIT_SECONDS = 1.0
 MAX_MESSAGE_LENGTH = 400
 SMALL_FILE_BYTES = 4096
 SSH_PORT = 22
@@ -137,6 +142,8 @@ class Rclone:
         self._password = password
         self._address = ""
         self._last_message = ""
+        self._message_count = 0
+        self._logged = Signal()
 
     @property
     def local_url(self) -> str:
@@ -148,8 +155,7 @@ class Rclone:
         with suppress(TimeoutError):
             async with asyncio.timeout(START_TIMEOUT_SECONDS):
                 while await self._read_message():
-                    if listening := LISTENING.search(self._last_message):
-                        self._address = listening[1]
+                    if self._address:
                         self._last_message = ""
                         return
         raise self.failure("it does not respond")
@@ -162,9 +168,24 @@ class Rclone:
 
     async def _read_message(self) -> bool:
         assert self._process.stderr is not None
-        if output := await self._process.stderr.read(1 << 16):
-            self._last_message = " ".join(LOG_PREFIX.split(output.decode(errors="replace"))[-1].split())
+        output = await self._process.stderr.read(1 << 16)
+        for message in LOG_PREFIX.split(output.decode(errors="replace")):
+            if message.strip() and not GO_VALUE.search(message):
+                self._last_message = " ".join(message.split())
+                self._message_count += 1
+                if listening := LISTENING.search(message):
+                    self._address = self._address or listening[1]
+        self._logged.notify()
         return bool(output)
+
+    async def _request_failure(self, fallback: str, *, earlier_messages: int) -> BackupError:
+        """Return the error of a request. rclone's message can arrive after its response."""
+        try:
+            async with asyncio.timeout(LOG_WAIT_SECONDS):
+                await self._logged.until(lambda: self._message_count > earlier_messages)
+        except TimeoutError:
+            self._last_message = ""
+        return self.failure(fallback)
 
     def failure(self, fallback: str) -> BackupError:
         """Return an error with the cause that rclone logged last, or with `fallback` if there is none."""
@@ -189,6 +210,7 @@ class Rclone:
         """
         if self._session.closed:
             raise self.failure("rclone has stopped")
+        failure = partial(self._request_failure, earlier_messages=self._message_count)
         try:
             async with self._session.request(
                 method,
@@ -197,10 +219,12 @@ class Rclone:
                 data=body,
             ) as response:
                 if not (response.ok or (missing_ok and response.status == 404)):
-                    raise self.failure(f"{method} {path} returned the status {response.status}")
+                    raise await failure(
+                        f"the request for {path} failed. Check the connection and the credentials"
+                    )
                 yield response
         except aiohttp.ClientError as error:
-            raise self.failure(f"the connection to rclone failed: {error}") from error
+            raise await failure(f"the connection to rclone failed: {error}") from error
 
     async def names(self, folder: str) -> frozenset[str]:
         """Return the base names of all files below a directory. A missing directory has none."""

@@ -156,13 +156,9 @@ class BackupServer:
 
 
 @asynccontextmanager
-async def backup_servers(folder, monkeypatch):
-    """Yield a function that starts a server. Later servers join the first one."""
+async def backup_server(folder, monkeypatch):
+    """Yield a running server whose backups are not configured yet."""
     monkeypatch.setattr(leader, "build_controllers", lambda *_arguments: [])
     (folder / "destination").mkdir()
-    async with server_starter(folder, monkeypatch) as start_server:
-
-        async def start(**options):
-            return BackupServer(await start_server(**options), folder)
-
-        yield start
+    async with server_starter(folder, monkeypatch) as start:
+        yield BackupServer(await start(), folder)

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.support.backups import backup_servers
+from tests.support.backups import backup_server
 
 
 @pytest.fixture
 async def server(tmp_path, monkeypatch):
-    async with backup_servers(tmp_path, monkeypatch) as start:
-        yield await start()
+    async with backup_server(tmp_path, monkeypatch) as running:
+        yield running

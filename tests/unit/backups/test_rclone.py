@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 import socket
 import subprocess
 from contextlib import asynccontextmanager
@@ -98,7 +99,9 @@ async def test_backup_survives_wrong_credentials_and_an_outage(remote, server):
     status = await server.report(state="Succeeded", id=unfinished)
     assert status.id == good
     assert f"cannot use the backup destination {destination['url']}" in status.error
-    assert "connection refused" in (await server.request("GET", BACKUPS_PATH))[1]["message"]
+    # rclone 1.60 does not log why it cannot list an S3 bucket.
+    _, failure = await server.request("GET", BACKUPS_PATH)
+    assert re.search("connection refused|Check the connection", failure["message"])
 
     async with listening(port, command):
         await until(lambda: succeeds("GET", BACKUPS_PATH), seconds=60, interval=1)

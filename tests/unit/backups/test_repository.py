@@ -62,6 +62,7 @@ async def test_damaged_backup_is_reported_and_stops_the_retention(server, reposi
 async def test_half_written_files_block_neither_a_restore_nor_a_backup(server, repository):
     await server.back_up(b"good")
     for folder in ("index", "snapshots", "data/00", "locks"):
+        (repository / folder).mkdir(exist_ok=True)
         (repository / folder / ("0" * 64)).write_bytes(bytes(100))
     assert await server.restore() == b"good"
 

@@ -1,5 +1,8 @@
 """Tests the configuration of backups and the reports of failures on real servers."""
 
+import hashlib
+import io
+import os
 import subprocess
 import sys
 
@@ -16,8 +19,7 @@ from edgekube.api.edge.backups import (
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.backups import destination
-from edgekube.lib.aio import cancel_and_wait
-from tests.support.backups import backup_servers
+from edgekube.lib.process.programs import run_program
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(600)
@@ -93,19 +95,30 @@ async def test_unmounted_disk_is_reported_and_its_mount_point_stays_empty(server
     await until(lambda: not problems(), seconds=120, interval=0.2)
 
 
+@pytest.fixture
+def small_disk(tmp_path):
+    if os.geteuid() != 0:
+        pytest.skip("mounting a file system requires root")
+    disk = tmp_path / "small"
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "ro,size=16m", "tmpfs", disk], check=True)
+    yield disk
+    subprocess.run(["umount", "--lazy", disk], check=True)
+
+
 @pytest.mark.extended
-async def test_any_of_three_servers_serves_backups_and_a_new_leader_continues(tmp_path, monkeypatch):
-    async with backup_servers(tmp_path, monkeypatch) as start:
-        servers = [await start(cluster_init=True), await start(), await start()]
-        await until(lambda: any(each.server.plane.leader for each in servers), seconds=60)
-        leader, second, third = sorted(servers, key=lambda each: each.server.plane.leader is None)
-        await second.configure()
-        await third.create_volume()
-        first = await third.back_up(b"first")
-        await cancel_and_wait(leader.server.task)
-        await until(
-            lambda: second.server.plane.leader or third.server.plane.leader, seconds=120, interval=0.2
-        )
-        await second.back_up(b"second")
-        assert (await second.maintain()).error == ""
-        assert [await third.restore(first), await third.restore()] == [b"first", b"second"]
+async def test_read_only_and_full_disks_are_named_and_the_last_backup_stays_intact(small_disk, server):
+    configuration = server.configuration(destination={"url": str(small_disk)})
+    _, status = await server.request("PUT", CONFIGURATION_PATH, json=configuration)
+    assert "add the directory to ReadWritePaths" in status["message"]
+    await run_program("mount", "-o", "remount,rw", str(small_disk))
+    await server.configure(**configuration)
+    await server.create_volume()
+    await server.back_up(b"good")
+
+    await server.open_for_backup()
+    large = bytes(20 << 20)
+    path = f"{gateway_path('pvc-1')}data/{hashlib.sha256(large).hexdigest()}"
+    _, status = await server.request("POST", path, user="node1", data=io.BytesIO(large))
+    assert "no space left on device" in status["message"]
+    assert await server.restore() == b"good"

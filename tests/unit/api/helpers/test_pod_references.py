@@ -80,3 +80,12 @@ def test_secrets_that_a_node_needs_for_a_volume_exclude_csi_controller_secrets()
     references = {f"{step}SecretRef": {"namespace": "storage", "name": step} for step in steps}
     volume = volume_with(claimRef=CLAIM, csi={"driver": "driver", "volumeHandle": "handle", **references})
     assert persistent_volume_secrets(volume) == {Key("storage", "nodeStage"), Key("storage", "nodeExpand")}
+
+
+@pytest.mark.parametrize(("namespace", "is_readable"), [("apps", True), ("kube-system", False)])
+def test_no_reference_gives_a_node_the_key_of_the_backups(namespace, is_readable):
+    secret = {"namespace": namespace, "name": "edgekube-backups"}
+    pod = {"metadata": secret, "spec": {"containers": [], "imagePullSecrets": [secret]}}
+    volume = volume_with(claimRef=CLAIM, cinder={"volumeID": "id", "secretRef": secret})
+    assert bool(pod_secret_names(msgspec.convert(pod, core_v1.Pod))) == is_readable
+    assert bool(persistent_volume_secrets(volume)) == is_readable

@@ -7,7 +7,7 @@ import pytest
 
 from edgekube.api.edge.backups import SERVER_BACKUP_PATH
 from edgekube.lib.process.programs import run_program
-from tests.support.backups import KEY, backup_servers
+from tests.support.backups import KEY, backup_server
 from tests.support.waiting import until
 
 
@@ -23,8 +23,7 @@ async def test_wrong_key_and_damaged_backup_change_nothing_and_an_older_backup_w
         )
         return (result.stderr if result.exit_code else result.stdout).decode()
 
-    async with backup_servers(tmp_path, monkeypatch) as start:
-        server = await start()
+    async with backup_server(tmp_path, monkeypatch) as server:
         await server.configure()
         await until(lambda: any(server.destination.glob("server-verified/*")), seconds=120, interval=0.1)
         packs = set(server.destination.glob("server/data/*/*"))
