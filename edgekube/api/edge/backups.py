@@ -42,7 +42,7 @@ class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
 
 
 class RepositoryAccess(_Value, frozen=True, kw_only=True):
-    """What a node needs to run restic on one repository."""
+    """The password and the snapshot with which a node runs restic on one repository."""
 
     password: str
     backup: str = ""
