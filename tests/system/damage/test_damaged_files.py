@@ -143,7 +143,7 @@ def run_case(cluster, file, *, damage, rng):
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("damage", [empty, truncate, delete, flip_bit], ids=lambda each: each.__name__)
 def test_cluster_recovers_from_damage_to_any_file_without_serving_wrong_data(tmp_path, damage):
-    seed = int(os.environ.get("SEED") or random.randrange(1000))
+    seed = int(os.environ.get("SEED") or random.SystemRandom().randrange(1000))
     intact = tmp_path / "intact"
     table = RESULTS / f"{damage.__name__}.txt"
     shutil.rmtree(RESULTS / damage.__name__, ignore_errors=True)

@@ -95,7 +95,7 @@ def one_round(workload, kind, victim, seconds):
 
 
 def test_three_server_cluster_stays_consistent_and_available_under_randomly_timed_faults(control_plane):
-    seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
+    seed = int(os.environ.get("SEED") or random.SystemRandom().randrange(1 << 30))
     rng = random.Random(seed)
     kinds = (os.environ.get("FAULTS") or ",".join(FAULTS)).split(",")
     print(f"\nSEED={seed}")

@@ -8,6 +8,7 @@ checked. It then returns, at first without a network, and becomes the standby fo
 import json
 import os
 import random
+import secrets
 import shutil
 import statistics
 import time
@@ -195,7 +196,7 @@ def check_database(databases, name, *, node, committed):
 def test_databases_fail_over_intact_and_never_have_two_writers(databases):
     cluster = databases.cluster
     lab = cluster.lab
-    seed = int(os.environ.get("SEED") or random.randrange(10**6))
+    seed = int(os.environ.get("SEED") or secrets.randbelow(10**6))
     print(f"SEED={seed}")
     generator = random.Random(seed)
     durations = []
