@@ -74,7 +74,7 @@ VOLUMES: Mapping[str, VolumeRemedy] = {
     ),
     "BackupDamaged": VolumeRemedy(
         summary="has a damaged backup",
-        remedy="Check the disk of the backup destination, repair the repository, and verify it again:",
+        remedy="Check the disk of the backup destination, replace the repository, and verify the new one:",
         command="edgekube backup verify {claim}",
     ),
     "BackupFailed": VolumeRemedy(

@@ -283,7 +283,7 @@ VOLUMES: Mapping[str, WorkloadRemedy] = {
     ),
     "VolumeNodeUnavailable": WorkloadRemedy(
         summary="has a volume on a node that is offline or has a fault",
-        remedy="Fix that node, because the pod cannot move away from its volume. Show the node's problem:",
+        remedy="Fix that node, or recover the volume on another one. Show the node's problem:",
         arguments="get boards {node} -o wide",
         is_namespaced=False,
     ),
