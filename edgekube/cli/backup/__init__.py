@@ -18,8 +18,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         backups, and stores them in a directory of the server, on an SFTP server or in an S3 bucket.
         """,
         examples="""
-        # Back up every night to a disk of the server
-        edgekube backup configure /mnt/usb/backups
+        # Back up every night to the disk of another board
+        edgekube backup configure sftp://pi@192.168.1.23/mnt/usb/backups --ssh-key backup-ssh
 
         # Return the volume of the claim notes to its newest backup
         edgekube backup restore notes

@@ -35,7 +35,7 @@ def add_configure(parser: argparse.ArgumentParser) -> None:
         """,
         examples="""
         # Back up to the disk of another board
-        edgekube backup configure sftp://pi@pi4.local/mnt/usb/backups --ssh-key backup-ssh
+        edgekube backup configure sftp://pi@192.168.1.23/mnt/usb/backups --ssh-key backup-ssh
 
         # Back up every six hours from now on
         edgekube backup configure --schedule '0 */6 * * *'

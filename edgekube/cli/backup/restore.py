@@ -34,7 +34,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         The volume's pods stop while the node downloads the backup. The node then sets the present data aside,
         so it needs space for both. If the restore fails, the pods continue with the present data.
 
-        To restore a deleted claim, first create the claim and its workload again with the same names.
+        To restore a deleted claim, first create the claim and its workload again with the same names. Then
+        select a backup from before the deletion with `--backup` or `--before`.
         """,
         examples="""
         # Restore the newest backup of a claim

@@ -37,7 +37,7 @@ SAVE_SECONDS = 3600.0
 """The longest interval between saves, which limits how much usage a power cut can lose."""
 SAVE_FRACTION = 0.1
 """Usage is also saved each time it grows by this fraction of a budget."""
-CONSEQUENCE = "large image pulls are postponed and telemetry is reduced until midnight"
+CONSEQUENCE = "backups and large image pulls are postponed and telemetry is reduced until midnight"
 
 
 BytesBeyondLan = Callable[[str], Awaitable[Mapping[str, int]]]
@@ -53,7 +53,7 @@ class BudgetStatus(NamedTuple):
     is_over: bool = False
     is_metered: bool = False
     pulls_wait: str = ""
-    """The reason why pulls of large images are postponed, or "" if they are allowed."""
+    """The reason why backups and pulls of large images are postponed, or "" if they are allowed."""
     conditions: Mapping[str, tuple[bool, str, str]] = {}
 
 
