@@ -5,12 +5,16 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.edge.pod_readiness import status_on_node
 from edgekube.api.errors import NotFound
 from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
+from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
+from edgekube.control.index import Index
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
@@ -24,6 +28,7 @@ from edgekube.lib.formats.decoding import decode_json
 from edgekube.transport.wire import PodStatusReport, PodTerminated
 
 WORKERS = 64
+MOVE_POLL_SECONDS = 1.0
 MAX_PENDING_PER_NODE = 2000
 """The maximum number of pods with unwritten reports on one node.
 
@@ -66,6 +71,7 @@ class PodReportWriter:
         self._rejections = RejectionLog()
         self._pods = informers.of(core.PODS)
         self._nodes = informers.of(core.NODES)
+        self._moves = Index(informers.of(LOCAL_VOLUMES), _moving_claims)
         self._pending: dict[PodKey, _PendingReport] = {}
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[PodKey] = Controller("hub-pods", self, workers=WORKERS)
@@ -75,6 +81,7 @@ class PodReportWriter:
         # A report can arrive before the caches have synced.
         self.controller.wait_for(self._pods)
         self.controller.wait_for(self._nodes)
+        self.controller.wait_for(informers.of(LOCAL_VOLUMES))
 
     def enqueue(self, node: str, report_id: ReportId, body: PodStatusReport | PodTerminated) -> None:
         """Queue a node's report about a pod for writing to the API.
@@ -111,6 +118,8 @@ class PodReportWriter:
         # A node may report only its own pods. Reports about other nodes' pods and about deleted pods are
         # ignored, and the next update for the node removes those pods from it.
         if pod is not None and pod.spec.node_name == key.node:
+            if pending.is_terminated and self._has_moving_volume(pod):
+                return MOVE_POLL_SECONDS
             try:
                 await self._write(pod, pending)
             except PERMANENT_ERRORS as error:
@@ -123,6 +132,17 @@ class PodReportWriter:
         if not pending.report_ids:
             self._forget(key)
         return None
+
+    def _has_moving_volume(self, pod: core_v1.Pod) -> bool:
+        """Return whether a pod's volume is moving off its cordoned node.
+
+        The pod must stay until then. A drain ends when the pods are gone, and the node may then be
+        turned off.
+        """
+        node = self._nodes.get(Key("", pod.spec.node_name))
+        if node is None or not node.spec.unschedulable:
+            return False
+        return any(self._moves.count((pod.spec.node_name, claim)) for claim, _ in pod_claims(pod))
 
     async def _write(self, pod: core_v1.Pod, pending: _PendingReport) -> None:
         meta = pod.metadata
@@ -155,6 +175,13 @@ class PodReportWriter:
     def _forget(self, key: PodKey) -> None:
         del self._pending[key]
         self._pending_limit.free(key.node)
+
+
+def _moving_claims(volume: LocalVolume) -> list[tuple[str, Key]]:
+    """Return the node that a volume is leaving and the volume's claim, or nothing if it does not move."""
+    move = volume.spec.transition
+    claim = Key(volume.spec.claim_namespace, volume.spec.claim_name)
+    return [(move.from_node, claim)] if move and move.action == "Move" else []
 
 
 def status_patch(current: core_v1.PodStatus, report: core_v1.PodStatus) -> dict[str, Any]:

@@ -129,7 +129,9 @@ class LocalVolumeReconciler:
         if claim and volume.spec.copies > 1:
             self._all_pods.require_complete(claim.metadata.namespace)
         users = self._pods_by_claim.of(key_of(claim)) if claim else ()
-        pods = [pod for pod in users if pod.status.phase not in TERMINAL_PHASES]
+        pods = [
+            pod for pod in users if pod.status.phase not in TERMINAL_PHASES or pod.metadata.deletion_timestamp
+        ]
         nodes = {node.metadata.name: node for node in self._nodes}
         step = (volume.spec.transition, volume.spec.handover, bool(step_error(volume)))
         return VolumeState(

@@ -6,6 +6,7 @@ LocalVolume therefore records whether the pods that may still run there are fenc
 
 from edgekube.api.edge.local_volumes import VolumeFencing
 from edgekube.api.edge.offline_pods import lease_seconds
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.controllers.nodes.taint_eviction import is_fenced
 from edgekube.controllers.volumes.local_volumes.state import VolumeState
 
@@ -13,7 +14,11 @@ from edgekube.controllers.volumes.local_volumes.state import VolumeState
 def current_fencing(state: VolumeState) -> VolumeFencing | None:
     """Describe the pods that the API shows on the primary. Without any, return the existing record."""
     node = state.nodes.get(state.primary)
-    pods = [pod for pod in state.pods if pod.spec.node_name == state.primary]
+    pods = [
+        pod
+        for pod in state.pods
+        if pod.spec.node_name == state.primary and pod.status.phase not in TERMINAL_PHASES
+    ]
     if state.spec.copies == 1:
         return None
     if node is None or not pods:

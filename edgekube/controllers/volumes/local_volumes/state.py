@@ -34,7 +34,7 @@ class VolumeState:
     nodes: Mapping[str, core_v1.Node]
     storage_class: storage_v1.StorageClass | None = None
     pods: Sequence[core_v1.Pod] = ()
-    """The pods that use the volume's claim and have not terminated."""
+    """The pods that use the volume's claim. A terminated pod is included only while it is being deleted."""
     siblings: Sequence[LocalVolume] = ()
     """The other volumes of those pods."""
     volume_counts: Mapping[str, int] = field(default_factory=dict)

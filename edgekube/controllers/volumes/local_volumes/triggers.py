@@ -185,7 +185,9 @@ def plan_drain(state: VolumeState) -> Plan | None:
 
     A cordon alone moves nothing, and disruption budgets apply, because the controller stops no pod.
     """
-    is_drained = state.pods and not any(pod.spec.node_name for pod in state.pods)
+    is_drained = state.pods and all(
+        pod.metadata.deletion_timestamp for pod in state.pods if pod.spec.node_name
+    )
     if state.spec.copies == 1 or not is_drained or not state.nodes[state.primary].spec.unschedulable:
         return None
     target = next((name for name in candidates(state) if _can_run_pods(state, name)), "")

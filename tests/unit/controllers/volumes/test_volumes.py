@@ -12,13 +12,19 @@ from edgekube.api.helpers.persistent_volumes import (
     BIND_COMPLETED,
     PROVISIONED_BY,
     SELECTED_NODE,
+    find_matching_volume,
     is_being_reclaimed,
 )
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, storage_v1
-from edgekube.controllers.volumes.local_path_provisioner import needs_finalizer
+from edgekube.controllers.volumes.local_path_provisioner import (
+    copy_settings,
+    needs_finalizer,
+    unsupported_reason,
+)
 from edgekube.controllers.volumes.plan import plan_claim, plan_volume
 
 SIZE = core_v1.VolumeResourceRequirements(requests={"storage": "1Gi"})
@@ -186,7 +192,7 @@ async def test_local_path_volume_is_provisioned_for_its_first_consumer_and_final
 
     terminating = await control_plane.eventually(released)
     assert "edgekube.io/local-path" in terminating.metadata.finalizers
-    # Deleting the node permanently removes the volume's directory too.
+    # The PersistentVolume does not wait for a node that was removed.
     await control_plane.client.delete(core.NODES, Key("", "n1"))
 
     async def gone():
@@ -197,6 +203,9 @@ async def test_local_path_volume_is_provisioned_for_its_first_consumer_and_final
         return False
 
     await control_plane.eventually(gone)
+    # The node deletes the data if it joins again.
+    (remaining,) = await control_plane.list(LOCAL_VOLUMES)
+    assert [(each.node, each.role) for each in remaining.spec.placements] == [("n1", "Deleted")]
 
 
 async def test_storage_class_for_the_provisioner_of_k3s_is_served(control_plane):
@@ -376,3 +385,88 @@ def test_deleting_a_local_path_volume_deletes_its_data_unless_it_is_retained(pol
     assert is_being_reclaimed(deleted) is is_data_deleted
     assert needs_finalizer(deleted, [node]) is is_data_deleted
     assert not needs_finalizer(deleted, [])
+
+
+def test_deleted_volume_keeps_its_data_and_finalizer_while_it_is_bound():
+    meta = meta_v1.ObjectMeta(
+        name="v", finalizers=("edgekube.io/local-path",), deletion_timestamp="2026-01-01T00:00:00Z"
+    )
+    status = core_v1.PersistentVolumeStatus(phase="Bound")
+    deleted = msgspec.structs.replace(volume(policy="Delete"), metadata=meta, status=status)
+    assert not is_being_reclaimed(deleted)
+    assert needs_finalizer(deleted, [])
+
+
+def claim_with(field, value):
+    tree = msgspec.to_builtins(claim())
+    tree["spec"][field] = value
+    return msgspec.convert(tree, core_v1.PersistentVolumeClaim)
+
+
+CLONE = {"kind": "PersistentVolumeClaim", "name": "original"}
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("dataSource", CLONE),
+        ("dataSourceRef", CLONE),
+        ("selector", {"matchLabels": {"disk": "old"}}),
+        ("volumeAttributesClassName", "gold"),
+    ],
+)
+def test_claim_field_that_would_be_ignored_is_refused(field, value):
+    assert not unsupported_reason(claim())
+    assert find_matching_volume(claim(), [volume()])
+    assert f"spec.{field} " in unsupported_reason(claim_with(field, value))
+    assert not find_matching_volume(claim_with(field, value), [volume()])
+
+
+def test_data_source_needs_a_provisioner_and_binds_to_the_volume_that_it_creates():
+    clone = claim_with("dataSource", CLONE)
+    assert "spec.dataSource" in plan_claim(clone, {"v": volume()}, classes()).event.message
+    external = classes(provisioner="x.example.com")
+    assert plan_claim(clone, {"v": volume()}, external).provisioner == "x.example.com"
+    assert plan_claim(clone, {"v": volume(owner="data")}, external).bind
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("copies", "0"), ("copies", "6"), ("copies", "two"), ("copyInterval", "9s"), ("copyInterval", "5")],
+)
+def test_invalid_copy_parameter_is_refused(name, value):
+    def settings(**parameters):
+        return copy_settings(msgspec.structs.replace(classes()["fast"], parameters=parameters))
+
+    assert settings() == (1, 300)
+    assert settings(copies="2", copyInterval="10s") == (2, 10)
+    with pytest.raises(ValueError, match=f"parameters.{name}"):
+        settings(**{name: value})
+
+
+async def test_refused_claim_is_provisioned_when_its_storage_class_is_corrected(control_plane):
+    client = control_plane.client
+    await control_plane.node("n1")
+    await make_class(control_plane)
+    await client.patch(storage.STORAGE_CLASSES, Key("", "lp"), {"mountOptions": ["noexec"]})
+    await control_plane.quiet()
+    await client.create(core.PERSISTENT_VOLUME_CLAIMS, claim(kind="lp", **{SELECTED_NODE: "n1"}))
+
+    async def is_refused():
+        return any("mountOptions" in each.message for each in await control_plane.list(core.EVENTS))
+
+    await control_plane.eventually(is_refused)
+    assert not await control_plane.list(core.PERSISTENT_VOLUMES)
+    await client.patch(storage.STORAGE_CLASSES, Key("", "lp"), {"mountOptions": None})
+    (created,) = await control_plane.eventually(lambda: control_plane.list(LOCAL_VOLUMES))
+    assert created.spec.source.type == "Empty"
+
+
+async def test_only_a_local_path_volume_can_change_its_path(api_client):
+    for each in (volume("own", **PROVISIONED), volume("other", **EXTERNAL)):
+        spec = msgspec.structs.replace(each.spec, host_path=core_v1.HostPathVolumeSource(path="/old"))
+        await api_client.create(core.PERSISTENT_VOLUMES, msgspec.structs.replace(each, spec=spec))
+    patch = {"spec": {"hostPath": {"path": "/new"}}}
+    await api_client.patch(core.PERSISTENT_VOLUMES, Key("", "own"), patch)
+    with pytest.raises(Invalid, match="immutable"):
+        await api_client.patch(core.PERSISTENT_VOLUMES, Key("", "other"), patch)

@@ -360,12 +360,14 @@ def test_no_volume_of_a_pod_moves_if_one_cannot_be_copied(make):
     assert cluster.served(0) == cluster.served(1) == ("a", "latest")
 
 
-def test_drain_moves_the_volumes_only_after_the_eviction(make):
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_drain_moves_the_volumes_only_after_the_eviction(make, is_replaced):
     cluster = make(copies=[2, 2])
     cluster.set_node("a", cordoned=True)
     cluster.settle()
     assert cluster.served()[0] == "a"
-    cluster.pods = [pod("")]
+    terminating = replace(pod("a"), metadata=meta_v1.ObjectMeta(deletion_timestamp=format_time(START)))
+    cluster.pods = [pod("") if is_replaced else terminating]
     cluster.settle()
     assert cluster.served(0) == cluster.served(1) == ("b", "latest")
     assert cluster.roles() == {"a": "Standby", "b": "Primary"}

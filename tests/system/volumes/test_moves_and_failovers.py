@@ -1,0 +1,217 @@
+"""Moves volumes between the two nodes of a lab, and fails them over through fencing and a removed node.
+
+A pod appends the same lines to two volumes and to a file of the host. That file shows what was written, and
+whether two pods wrote at the same time.
+"""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.e2e.harness import IMAGE, running_lab
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.volumes, pytest.mark.timeout(900)]
+
+CLAIMS = ("first", "second")
+SCRIPT = """
+write() { echo "$NODE $1" | tee -a /first/lines /second/lines >> /witness/lines; }
+trap 'sleep 2; write stopped; exit' TERM
+while true; do write $((count += 1)); sleep 0.2; done
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with running_lab(tmp_path_factory.mktemp("moves") / "lab", name="moves", nodes=2) as running:
+        yield running
+
+
+def manifests(name, witness, *, copies, interval, is_fenced):
+    container = {
+        "name": "writer",
+        "image": IMAGE,
+        "command": ["sh", "-c", SCRIPT],
+        "env": [{"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
+        "volumeMounts": [{"name": each, "mountPath": f"/{each}"} for each in (*CLAIMS, "witness")],
+    }
+    pod = {"containers": [container], "volumes": [{"name": "witness", "hostPath": {"path": str(witness)}}]}
+    meta = {"labels": {"app": name}}
+    if is_fenced:
+        meta["annotations"] = {"edgekube.io/when-offline": "stop"}
+        toleration = {"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}
+        pod["tolerations"] = [
+            {"key": f"node.kubernetes.io/{key}", **toleration} for key in ("unreachable", "not-ready")
+        ]
+    claim = {
+        "storageClassName": name,
+        "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": "1Mi"}},
+    }
+    storage_class = {
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": {"name": name},
+        "provisioner": "edgekube.io/local-path",
+        "volumeBindingMode": "WaitForFirstConsumer",
+        "parameters": {"copies": str(copies), "copyInterval": interval},
+    }
+    spec = {
+        "selector": {"matchLabels": meta["labels"]},
+        "template": {"metadata": meta, "spec": pod},
+        "volumeClaimTemplates": [{"metadata": {"name": each}, "spec": claim} for each in CLAIMS],
+    }
+    stateful_set = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": name}, "spec": spec}
+    return json.dumps({"apiVersion": "v1", "kind": "List", "items": [storage_class, stateful_set]})
+
+
+class Writer:
+    """A StatefulSet that starts on the node `old`, and is expected to continue on the node `new`."""
+
+    def __init__(self, cluster, witness, *, name, copies=2, interval="10s", is_fenced=False):
+        self.cluster = cluster
+        self.name = name
+        self.witness = witness / "lines"
+        self.witness.touch()
+        self.witness.chmod(0o666)
+        witness.chmod(0o777)
+        text = manifests(name, witness, copies=copies, interval=interval, is_fenced=is_fenced)
+        cluster.kubectl("apply", "-f", "-", stdin=text)
+        self.old = self.wait(self.written, "the pod writes")[0].split()[0]
+        self.new = "node2" if self.old == "node1" else "node1"
+        self.wait(lambda: self.count_reports("state", "Ready") == copies * len(CLAIMS), "all copies exist")
+
+    def wait(self, condition, what):
+        try:
+            return eventually(condition, what, seconds=180, interval=0.5)
+        except pytest.fail.Exception:
+            print(*self.volumes(), self.cluster.kubectl("get", "pods,events"), self.cluster.logs(), sep="\n")
+            raise
+
+    def written(self):
+        return self.witness.read_text().splitlines()
+
+    def volumes(self):
+        volumes = self.cluster.api.json("GET", "/apis/edgekube.io/v1/localvolumes")["items"]
+        return [each for each in volumes if each["spec"]["claimName"].endswith(f"-{self.name}-0")]
+
+    def reports(self):
+        return [report for each in self.volumes() for report in each.get("status", {}).get("nodes", ())]
+
+    def count_reports(self, field, value):
+        return sum(report.get(field) == value for report in self.reports())
+
+    def paths(self):
+        return [Path(each["path"]) for volume in self.volumes() for each in volume["spec"]["placements"]]
+
+    def wait_for_copied_lines(self):
+        """Wait for two more copies, because the first may have started before the pod's first write."""
+        seen = set()
+
+        def has_copies():
+            for volume in self.volumes():
+                copies = (copy for report in volume["status"]["nodes"] for copy in report.get("standbys", ()))
+                seen.update((volume["metadata"]["name"], copy["time"]) for copy in copies if "time" in copy)
+            return len(seen) >= 3 * len(CLAIMS)
+
+        self.wait(has_copies, "the standby has received lines")
+
+    def old_lines(self, lines):
+        return [line for line in lines if line.startswith(self.old)]
+
+    def surviving_lines(self):
+        """Wait for the pod on the new node, and return the old node's lines in each volume."""
+        self.wait(lambda: f"{self.new} 10" in self.written(), f"the pod writes on {self.new}")
+        written = self.written()
+        assert not self.old_lines(written[written.index(f"{self.new} 1") :]), "two pods wrote at once"
+        texts = (
+            self.cluster.kubectl("exec", f"{self.name}-0", "--", "cat", f"/{each}/lines") for each in CLAIMS
+        )
+        return [self.old_lines(text.splitlines()) for text in texts]
+
+    def assert_no_loss(self):
+        for lines in self.surviving_lines():
+            assert lines == self.old_lines(self.written())
+            assert lines[-1] == f"{self.old} stopped"
+
+    def assert_failover(self):
+        for lines in self.surviving_lines():
+            assert lines
+            assert lines == self.written()[: len(lines)]
+        events = self.cluster.kubectl(
+            "get", "events", f"--field-selector=involvedObject.name=first-{self.name}-0"
+        )
+        assert f"fails over from {self.old} to {self.new}. Up to" in events
+
+    def delete(self):
+        paths = self.paths()
+        self.cluster.kubectl("delete", "statefulset", self.name)
+        self.cluster.kubectl("delete", "pvc", "-l", f"app={self.name}")
+        self.wait(lambda: not self.volumes(), "the LocalVolumes are deleted")
+        assert not remains_of(paths)
+        self.wait(
+            lambda: self.name not in self.cluster.kubectl("get", "pv"), "the PersistentVolumes are deleted"
+        )
+
+
+def remains_of(paths):
+    return [found for path in paths for found in path.parent.glob(f"{path.name}*")]
+
+
+def test_move_takes_both_volumes_without_loss_and_frees_the_old_disk(cluster, tmp_path):
+    writer = Writer(cluster, tmp_path, name="moved", copies=1)
+    old_paths = writer.paths()
+    assert remains_of(old_paths)
+    result = cluster.edgekube("volume", "move", "first-moved-0", "--to", writer.new)
+    assert result.returncode == 0, result.stderr
+    writer.assert_no_loss()
+    writer.wait(lambda: not remains_of(old_paths), "the old node has deleted its data")
+    writer.delete()
+
+
+def test_node_can_be_turned_off_without_loss_as_soon_as_it_is_drained(cluster, tmp_path):
+    writer = Writer(cluster, tmp_path, name="drained", interval="1h")
+    cluster.kubectl("drain", writer.old, "--ignore-daemonsets", timeout=180)
+    assert not any("transition" in each["spec"] for each in writer.volumes())
+    cluster.lab.cut_power(writer.old)
+    writer.assert_no_loss()
+    cluster.lab.start_node(writer.old)
+    cluster.kubectl("uncordon", writer.old)
+    writer.delete()
+
+
+def test_fenced_pod_fails_over_and_the_returning_node_sets_its_data_aside(cluster, tmp_path):
+    writer = Writer(cluster, tmp_path, name="fenced", is_fenced=True)
+    writer.wait_for_copied_lines()
+    cluster.lab.link(writer.old, "down")
+    writer.assert_failover()
+    cluster.lab.link(writer.old, "up")
+
+    def set_aside():
+        reports = [
+            each for each in writer.reports() if "setAsidePath" in each and each.get("state") == "Ready"
+        ]
+        return reports if len(reports) == len(CLAIMS) else None
+
+    for report in writer.wait(set_aside, "the old node is the standby"):
+        assert Path(report["setAsidePath"], "lines").read_text().splitlines() == writer.old_lines(
+            writer.written()
+        )
+    writer.assert_failover()
+    writer.delete()
+
+
+def test_volume_fails_over_when_its_node_is_removed_but_not_when_its_pod_is_deleted(cluster, tmp_path):
+    """This test must be the last one, because it leaves only one node."""
+    writer = Writer(cluster, tmp_path, name="removed")
+    writer.wait_for_copied_lines()
+    cluster.lab.cut_power(writer.old)
+    writer.wait(lambda: not cluster.lab.ready(writer.old), "the node is offline")
+    cluster.kubectl("delete", "pod", "removed-0", "--force")
+    refused = cluster.edgekube("volume", "use-standby", "first-removed-0", "--yes")
+    assert "may still be running" in refused.stderr
+    assert {each["spec"].get("epoch", 1) for each in writer.volumes()} == {1}
+    removal = cluster.edgekube("board", "remove", writer.old, "--yes")
+    assert removal.returncode == 0, removal.stderr
+    writer.assert_failover()
