@@ -13,7 +13,7 @@ from edgekube.controllers.volumes.local_path_provisioner import storage_director
 from edgekube.controllers.volumes.local_volumes.state import Plan, VolumeState, primary_name, standby_names
 
 REPLACE_OFFLINE_SECONDS = 600.0
-"""How long a standby can be offline before it is replaced. A reboot must not cause a full copy."""
+"""The time after which an offline standby is replaced. A reboot must not cause a full copy."""
 SHARED_LABELS = ("topology.kubernetes.io/zone", "kubernetes.io/arch")
 """The labels that a standby shares with the primary. Images and database files depend on the architecture."""
 MAX_DIRECTORY_LENGTH = 512

@@ -22,7 +22,7 @@ from edgekube.controllers.pod_gc import is_out_of_service
 from edgekube.lib.clock import parse_time
 
 MAX_EPOCH_LEAD = 100_000
-"""How far a reported epoch may exceed that of the spec. A forged epoch could otherwise cause an overflow."""
+"""The maximum lead of a reported epoch over the spec. A forged epoch could otherwise cause an overflow."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +46,7 @@ class VolumeState:
     same_pods_seconds: float = 0.0
     """The time since the set of pods last changed, or since the controller started."""
     error_seconds: float = 0.0
-    """How long the current step of a transition has been failing."""
+    """The time for which the current step of a transition has been failing."""
 
     @property
     def spec(self) -> LocalVolumeSpec:
@@ -127,7 +127,7 @@ def standby_names(volume: LocalVolume) -> list[str]:
 
 
 def copy_on(volume: LocalVolume, node: str) -> StandbyCopy:
-    """Return what the primary reports about its copy on a node. Other nodes' reports are ignored."""
+    """Return the primary's report about its copy on a node. Other nodes' reports are ignored."""
     report = report_of(volume, primary_name(volume))
     copies = report.standbys if report else ()
     return next((each for each in copies if each.node == node), StandbyCopy(node=node))

@@ -28,7 +28,7 @@ from edgekube.controllers.volumes.local_volumes.standbys import with_roles
 from edgekube.controllers.volumes.local_volumes.state import Plan, VolumeState, copy_on, primary_name
 
 COPY_ERROR_SECONDS = 60.0
-"""How long a node can retry a copy or its promotion. A new standby needs a moment to open its port."""
+"""The time limit for retrying a copy or a promotion. A new standby needs a moment to open its port."""
 
 
 def begin_move(state: VolumeState, transition: VolumeTransition) -> Plan:

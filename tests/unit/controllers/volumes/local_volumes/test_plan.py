@@ -47,8 +47,12 @@ class Cluster:
     def __init__(self, *, restarts, copies=(2,), is_fenced=False, nodes=None):
         self.restarts = restarts
         self.times = {"now": START, "same_pods_seconds": 0, "lease_age_seconds": 0}
-        self.nodes, self.volumes, self.persistent, self.classes = {}, {}, {}, {}
-        self.disks, self.errors = {}, {}
+        self.nodes = {}
+        self.volumes = {}
+        self.persistent = {}
+        self.classes = {}
+        self.disks = {}
+        self.errors = {}
         self.events = []
         for name in "abc":
             self.set_node(name, **(nodes or {}).get(name, {}))
