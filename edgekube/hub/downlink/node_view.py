@@ -220,10 +220,10 @@ def _pushed_image(pushed: PushedImage) -> PushedImage:
 
 
 def _persistent_volume(volume: core_v1.PersistentVolume) -> core_v1.PersistentVolume:
-    """Omit the status, and hide a deletion until the claim is gone. The node would delete the data."""
-    if not is_deleted_and_unbound(volume):
-        volume = replace(volume, metadata=replace(volume.metadata, deletion_timestamp=""))
-    return replace(volume, status=None)
+    """Hide the deletion of a volume until its claim is gone, because an old agent would delete the data."""
+    if not volume.metadata.deletion_timestamp or is_deleted_and_unbound(volume):
+        return volume
+    return replace(volume, metadata=replace(volume.metadata, deletion_timestamp=""))
 
 
 def _local_volume(volume: LocalVolume) -> LocalVolume:
@@ -244,13 +244,14 @@ SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     RESOURCE_CLAIMS_PATH: _resource_claim,
     TRUST_BUNDLES_PATH: _trust_bundle,
     PUSHED_IMAGES_PATH: _pushed_image,
+    VOLUMES: _persistent_volume,
     LOCAL_VOLUMES_PATH: _local_volume,
 }
 """For each resource path, the function that reduces an object to the fields that are sent."""
 VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     PODS: _pod,
     CLAIMS: _claim,
-    VOLUMES: _persistent_volume,
+    VOLUMES: lambda volume: replace(volume, status=None),
 }
 """For each resource path, the function that removes the sent fields that must not affect the version."""
 
