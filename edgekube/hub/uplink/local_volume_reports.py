@@ -29,6 +29,7 @@ MAX_PENDING_PER_NODE = 500
 """The maximum number of volumes with unwritten reports of one node. The node repeats further reports."""
 MAX_REPORT_BYTES = 32 << 10
 MAX_EPOCH = 1 << 30
+"""The highest epoch to which a node can raise a volume. The controller can exceed it."""
 MAX_USED_BYTES = 1 << 60
 CLOCK_TOLERANCE_SECONDS = 10.0
 """A smaller difference between the clocks is ignored, because it may be the delay of the message."""
@@ -49,7 +50,7 @@ def plan_status(volume: LocalVolume, node: str, *, report: LocalVolumeReport, no
         return volume
     entry = replace(decode_json(report.status, VolumeNodeStatus), node=node)
     if not (
-        volume.spec.epoch <= entry.epoch <= MAX_EPOCH
+        volume.spec.epoch <= entry.epoch <= max(MAX_EPOCH, volume.spec.epoch)
         and 0 <= (entry.used_bytes or 0) <= MAX_USED_BYTES
         and math.isfinite(report.sent_at)
     ):

@@ -6,7 +6,7 @@ import pytest
 from edgekube.api.edge.local_volumes import LocalVolume, StandbyCopy
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
-from edgekube.hub.uplink.local_volume_reports import plan_status
+from edgekube.hub.uplink.local_volume_reports import MAX_EPOCH, plan_status
 from edgekube.lib.clock import parse_time
 from edgekube.transport.wire import LocalVolumeReport
 from tests.support.waiting import until
@@ -72,3 +72,10 @@ def test_time_of_a_copy_survives_a_restart_of_the_primary_unless_the_copy_is_los
     volume = plan_status(volume, "n3", report=report(role="Standby", state=state), now=NOW)
     volume = plan_status(volume, "n1", report=report(standbys=[{"node": "n3", "error": "failed"}]), now=NOW)
     assert volume.status.nodes[0].standbys == (StandbyCopy(node="n3", time=expected, error="failed"),)
+
+
+def test_volume_can_be_recovered_after_a_stolen_primary_has_raised_its_epoch_to_the_limit():
+    epoch = MAX_EPOCH + 1
+    volume = msgspec.structs.replace(VOLUME, spec=msgspec.structs.replace(VOLUME.spec, epoch=epoch))
+    assert plan_status(volume, "n1", report=report(epoch=epoch), now=NOW).status.nodes
+    assert not plan_status(volume, "n1", report=report(epoch=epoch + 1), now=NOW).status.nodes
