@@ -4,7 +4,7 @@ import contextlib
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.local_volumes import LocalVolumeSpec, LocalVolumeStatus, VolumeSource
+from edgekube.api.edge.local_volumes import LocalVolumeSpec, LocalVolumeStatus, VolumeNodeStatus, VolumeSource
 from edgekube.api.helpers.persistent_volumes import Volume, is_deleted_and_unbound
 from edgekube.controllers.volumes.local_path_provisioner import copy_settings
 from edgekube.controllers.volumes.local_volumes.fencing import current_fencing, fencing_to_record
@@ -43,8 +43,15 @@ def planned_status(state: VolumeState, planned: Plan) -> LocalVolumeStatus:
     """Return the new status. It omits the reports of former nodes, which would mislead if a node returned."""
     status = state.volume.status
     nodes = {each.node for each in state.spec.placements}
-    reports = tuple(each for each in status.nodes if each.node in nodes)
+    reports = tuple(_refreshed_report(state, each) for each in status.nodes if each.node in nodes)
     return replace(status, nodes=reports, result=planned.result or status.result, message=planned.message)
+
+
+def _refreshed_report(state: VolumeState, report: VolumeNodeStatus) -> VolumeNodeStatus:
+    """Let copies age after a rollback, because an old agent updates neither them nor its report."""
+    if not state.has_old_agent(report.node):
+        return report
+    return replace(report, standbys=tuple(replace(each, is_current=False) for each in report.standbys))
 
 
 def depends_on_time(state: VolumeState) -> bool:

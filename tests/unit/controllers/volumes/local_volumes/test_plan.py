@@ -540,6 +540,17 @@ def test_volume_on_an_old_agent_is_not_created_twice_and_is_copied_after_the_upg
     assert cluster.disk("b").copy == "latest"
 
 
+def test_copy_ages_after_a_rollback_of_the_primary_agent(make):
+    cluster = make()
+    copy = StandbyCopy(node="b", time=format_time(START), is_current=True)
+    cluster.report("a", state="Ready", standbys=(copy,))
+    cluster.set_node("a", is_old=True)
+    cluster.settle(now=START + 6000)
+    cluster.write_off("a")
+    cluster.settle()
+    assert "Up to 100 minutes" in cluster.events[0]
+
+
 def test_deletion_does_not_wait_for_a_report_of_an_old_agent(make):
     cluster = make(nodes={"a": {"is_old": True}})
     cluster.delete()
