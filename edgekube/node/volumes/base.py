@@ -23,6 +23,7 @@ MAX_PROJECTED_BYTES = 32 << 20
 The agent holds these files in memory, and they do not count toward the pod's resource limits.
 """
 PAGE_BYTES = 4096
+MAX_FILE_NAME_LENGTH = 255
 DISK_TIMEOUT_SECONDS = 30.0
 """The timeout for a disk operation. Some disks have to spin up first."""
 
@@ -43,7 +44,9 @@ class VolumeGuard(Protocol):
 
 def private_dir_of(directory: Path) -> Path:
     """Return the directory that holds the identity and the copies of a local-path volume."""
-    return Path(f"{directory}.edgekube")
+    suffix = ".edgekube"
+    # A shortened name is still unique, because it starts with the name of the volume.
+    return directory.parent / (directory.name[: MAX_FILE_NAME_LENGTH - len(suffix)] + suffix)
 
 
 def unmounted_message(mount_point: Path) -> str:

@@ -68,3 +68,10 @@ def test_replacement_keeps_both_versions_after_a_power_cut(simulated_disk, monke
     assert disk.inspect().holds(2)
     assert (disk.directory / "rows").read_text() == "new"
     assert (disk.private_dir / "set-aside/1/rows").read_text() == "old"
+
+
+def test_directory_with_the_longest_possible_name_is_adopted(tmp_path):
+    disk = VolumeDisk("pv1", tmp_path / "pv1_default_".ljust(255, "x"))
+    disk.directory.mkdir()
+    disk.adopt(1)
+    assert disk.inspect().holds(1)
