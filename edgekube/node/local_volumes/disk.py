@@ -39,6 +39,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The inodes of the volume's directory and of the private directory. A copy changes both."""
     incoming: str = ""
     """The complete data of this epoch, while it is being moved into place."""
+    previous: "Identity | None" = None
+    """The identity of the data that `incoming` replaces."""
     moved_to: str = ""
     """The data of this epoch, after the node has stopped being the primary."""
 
@@ -56,6 +58,8 @@ class DiskState:
     was_recreated: bool = False
     """Whether only the volume's directory has another inode, and is empty."""
     can_take_back: bool = False
+    can_cancel_install: bool = False
+    """Whether new data is complete, but the old data is still in place."""
     has_handed_over_data: bool = False
     set_aside_path: str = ""
     unmounted: Path | None = None
@@ -68,7 +72,8 @@ class DiskState:
 
     def holds(self, epoch: int) -> bool:
         """Return whether the volume's directory has the data of this epoch or a later one."""
-        return self.has_directory and not self.was_recreated and self.epoch >= epoch
+        # A move to another disk can leave an old copy with a valid identity below the mount point.
+        return self.has_directory and not (self.was_recreated or self.unmounted) and self.epoch >= epoch
 
 
 class VolumeDisk:
@@ -92,6 +97,7 @@ class VolumeDisk:
         recorded = identity.inodes if identity else ("", "")
         inodes = self._inodes() if identity and has_directory else recorded
         moved_to = identity.moved_to if identity and not has_directory else ""
+        incoming = identity.incoming if identity and has_directory else ""
         newest = self._newest_set_aside()
         return DiskState(
             identity=identity,
@@ -101,6 +107,7 @@ class VolumeDisk:
             was_copied=inodes != recorded,
             was_recreated=inodes != recorded and inodes[1] == recorded[1] and _is_empty(self.directory),
             can_take_back=bool(moved_to) and (self.private_dir / moved_to).is_dir(),
+            can_cancel_install=bool(incoming) and (self.private_dir / incoming).is_dir(),
             has_handed_over_data=self._handed_over.exists(),
             set_aside_path=str(self._set_aside / str(newest)) if newest else "",
             unmounted=missing_mount(self.directory),
@@ -146,7 +153,12 @@ class VolumeDisk:
         # Syncing a whole file system can take long, for example during an image pull.
         (sync_folder if _is_empty(data) else sync_file_system)(data)
         incoming = str(data.relative_to(self.private_dir))
-        self._identity_file().save(Identity(volume=self._name, epoch=epoch, incoming=incoming))
+        file = self._identity_file()
+        file.save(Identity(volume=self._name, epoch=epoch, incoming=incoming, previous=file.load()))
+
+    def cancel_install(self, identity: Identity) -> None:
+        """Undo `begin_install`."""
+        self._identity_file().save(identity.previous or Identity(volume=self._name, epoch=0))
 
     def finish_install(self, identity: Identity) -> None:
         """Set the old data aside, and move the data that `begin_install` has recorded into place."""

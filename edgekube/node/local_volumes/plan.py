@@ -17,6 +17,7 @@ class Step(Enum):
     ADOPT = auto()
     INSTALL = auto()
     FINISH_INSTALL = auto()
+    CANCEL_INSTALL = auto()
     SET_ASIDE = auto()
     TAKE_BACK = auto()
     CREATE_PRIVATE_DIR = auto()
@@ -36,7 +37,8 @@ class Outcome:
 def plan(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) -> Step | Outcome:
     """Return the next step for this node's placement, or the outcome if no step remains."""
     if disk.identity is not None and disk.identity.incoming:
-        return Step.FINISH_INSTALL
+        is_abandoned = disk.epoch < spec.epoch or placement.role == "Deleted"
+        return Step.CANCEL_INSTALL if is_abandoned and disk.can_cancel_install else Step.FINISH_INSTALL
     if placement.role == "Primary":
         return _plan_primary(spec, placement.path, disk=disk)
     if disk.has_directory and disk.epoch > spec.epoch:

@@ -182,6 +182,8 @@ class VolumeWorker:
                 await self._install()
             case Step.FINISH_INSTALL if state.identity:
                 await handle.on_disk(partial(disk.finish_install, state.identity))
+            case Step.CANCEL_INSTALL if state.identity:
+                await handle.on_disk(partial(disk.cancel_install, state.identity))
             case Step.TAKE_BACK if state.identity:
                 await handle.on_disk(partial(disk.take_back, state.identity))
             case Step.SET_ASIDE:

@@ -255,3 +255,29 @@ async def test_creation_and_deletion_wait_for_an_unmounted_disk(node, tmp_path, 
     assert (node.report["state"], node.disk.exists()) == ("Pending", False)
     (tmp_path / "fstab").unlink()
     await node.harness.until(lambda: node.report["state"] == state)
+
+
+async def test_old_copy_below_the_mount_point_of_an_unmounted_disk_is_not_used(node, tmp_path):
+    await start_with_data(node)
+    (tmp_path / "fstab").write_text(f"LABEL=ssd {node.disk} ext4 nofail\n")
+    with pytest.raises(VolumeError, match="missing"):
+        await node.handles["Primary"].verify()
+    await node.restart_container()
+    assert f"no disk is mounted at {node.disk}" in node.refusal
+    (tmp_path / "fstab").unlink()
+    await node.harness.until(node.running)
+
+
+@pytest.mark.parametrize("is_permanent", [False, True])
+async def test_restore_that_cannot_set_the_old_data_aside_returns_to_that_data(node, is_permanent):
+    await start_with_data(node)
+    obstacle = node.private / "set-aside"
+    obstacle.touch()
+    await node.assign(epoch=2, source="Backup")
+    assert "File exists" in node.report["message"]
+    if not is_permanent:
+        obstacle.unlink()
+    await node.assign(epoch=3, source="Existing")
+    assert (node.report["state"], node.file.read_text()) == ("Ready", "original")
+    assert not (node.private / "incoming").exists()
+    await node.harness.until(node.running)
