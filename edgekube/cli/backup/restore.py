@@ -23,7 +23,7 @@ from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.terminal import escape_controls
 from edgekube.lib.clock import parse_time
 
-WARNING = "The pods of these claims will stop, and the backups will replace their present data."
+WARNING = "The pods of these claims will stop, and the backups will replace their data and standby copies."
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -120,8 +120,10 @@ def select_backup(
     }
     own = newest.pop(volume.metadata.name, None)
     earlier = max(newest.values(), key=lambda each: each.time, default=None)
+    # A failed request raises the epoch without replacing the data.
+    has_failed = volume.status.result is not None and volume.status.result.state == "Failed"
     # The schedule may have backed up the new, empty volume before the user could restore the deleted one.
-    if own and earlier and before is None and volume.spec.epoch == 1:
+    if own and earlier and before is None and (volume.spec.epoch == 1 or has_failed):
         raise UsageError(
             f"the claim {claim} was deleted and created again. Choose its data with --backup or --before.\n"
             f"The last backup of the deleted volume is {earlier.id[:SHORT_ID_LENGTH]} from {earlier.time}.\n"

@@ -1,9 +1,10 @@
 """Tests which backup `edgekube backup restore` selects."""
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.edge.backups import Backup
-from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec
+from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, LocalVolumeStatus, RequestResult
 from edgekube.api.types import meta_v1
 from edgekube.cli.backup.restore import select_backup
 from edgekube.cli.parsing import UsageError
@@ -38,6 +39,12 @@ def test_backup_of_a_new_volume_does_not_hide_that_of_the_deleted_one():
         select_backup(volume(), backups)
     assert select_backup(volume(), backups, before=parse_time("2026-05-02T00:00:00Z")) == backups[0]
     assert select_backup(volume(epoch=2), backups) == backups[1]
+
+
+def test_retry_after_a_failed_restore_does_not_select_the_backup_of_the_new_volume():
+    failed = replace(volume(epoch=3), status=LocalVolumeStatus(result=RequestResult(id="r", state="Failed")))
+    with pytest.raises(UsageError, match="the deleted volume is a1ff"):
+        select_backup(failed, [backup(1, "deleted"), backup(2, "present")])
 
 
 @pytest.mark.parametrize(
