@@ -65,6 +65,8 @@ def plan(volume: LocalVolume, configuration: BackupConfiguration, *, now: float)
         return Step.MAINTAIN if status.is_in_maintenance else Step.CONCLUDE
     last = parse_time(status.time) if status.time else None
     until_backup = seconds_until_due(configuration.schedule, last=last, now=now)
+    if volume.spec.is_ephemeral:
+        until_backup = CLOCK_CHECK_SECONDS
     if not (until_backup or status.due_since) and primary_of(volume):
         return Step.MARK_DUE
     if not _is_settled(volume):

@@ -99,6 +99,8 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     """The namespace of the volume's PersistentVolumeClaim."""
     claim_name: str = ""
     """The name of the volume's PersistentVolumeClaim."""
+    is_ephemeral: bool = False
+    """Whether the claim is deleted with its pod. Such a volume has no scheduled backups."""
     epoch: int = 1
     """A number that rises whenever the data is replaced or gets another primary. Older data is never used."""
     placements: tuple[VolumePlacement, ...] = ()

@@ -37,7 +37,7 @@ def list_backups(session: Session) -> list[Backup]:
 
 
 def bound_volumes(session: Session, scope: Scope) -> list[LocalVolume]:
-    """Return the volumes that the claims in a scope use now."""
+    """Return the volumes that the claims in a scope use now. An ephemeral one must be selected by name."""
     if scope.claim:
         return [find_volume(session, scope.claim, namespace=scope.namespace)]
     claims = session.get("/api/v1/persistentvolumeclaims")["items"]
@@ -47,6 +47,7 @@ def bound_volumes(session: Session, scope: Scope) -> list[LocalVolume]:
         for each in list_volumes(session)
         if scope.namespace in {"", each.spec.claim_namespace}
         and (each.spec.claim_namespace, each.metadata.name) in bound
+        and not each.spec.is_ephemeral
     )
     return sorted(volumes, key=claim_of)
 

@@ -199,8 +199,13 @@ def local_paths(cache: ClusterCache, pod: core_v1.Pod) -> Iterator[tuple[str, Ke
         if volume.persistent_volume_claim is not None or volume.ephemeral is not None:
             with contextlib.suppress(VolumeError):
                 found = bound_volume(cache, pod, volume)
-                if found.spec.local is not None or LOCAL_PATH in found.metadata.finalizers:
-                    yield volume.name, Key("", found.metadata.name), path_of(cache, pod, volume)
+                key = Key("", found.metadata.name)
+                if (
+                    found.spec.local
+                    or LOCAL_PATH in found.metadata.finalizers
+                    or cache.local_volumes.get(key)
+                ):
+                    yield volume.name, key, path_of(cache, pod, volume)
 
 
 def path_problem(path: Path) -> str:

@@ -11,6 +11,7 @@ from edgekube.lib.clock import parse_time
 YESTERDAY = "2026-03-03T03:01:00Z"
 LAST_MONTH = "2026-02-03T03:01:00Z"
 DUE = {"dueSince": YESTERDAY}
+EPHEMERAL = {"isEphemeral": True}
 REQUESTED = {"backupRequest": "new"}
 SUCCEEDED = {"backup": {"request": "new", "state": "Succeeded"}}
 
@@ -23,6 +24,8 @@ SUCCEEDED = {"backup": {"request": "new", "state": "Succeeded"}}
         ({}, {}, {"time": LAST_MONTH}, Step.MARK_DUE),
         ({}, {}, {"time": "2099-01-01T00:00:00Z"}, Step.MARK_DUE),
         ({}, {}, DUE, Step.REQUEST),
+        (EPHEMERAL, {}, {"time": ""}, 600),
+        (EPHEMERAL | REQUESTED, SUCCEEDED, {}, Step.CONCLUDE),
         ({}, {"state": "Missing"}, DUE, 60),
         ({"source": {"type": "Backup"}}, {}, DUE, 60),
         (REQUESTED, SUCCEEDED, DUE, Step.CONCLUDE),

@@ -102,14 +102,14 @@ class LocalVolumeReconciler:
         self._volumes.require_readable(key)
         self._persistent.require_readable(key)
         persistent = self._persistent.get(key)
+        claim = self._claim_of(persistent)
         if (volume := self._volumes.get(key)) is None:
             self._pod_timer.forget(key)
             self._error_timer.forget(key)
             nodes = {node.metadata.name: node for node in self._nodes}
-            if persistent and (created := new_local_volume(persistent, nodes)):
+            if persistent and (created := new_local_volume(persistent, nodes, claim=claim)):
                 await self._writer.create(created)
             return None
-        claim = self._claim_of(persistent)
         state = self._read_state(volume, persistent, claim=claim)
         planned = plan(state)
         await self._apply(state, planned)
@@ -138,6 +138,7 @@ class LocalVolumeReconciler:
             volume=volume,
             persistent=persistent,
             nodes=nodes,
+            claim=claim,
             storage_class=self._classes.get(Key("", storage_class_name(persistent))) if persistent else None,
             pods=pods,
             siblings=list(filter(None, map(self._volumes.get, sorted(self._keys_of_pods(pods) - {key})))),

@@ -13,13 +13,26 @@ from edgekube.api.edge.local_volumes import (
     primary_of,
 )
 from edgekube.api.helpers.node_labels import HOSTNAME
-from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, PROVISIONED_BY, Volume, is_deleted_and_unbound
+from edgekube.api.helpers.persistent_volumes import (
+    LOCAL_PATH,
+    PROVISIONED_BY,
+    Claim,
+    Volume,
+    is_deleted_and_unbound,
+)
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.controllers.volumes.local_path_provisioner import CREATE_ON_NODE, host_affinity
 from edgekube.controllers.volumes.local_volumes.state import VolumeState
 
 
-def new_local_volume(persistent: Volume, nodes: Mapping[str, core_v1.Node]) -> LocalVolume | None:
+def is_ephemeral(claim: Claim) -> bool:
+    """Return whether a pod controls a claim, as it does for a generic ephemeral volume."""
+    return any(each.controller and each.kind == "Pod" for each in claim.metadata.owner_references)
+
+
+def new_local_volume(
+    persistent: Volume, nodes: Mapping[str, core_v1.Node], *, claim: Claim | None = None
+) -> LocalVolume | None:
     """Build the LocalVolume for a PersistentVolume, or return None if it needs none."""
     meta = persistent.metadata
     directory = persistent.spec.local or persistent.spec.host_path
@@ -31,12 +44,13 @@ def new_local_volume(persistent: Volume, nodes: Mapping[str, core_v1.Node]) -> L
     node = meta.annotations.get(CREATE_ON_NODE) or _node_name(persistent, nodes)
     if not node or is_deleted_and_unbound(persistent):
         return None
-    claim = persistent.spec.claim_ref or core_v1.ObjectReference()
+    reference = persistent.spec.claim_ref or core_v1.ObjectReference()
     return LocalVolume(
         metadata=meta_v1.ObjectMeta(name=meta.name),
         spec=LocalVolumeSpec(
-            claim_namespace=claim.namespace,
-            claim_name=claim.name,
+            claim_namespace=reference.namespace,
+            claim_name=reference.name,
+            is_ephemeral=claim is not None and is_ephemeral(claim),
             placements=(VolumePlacement(node=node, path=directory.path, role="Primary"),),
             source=VolumeSource(type="Empty" if CREATE_ON_NODE in meta.annotations else "Existing"),
         ),

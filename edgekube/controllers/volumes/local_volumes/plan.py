@@ -5,10 +5,14 @@ import contextlib
 from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import LocalVolumeSpec, LocalVolumeStatus, VolumeNodeStatus, VolumeSource
-from edgekube.api.helpers.persistent_volumes import Volume, is_deleted_and_unbound
+from edgekube.api.helpers.persistent_volumes import Volume, is_being_reclaimed, is_deleted_and_unbound
 from edgekube.controllers.volumes.local_path_provisioner import copy_settings
 from edgekube.controllers.volumes.local_volumes.fencing import current_fencing, fencing_to_record
-from edgekube.controllers.volumes.local_volumes.persistent_volumes import new_local_volume, on_primary
+from edgekube.controllers.volumes.local_volumes.persistent_volumes import (
+    is_ephemeral,
+    new_local_volume,
+    on_primary,
+)
 from edgekube.controllers.volumes.local_volumes.standbys import plan_standbys, with_roles
 from edgekube.controllers.volumes.local_volumes.state import Plan, VolumeState, standby_names
 from edgekube.controllers.volumes.local_volumes.transitions import plan_transition, step_error
@@ -81,6 +85,8 @@ def _refreshed_spec(state: VolumeState, persistent: Volume) -> LocalVolumeSpec:
     spec = replace(_without_deleted(state), fencing=fencing_to_record(state))
     if claim := persistent.spec.claim_ref:
         spec = replace(spec, claim_namespace=claim.namespace, claim_name=claim.name)
+    if state.claim:
+        spec = replace(spec, is_ephemeral=is_ephemeral(state.claim))
     if state.storage_class:
         # A StorageClass that is missing or invalid must not reduce the number of copies.
         with contextlib.suppress(ValueError):
@@ -114,12 +120,12 @@ def _deleted_spec(state: VolumeState) -> LocalVolumeSpec:
     """Return the spec of a volume whose PersistentVolume is deleted.
 
     A node that loses its placement keeps its data. A missing PersistentVolume counts as retained, because its
-    reclaim policy is unknown.
+    reclaim policy is unknown. So does one whose finalizer a disabled provisioner has removed.
     """
     if not state.primary:
         return _without_deleted(state)
     nodes = [each.node for each in state.spec.placements]
-    if state.persistent is None or state.persistent.spec.persistent_volume_reclaim_policy == "Retain":
+    if state.persistent is None or not is_being_reclaimed(state.persistent):
         nodes = [node for node in standby_names(state.volume) if _has_only_redundant_data(state, node)]
     spec = with_roles(state, dict.fromkeys(nodes, "Deleted")) if nodes else state.spec
     placements = tuple(each for each in spec.placements if each.role == "Deleted")

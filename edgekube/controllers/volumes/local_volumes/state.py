@@ -14,7 +14,7 @@ from edgekube.api.edge.local_volumes import (
     report_of,
 )
 from edgekube.api.helpers.conditions import find_condition
-from edgekube.api.helpers.persistent_volumes import Volume
+from edgekube.api.helpers.persistent_volumes import Claim, Volume
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control.events import EventToRecord
 from edgekube.controllers.nodes.health import is_node_ready
@@ -32,6 +32,7 @@ class VolumeState:
     volume: LocalVolume
     persistent: Volume | None
     nodes: Mapping[str, core_v1.Node]
+    claim: Claim | None = None
     storage_class: storage_v1.StorageClass | None = None
     pods: Sequence[core_v1.Pod] = ()
     """The pods that use the volume's claim. A terminated pod is included only while it is being deleted."""

@@ -281,3 +281,16 @@ async def test_restore_that_cannot_set_the_old_data_aside_returns_to_that_data(n
     assert (node.report["state"], node.file.read_text()) == ("Ready", "original")
     assert not (node.private / "incoming").exists()
     await node.harness.until(node.running)
+
+
+async def test_volume_of_the_type_host_path_is_checked_without_the_finalizer_of_the_provisioner(node):
+    volumes = node.harness.cache.volumes
+    tree = msgspec.to_builtins(volumes.get(Key("", "pv1")))
+    tree["spec"]["hostPath"] = tree["spec"].pop("local") | {"type": "DirectoryOrCreate"}
+    volumes.set(msgspec.convert(tree, core_v1.PersistentVolume))
+    await node.assign()
+    node.harness.start()
+    await asyncio.sleep(12)
+    assert "data is missing" in node.refusal
+    await node.assign(epoch=2, source="Empty")
+    await node.harness.until(node.running)

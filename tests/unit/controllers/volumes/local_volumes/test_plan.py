@@ -3,6 +3,7 @@
 Each scenario runs twice. In the second run, the server restarts after every single write.
 """
 
+import dataclasses
 import random
 from dataclasses import dataclass, field
 
@@ -549,6 +550,22 @@ def test_copy_ages_after_a_rollback_of_the_primary_agent(make):
     cluster.write_off("a")
     cluster.settle()
     assert "Up to 100 minutes" in cluster.events[0]
+
+
+def test_deletion_keeps_the_data_after_a_disabled_provisioner_has_removed_its_finalizer(make):
+    cluster = make()
+    old = cluster.persistent[0]
+    cluster.persistent[0] = replace(old, metadata=replace(old.metadata, finalizers=()))
+    cluster.delete()
+    assert (cluster.roles(), cluster.disk("a").data) == ({}, "latest")
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("Pod", True), ("StatefulSet", False)])
+def test_volume_is_ephemeral_if_a_pod_controls_its_claim(make, kind, expected):
+    owner = meta_v1.OwnerReference(api_version="v1", kind=kind, name="db", uid="uid", controller=True)
+    meta = meta_v1.ObjectMeta(name="data0", owner_references=(owner,))
+    claim = core_v1.PersistentVolumeClaim(metadata=meta, spec=core_v1.PersistentVolumeClaimSpec())
+    assert plan(dataclasses.replace(make().state(), claim=claim)).spec.is_ephemeral == expected
 
 
 def test_deletion_does_not_wait_for_a_report_of_an_old_agent(make):
