@@ -155,7 +155,7 @@ class BackupAttempt(_Value, frozen=True, kw_only=True):
 
 
 class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
-    """What one node reports about its data of a volume."""
+    """The report of one node about its data of a volume."""
 
     node: str
     """The name of the node."""
