@@ -24,6 +24,9 @@ async def test_empty_string_in_an_immutable_field_does_not_block_volume_binding_
 ):
     name = api.namespace
     common = {**MODES, "storageClassName": api.namespace}
+    if claim_fields:
+        # A claim with a data source is bound only to a volume that it names.
+        claim_fields = {**claim_fields, "volumeName": name}
     objects = {
         f"{api.base}/persistentvolumeclaims": {**common, "resources": {"requests": SIZE}, **claim_fields},
         "/api/v1/persistentvolumes": {**common, "capacity": SIZE, **volume_fields},
