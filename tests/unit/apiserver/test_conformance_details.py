@@ -8,6 +8,7 @@ import pytest
 from edgekube.api.helpers.node_features import DECLARED_FEATURES
 from edgekube.api.kinds import core_v1
 from edgekube.api.validation import update
+from tests.support.apiserver import custom_resources
 
 PODS, MAPS = (f"/api/v1/namespaces/default/{plural}" for plural in ("pods", "configmaps"))
 APPS = "/apis/apps/v1/namespaces/default"
@@ -77,11 +78,8 @@ async def test_custom_resource_is_defaulted_and_validated_in_the_request_version
 
     versions = [version("v1", 5), version("v2", 9, ["new"], new={"type": "string"}), version("v3", 2)]
     spec = {"group": "a.io", "scope": "Cluster", "names": {"plural": "xs", "kind": "X"}, "versions": versions}
-    definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
-    await api.post(definitions, {"metadata": {"name": "xs.a.io"}, "spec": spec})
-    while (await api.send("GET", "/apis/a.io/v2/xs")).code != 200:
-        await asyncio.sleep(0.01)
-    assert (await api.get(f"{definitions}/xs.a.io"))["status"]["observedGeneration"] == 1
+    established = await custom_resources.define(api, {"metadata": {"name": "xs.a.io"}, "spec": spec})
+    assert established["status"]["observedGeneration"] == 1
     await api.post("/apis/a.io/v2/xs", {"metadata": {"name": "a"}}, 422)
     await api.post("/apis/a.io/v2/xs", {"metadata": {"name": "a"}, "new": "yes"})
     stored = await api.get("/apis/a.io/v1/xs/a")
