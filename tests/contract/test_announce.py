@@ -14,13 +14,14 @@ import pytest
 
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.network import netns
+from edgekube.network import netns, sysctl
 from edgekube.network.neighbors import arp, ndp
 from edgekube.network.neighbors.address_claims import PacketKind
 from edgekube.network.neighbors.announce import AddressAnnouncer, MemoryLan
 from edgekube.network.neighbors.packet_socket import DualStackSocket, dual_stack_socket
 from edgekube.proxy.services.address_announcer import announced_addresses
 from tests.support import waiting
+from tests.support.network.interfaces import wait_for_carrier
 
 ADDRESS = "192.0.2.200"
 ADDRESS6 = "2001:db8::200"
@@ -69,6 +70,7 @@ class ArpTestbed:
             self.ip("switch", f"link set {name} master lan up")
             self.ip(name, f"addr add {self.prefix.format(number)} dev eth0")
             self.ip(name, "link set eth0 up")
+            self._wait_for_carriers(name, is_present=True)
             shown = self.ip(name, "-o link show eth0").split()
             self.macs[bytes.fromhex(shown[shown.index("link/ether") + 1].replace(":", ""))] = name
         self.client_socket = netns.run_inside(self.path("client"), self._open_client_socket)
@@ -115,6 +117,11 @@ class ArpTestbed:
 
     def set_connected(self, name, *, connected):
         self.ip("switch", f"link set {name} {'up' if connected else 'down'}")
+        self._wait_for_carriers(name, is_present=connected)
+
+    def _wait_for_carriers(self, name, *, is_present):
+        wait_for_carrier(self.path(name), "eth0", is_present=is_present)
+        wait_for_carrier(self.path("switch"), name, is_present=is_present)
 
     def close(self):
         self.client_socket.close()
@@ -249,8 +256,10 @@ async def test_announcing_a_load_balancer_ip_updates_its_mac_address_in_client_n
             for name in ("one", "two"):
                 for other, announcer in announcers.items():
                     announcer.set_addresses({testbed.address} if other == name else set())
-                await asyncio.to_thread(ping, testbed)
-                assert testbed.macs[neighbor_mac(testbed)] == name
+                # The client sends no later packet, so only an announcement can change its entry.
+                if name == "one":
+                    await asyncio.to_thread(ping, testbed)
+                await until_client_resolves(testbed, name)
         finally:
             for task in tasks:
                 task.cancel()
@@ -268,15 +277,16 @@ async def test_node_with_two_interfaces_on_one_lan_answers_on_the_preferred_one_
     announcer = AddressAnnouncer(testbed.open_socket("one"))
     task = asyncio.ensure_future(announcer.run())
     try:
-        await waiting.until(lambda: "state UP" in testbed.ip("one", "link show wlan0"))
+        wait_for_carrier(testbed.path("one"), "wlan0")
+        wait_for_carrier(testbed.path("switch"), "wifi")
         announcer.set_addresses(set())
         announcer.set_addresses({testbed.address})
         await until(testbed, "one")
         await asyncio.to_thread(ping, testbed)
-        await waiting.until(lambda: "lladdr" in testbed.ip("client", f"neigh show {testbed.address}"))
+        await until_client_resolves(testbed, "one")
         testbed.set_connected("one", connected=False)
         # The client sends no request here, so only an announcement can update its table.
-        await waiting.until(lambda: testbed.macs[neighbor_mac(testbed)] == "wifi")
+        await until_client_resolves(testbed, "wifi")
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -294,14 +304,14 @@ def ping(testbed):
     netns.run_inside(testbed.path("client"), send)
 
 
-def neighbor_mac(testbed):
-    """Return the MAC address that the client's neighbor table holds for the testbed's address."""
-    for _ in range(100):
-        fields = testbed.ip("client", f"neigh show {testbed.address}").split()
-        if "lladdr" in fields:
-            return bytes.fromhex(fields[fields.index("lladdr") + 1].replace(":", ""))
-        subprocess.run(["sleep", "0.05"], check=True)
-    return pytest.fail("the client's neighbor table has no entry for the address")
+async def until_client_resolves(testbed, name):
+    """Wait until the client's neighbor table maps the testbed's address to the named interface."""
+    (mac,) = (mac.hex(":") for mac, owner in testbed.macs.items() if owner == name)
+    await waiting.until(
+        lambda: f"lladdr {mac}" in testbed.ip("client", f"neigh show {testbed.address}"),
+        f"the client has the MAC address of {name}",
+        interval=0.02,
+    )
 
 
 class TestNdp:
@@ -358,6 +368,10 @@ class TestNdp:
             await asyncio.sleep(0)
             announcer.set_addresses({ADDRESS6})
             await until(testbed, "one")
+            # By default, the kernel accepts the address unless this process replies within one second.
+            netns.run_inside(
+                testbed.path("two"), lambda: sysctl.write("net/ipv6/conf/eth0/dad_transmits", "100")
+            )
             testbed.ip("two", f"addr add {ADDRESS6}/64 dev eth0")
             async with asyncio.timeout(20):
                 while "dadfailed" not in testbed.ip("two", "-6 addr show dev eth0"):

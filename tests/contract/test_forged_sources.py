@@ -33,6 +33,11 @@ def address(node, pod: int) -> str:
     return node.dialect.at(node.pods[pod].address)
 
 
+def add_address(namespace: Path, claimed: str) -> None:
+    # Without nodad, an IPv6 address is tentative at first, and a socket cannot be bound to it.
+    run(namespace, f"ip addr add {claimed} dev lo{' nodad' if ':' in claimed else ''}")
+
+
 def send(node, namespace: Path, source: str) -> None:
     """Send a datagram from the given source address to the first pod."""
 
@@ -65,10 +70,9 @@ async def test_lan_host_cannot_spoof_a_pod_or_service_address(each_node):
     with each_node.outsider() as lan:
         forged = [address(each_node, 1), each_node.dialect.at(SERVICE)]
         genuine = each_node.dialect.at("10.50.0.2")
-        size = 128 if each_node.dialect.six else 32
         run(lan, f"ip route add {address(each_node, 0)} via {each_node.dialect.at('10.50.0.1')}")
         for claimed in forged:
-            run(lan, f"ip addr add {claimed}/{size} dev lo")
+            add_address(lan, claimed)
         assert first_received_source(each_node, lan, [*forged, genuine]) == genuine
 
 
@@ -78,7 +82,7 @@ async def test_pod_cannot_spoof_the_address_of_another_pod(each_node):
     Path("/proc/sys/net/ipv4/conf/all/rp_filter").write_text("2")
     attacker = Path(each_node.pods[2].netns)
     (victim, genuine) = (address(each_node, pod) for pod in (1, 2))
-    run(attacker, f"ip addr add {victim}/{128 if each_node.dialect.six else 32} dev lo")
+    add_address(attacker, victim)
     assert first_received_source(each_node, attacker, [victim, genuine]) == genuine
 
 

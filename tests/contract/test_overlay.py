@@ -26,6 +26,7 @@ from edgekube.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.network.netlink.rtnetlink import Rtnetlink
 from edgekube.network.peer_routes import RoutingMode, mac_of
 from edgekube.network.pods.linux import LinuxPodNetwork
+from tests.support.network.interfaces import skip_duplicate_address_detection, wait_for_carrier
 from tests.support.network.node_namespace import TCP, Servers, ask, connected, nftables
 
 pytestmark = pytest.mark.root
@@ -104,6 +105,7 @@ class OverlayTestbed:
         for lan in (1, 2):
             # A bridge without an explicit MAC address changes its address when its ports change.
             self.on_router(f"ip link add lan{lan} address 02:00:00:00:00:0{lan} type bridge")
+            skip_duplicate_address_detection(self.router, f"lan{lan}")
             self.on_router(f"ip addr add 10.60.{lan}.1/24 dev lan{lan}")
             self.on_router(f"ip addr add fd60:{lan}::1/64 dev lan{lan} nodad")
             self.on_router(f"ip link set lan{lan} up")
@@ -131,7 +133,10 @@ class OverlayTestbed:
         )
         self.on_router(f"ip link set p{name} master lan{lan} up")
         in_namespace(namespace, f"ip addr add {address}/24 dev eth0")
+        skip_duplicate_address_detection(namespace, "eth0")
         in_namespace(namespace, "ip link set eth0 up")
+        for where, interface in ((namespace, "eth0"), (self.router, f"p{name}"), (self.router, f"lan{lan}")):
+            wait_for_carrier(where, interface)
         in_namespace(namespace, f"ip route add default via 10.60.{lan}.1")
         address6 = f"fd60:{lan}::{address.split('.')[3]}" if dual else ""
         if dual:
@@ -501,7 +506,8 @@ class TestHostAddresses:
                 async with asyncio.timeout(30):
                     await host_addresses.changed()
             assert await addresses() == [("eth0", "10.60.1.12", True)]
-            # The kernel reports a carrier change up to one second late.
+            wait_for_carrier(a.namespace, "eth0")
+            # Consume the remaining notifications, such as the one about the carrier.
             with suppress(TimeoutError):
                 while True:
                     async with asyncio.timeout(1.5):

@@ -21,6 +21,7 @@ from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
 from edgekube.network.peer_routes import RoutingMode
 from edgekube.network.pods.linux import LinuxPodNetwork
+from tests.support.network.interfaces import skip_duplicate_address_detection, wait_for_carrier
 
 TCP = Transport.TCP
 UDP = Transport.UDP
@@ -225,9 +226,15 @@ class Node:
         host_address = self.dialect.at("10.50.0.2")
         size, nodad = (120, " nodad") if self.dialect.six else (24, "")
         routes = tuple(map(self.dialect.at, routes))
+
+        def run(where: Path, command: str) -> None:
+            netns.run_inside(where, lambda: subprocess.run(command.split(), check=True, timeout=10))
+
         try:
+            run(self.namespace, f"ip link add lan0 type veth peer name lan0 netns {other.name}")
+            for where in (self.namespace, other):
+                skip_duplicate_address_detection(where, "lan0")
             for where, command in (
-                (self.namespace, f"ip link add lan0 type veth peer name lan0 netns {other.name}"),
                 (self.namespace, f"ip addr add {node_address}/{size} dev lan0{nodad}"),
                 (self.namespace, "ip link set lan0 up"),
                 (other, f"ip addr add {host_address}/{size} dev lan0{nodad}"),
@@ -237,9 +244,9 @@ class Node:
                 *((self.namespace, f"ip route add {route} via {host_address}") for route in routes),
                 *((other, f"ip route add {route} via {node_address}") for route in routes),
             ):
-                netns.run_inside(
-                    where, lambda command=command: subprocess.run(command.split(), check=True, timeout=10)
-                )
+                run(where, command)
+            for where in (self.namespace, other):
+                wait_for_carrier(where, "lan0")
             yield other
         finally:
             netns.remove(other)

@@ -19,6 +19,7 @@ from edgekube.network.nftables.policy_rules import NftablesPolicyRules
 from edgekube.network.pods.linux import LinuxPodNetwork
 from edgekube.network.policy import DesiredPolicies
 from edgekube.testing.network_policy import MemoryPolicyRules
+from tests.support.network.interfaces import skip_duplicate_address_detection, wait_for_carrier
 from tests.support.network.node_namespace import ADDRESSING, TCP, Node, Servers, node_in
 
 SCTP = Transport.SCTP
@@ -245,9 +246,13 @@ def arrives(inbox, outbox, target, transport, port):
 def plug(namespace, outside, *, addresses, gateway, pods):
     """Connect an external network namespace to the node with a veth pair."""
     run(namespace, f"ip link add wan0 type veth peer name wan0 netns {outside.name}")
+    for where in (namespace, outside):
+        skip_duplicate_address_detection(where, "wan0")
     run(namespace, f"ip addr add {gateway} dev wan0 nodad", "ip link set wan0 up")
     run(outside, "ip link set lo up", *(f"ip addr add {address} dev wan0 nodad" for address in addresses))
     run(outside, "ip link set wan0 up", f"ip route add {pods} via {gateway.split('/')[0]}")
+    for where in (namespace, outside):
+        wait_for_carrier(where, "wan0")
 
 
 @asynccontextmanager

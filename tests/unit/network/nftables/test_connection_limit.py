@@ -18,9 +18,9 @@ def connect():
     """Provide a function that opens a connection and keeps it open, or returns None on a timeout."""
     with contextlib.ExitStack() as stack:
 
-        def connect(host, source):
+        def connect(host, source, *, seconds=60):
             client = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
-            client.settimeout(0.2)
+            client.settimeout(seconds)
             client.bind((source, 0))
             try:
                 client.connect((host, PORT))
@@ -47,7 +47,7 @@ def test_per_host_tcp_connection_limit_blocks_only_the_host_that_reached_it(conn
         held[0].close()
         server.accept()[0].close()
         assert connect(host, host)
-        assert connect(host, host) is None
+        assert connect(host, host, seconds=0.2) is None
         assert connect(host, other_host)
         connection_limit.clear(PORT)
         assert all(connect(host, host) for _ in range(LIMIT))

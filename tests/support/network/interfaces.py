@@ -1,0 +1,33 @@
+"""Waits for the changes to network interfaces that the kernel applies in the background.
+
+`ip link set up` returns before the interface can send packets, because a kernel work queue applies the change
+of the carrier. An IPv6 address is tentative at first, even on `lo`, unless it is added with `nodad`.
+"""
+
+import subprocess
+from pathlib import Path
+
+from edgekube.network import netns
+from edgekube.network.pods.interfaces import enable_ipv6_without_dad
+from tests.support.waiting import eventually
+
+POLL_SECONDS = 0.005
+
+
+def skip_duplicate_address_detection(namespace: Path, interface: str) -> None:
+    """Make the link-local address of an interface usable without delay. Call this before it is up.
+
+    The kernel needs that address to find the next hop of a forwarded IPv6 packet. Duplicate address detection
+    would keep it tentative for up to two seconds.
+    """
+    netns.run_inside(namespace, lambda: enable_ipv6_without_dad(interface))
+
+
+def wait_for_carrier(namespace: Path, interface: str, *, is_present: bool = True) -> None:
+    """Wait until the kernel has applied the arrival or the loss of an interface's carrier."""
+    command = ["ip", "-n", namespace.name, "link", "show", interface]
+    eventually(
+        lambda: (b"state UP" in subprocess.check_output(command, timeout=60)) == is_present,
+        f"{interface} in {namespace.name} has {'a' if is_present else 'no'} carrier",
+        interval=POLL_SECONDS,
+    )
