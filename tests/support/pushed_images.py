@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import json
+import os
 import random
 import tempfile
 from contextlib import asynccontextmanager
@@ -62,7 +63,9 @@ def store_layer(folder, namespace, data):
 
 def stored_blobs(server_paths):
     """Return the files in a server's registry, by digest."""
-    return {f"sha256:{file.parent.name}": file for file in server_paths.images.glob("**/blobs/*/*/*/data")}
+    # Unlike Path.glob, os.walk skips a directory that the garbage collection deletes in the meantime.
+    files = (Path(folder, name) for folder, _, names in os.walk(server_paths.images) for name in names)
+    return {f"sha256:{file.parent.name}": file for file in files if file.match("blobs/*/*/*/data")}
 
 
 def registry_path(namespace, image, path):
