@@ -35,9 +35,9 @@ def kill(run_dir, name):
 
 def pid_namespaces():
     found = []
-    for entry in Path("/proc").glob("[0-9]*/ns/pid"):
+    for process in Path("/proc").glob("[0-9]*"):
         try:
-            found.append(entry.stat().st_ino)
+            found.append((process / "ns/pid").stat().st_ino)
         except OSError:
             continue
     return found
@@ -60,7 +60,7 @@ def test_simulated_machine_has_its_own_network_pid_and_mount_namespaces(machine)
     eventually((machine.log_dir / "counter.log").exists, seconds=20, interval=0.02)
     assert "10.50.7.2/24" in run(handle, "ip", "-4", "address", "show", "eth0")
     assert run(handle, "ip", "route", "show", "default") == ""
-    assert "sleep 1000" in run(handle, "ps", "ax")
+    eventually(lambda: "sleep 1000" in run(handle, "ps", "ax"), "the child process runs")
     assert len(run(handle, "ps", "ax").splitlines()) < 10
     assert mounts() == before
     assert sandbox.find(machine.run_dir, machine.name) == handle
@@ -78,11 +78,13 @@ def test_simulated_machine_restarts_a_killed_child_process(machine, tmp_path):
 def test_stopping_a_simulated_machine_terminates_all_its_processes(machine, end):
     handle = sandbox.start(machine)
     eventually((machine.log_dir / "counter.log").exists, seconds=20, interval=0.02)
-    namespace = os.stat(f"/proc/{handle.pid}/ns/pid").st_ino
-    end(machine.run_dir, machine.name)
-    assert sandbox.find(machine.run_dir, machine.name) is None
-
-    eventually(lambda: namespace not in pid_namespaces(), seconds=20, interval=0.02)
+    # While this file is open, the kernel cannot give its inode number to a namespace of another test.
+    with Path(f"/proc/{handle.pid}/ns/pid").open("rb") as file:
+        namespace = os.fstat(file.fileno()).st_ino
+        assert namespace in pid_namespaces()
+        end(machine.run_dir, machine.name)
+        assert sandbox.find(machine.run_dir, machine.name) is None
+        eventually(lambda: namespace not in pid_namespaces(), seconds=20, interval=0.02)
 
 
 def test_reused_pid_is_not_mistaken_for_the_process_of_a_simulated_machine(machine):
