@@ -105,6 +105,8 @@ def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float)
         return None
     report = report_of(volume, primary.node) or VolumeNodeStatus(node=primary.node)
     result = volume.status.result
+    # A request that is withdrawn before its transition has begun keeps its last result.
+    is_running = result and result.state == "Running" and (volume.spec.request or volume.spec.transition)
     summary = VolumeSummary(
         metadata=meta_v1.ObjectMeta(
             name=volume.spec.claim_name,
@@ -115,7 +117,7 @@ def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float)
         volume=volume.metadata.name,
         node=primary.node,
         status=_status(volume, report, online=online),
-        progress=printable(result.message, MAX_MESSAGE) if result and result.state == "Running" else "",
+        progress=printable(result.message, MAX_MESSAGE) if result and is_running else "",
         used_bytes=report.used_bytes,
         standby_nodes=tuple(_standby_nodes(volume, online)),
         copies=tuple(_copies(volume, report, online=online)),
@@ -185,7 +187,10 @@ def _data_problems(
             f"Its data was on {node}, which no longer belongs to the cluster. {volume.status.message}",
         )
     elif summary.status == "Missing":
-        yield "DataMissing", f"{node} reports: {report.message or 'The data was not found.'}"
+        yield (
+            "DataMissing",
+            f"{volume.status.message} {node} reports: {report.message or 'The data was not found.'}".strip(),
+        )
     elif summary.status == "Offline":
         if summary.copies:
             yield "FailoverWaiting", volume.status.message or f"Its pod may still be running on {node}."
@@ -256,7 +261,8 @@ def _recovery(summary: VolumeSummary) -> tuple[str, str]:
     if any(not each.time or each.time >= summary.backup_time for each in summary.copies):
         return "Otherwise, use the standby copy:", "edgekube volume use-standby {claim}"
     if summary.backup_time:
-        return "Otherwise, restore the newest backup:", "edgekube backup restore {claim}"
+        flag = " --discard-standby" if summary.copies else ""
+        return "Otherwise, restore the newest backup:", f"edgekube backup restore{flag} {{claim}}"
     if summary.standby_nodes:
         return (
             "Otherwise, try the standby node, which may have an older copy:",

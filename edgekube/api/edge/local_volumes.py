@@ -42,7 +42,10 @@ class VolumeSource(_Value, frozen=True, kw_only=True):
     """The origin of the data with which the primary node starts an epoch."""
 
     type: Literal["Empty", "Existing", "Standby", "Backup"]
-    """Existing is a directory that an earlier version of edgekube created. Standby is the node's own copy."""
+    """Standby is the node's own copy.
+
+    Existing is the volume's directory, even if the node has set it aside or an earlier version created it.
+    """
     backup: str = ""
     """The ID of the backup to restore. If it is empty, the newest backup is restored."""
     volume: str = ""
@@ -64,6 +67,8 @@ class VolumeRequest(_Value, frozen=True, kw_only=True):
     """The ID of the backup to restore. If it is empty, the newest backup is restored."""
     volume: str = ""
     """The volume that the backup was taken from, if it is another volume."""
+    discard_standby: bool = False
+    """Whether a restore or an empty start may replace a standby copy of data that the primary has lost."""
 
 
 class VolumeTransition(_Value, frozen=True, kw_only=True):
@@ -102,7 +107,10 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     is_ephemeral: bool = False
     """Whether the claim is deleted with its pod. Such a volume has no scheduled backups."""
     epoch: int = 1
-    """A number that rises whenever the data is replaced or gets another primary. Older data is never used."""
+    """A number that rises whenever the data is replaced or gets another primary. Older data is never used.
+
+    It is derived from the resourceVersion, so that it does not repeat after the server was restored.
+    """
     placements: tuple[VolumePlacement, ...] = ()
     """One entry for each node that holds data. At most one is the primary."""
     source: VolumeSource | None = None
@@ -115,7 +123,7 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     copy_interval_seconds: int = 0
     """The time between two updates of the standby copies."""
     handover: str = ""
-    """A unique text while the volume moves. The primary then starts no pod, and makes a final copy."""
+    """A unique text while the volume leaves its primary, which stops the pods and makes a final copy."""
     backup_request: str = ""
     """A unique text. The primary takes a backup when it changes."""
     request: VolumeRequest | None = None
@@ -169,6 +177,10 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """The approximate size of the data."""
     set_aside_path: str = ""
     """The directory with data that the node has set aside, if there is any."""
+    has_copy: bool = False
+    """Whether the node has a complete standby copy. The copy can be from an earlier epoch."""
+    handover: str = ""
+    """The value of `spec.handover`, after the primary has stopped all containers that use the volume."""
     standbys: tuple[StandbyCopy, ...] = ()
     """The primary's copies to the standby nodes."""
     backup: BackupAttempt | None = None

@@ -15,13 +15,19 @@ from edgekube.cli.backup.catalog import (
     claim_of,
     list_backups,
 )
-from edgekube.cli.cluster.volume_requests import POLL_SECONDS, VolumeError, send_request, wait_for_result
+from edgekube.cli.cluster.volume_requests import (
+    POLL_SECONDS,
+    VolumeError,
+    add_discard_standby,
+    send_request,
+    wait_for_result,
+)
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, add_namespace, deadline_after, describe, duration, node_name
 from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.terminal import escape_controls
-from edgekube.lib.clock import parse_time
+from edgekube.lib.clock import parse_datetime, parse_time
 
 WARNING = "The pods of these claims will stop, and the backups will replace their data and standby copies."
 
@@ -33,6 +39,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         """
         The volume's pods stop while the node downloads the backup. The node then sets the present data aside,
         so it needs space for both. If the restore fails, the pods continue with the present data.
+
+        If the data is lost but a standby node has a copy of it, the restore requires `--discard-standby`.
+        That copy is usually newer than the backup, so consider `edgekube volume use-standby` first.
 
         To restore a deleted claim, first create the claim and its workload again with the same names. Then
         select a backup from before the deletion with `--backup` or `--before`.
@@ -80,12 +89,13 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="how long to wait for the result, or 0 for no limit",
     )
+    add_discard_standby(parser)
     parser.add_argument("-y", "--yes", action="store_true", help="do not prompt for confirmation")
 
 
 def _moment(text: str) -> float:
     try:
-        return parse_time(text)
+        return parse_datetime(text).timestamp()
     except ValueError as error:
         raise argparse.ArgumentTypeError(f"{text!r} is not a time such as 2026-05-04T12:00:00Z") from error
 
@@ -190,7 +200,13 @@ def _restore(
         source = "" if backup.volume == volume.metadata.name else backup.volume
         try:
             request_id = send_request(
-                session, volume, action="Restore", node=options.to, backup=backup.id, source_volume=source
+                session,
+                volume,
+                action="Restore",
+                node=options.to,
+                backup=backup.id,
+                source_volume=source,
+                discard_standby=options.discard_standby,
             )
             requests.append((volume, request_id))
         except VolumeError as error:

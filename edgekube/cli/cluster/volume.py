@@ -8,7 +8,13 @@ import msgspec
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import Forbidden, NotFound
 from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
-from edgekube.cli.cluster.volume_requests import Action, find_volume, send_request, wait_for_result
+from edgekube.cli.cluster.volume_requests import (
+    Action,
+    add_discard_standby,
+    find_volume,
+    send_request,
+    wait_for_result,
+)
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.output import TABLE, as_json, print_table, table_rows
 from edgekube.cli.parsing import add_namespace, describe, duration, node_name
@@ -76,7 +82,8 @@ def add_use_standby(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The changes since the last copy are lost. If the volume's node still has the data, use
-        `edgekube volume move` instead, which loses nothing.
+        `edgekube volume move` instead, which loses nothing. After a restore of the server, `--to` can
+        also name a node to which the volume had moved since the snapshot.
         """,
         examples="""
         # Continue with the standby copy after a node has received a blank SD card
@@ -93,7 +100,7 @@ def add_start_empty(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         Use this command if the data is lost and the application can do without it. The empty volume also
-        replaces the standby copies.
+        replaces the standby copies. If a copy of the lost data exists, add `--discard-standby`.
         """,
         examples="""
         # Let the pods of a lost cache start again
@@ -101,6 +108,7 @@ def add_start_empty(parser: argparse.ArgumentParser) -> None:
         """,
     )
     _add_request_arguments(parser)
+    add_discard_standby(parser)
     _add_yes(parser)
 
 
@@ -216,6 +224,9 @@ def _replace_data(options: argparse.Namespace, action: Action, *, warning: str) 
 
 
 def _perform(session: Session, volume: LocalVolume, *, action: Action, options: argparse.Namespace) -> None:
-    request_id = send_request(session, volume, action=action, node=options.to)
+    discard_standby = action == "StartEmpty" and options.discard_standby
+    request_id = send_request(
+        session, volume, action=action, node=options.to, discard_standby=discard_standby
+    )
     message = wait_for_result(session, volume, request_id=request_id, timeout_seconds=options.timeout)
     print(escape_controls(message))

@@ -1,5 +1,6 @@
 """Find the LocalVolume of a claim, request an action on it, and wait for the result."""
 
+import argparse
 import time
 import uuid
 from contextlib import suppress
@@ -24,6 +25,15 @@ Action = Literal["Move", "UseStandby", "Restore", "StartEmpty"]
 
 class VolumeError(EdgekubeError):
     """A volume does not exist, or an action on it was refused or has failed."""
+
+
+def add_discard_standby(parser: argparse.ArgumentParser) -> None:
+    """Add the flag that lets new data replace the last copy of a lost volume."""
+    parser.add_argument(
+        "--discard-standby",
+        action="store_true",
+        help="continue even if a standby node has a copy of the lost data, and replace that copy",
+    )
 
 
 def list_volumes(session: Session) -> list[LocalVolume]:
@@ -66,6 +76,7 @@ def send_request(
     node: str = "",
     backup: str = "",
     source_volume: str = "",
+    discard_standby: bool = False,
 ) -> str:
     """Request an action, and return the ID of the request. VolumeRequest describes the arguments.
 
@@ -75,7 +86,12 @@ def send_request(
         VolumeError: Another action is in progress, or the data was replaced since `volume` was read.
     """
     request = VolumeRequest(
-        id=str(uuid.uuid4()), action=action, node=node, backup=backup, volume=source_volume
+        id=str(uuid.uuid4()),
+        action=action,
+        node=node,
+        backup=backup,
+        volume=source_volume,
+        discard_standby=discard_standby,
     )
     name = volume.metadata.name
     for _ in range(MAX_ATTEMPTS):

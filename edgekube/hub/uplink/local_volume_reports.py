@@ -28,7 +28,7 @@ from edgekube.transport.wire import LocalVolumeReport
 MAX_PENDING_PER_NODE = 500
 """The maximum number of volumes with unwritten reports of one node. The node repeats further reports."""
 MAX_REPORT_BYTES = 32 << 10
-MAX_EPOCH = 1 << 30
+MAX_EPOCH = 1 << 61
 """The highest epoch to which a node can raise a volume. The controller can exceed it."""
 MAX_USED_BYTES = 1 << 60
 CLOCK_TOLERANCE_SECONDS = 10.0

@@ -6,6 +6,7 @@ their disk. Nothing is stored inside `DIR`, because pods can change it and Postg
 - `identity/volume` records the volume and the epoch that `DIR` belongs to.
 - `incoming` is scratch space for new data.
 - `set-aside/NUMBER` holds data that was replaced. It is deleted only with the node's other data.
+- `copies` holds the standby copies, which `CopyStore` manages.
 - `handed-over` holds data that another node has received completely.
 """
 
@@ -22,6 +23,7 @@ from edgekube.lib.filesystem.beneath import remove_tree
 from edgekube.lib.filesystem.files import private_folder, sync_file_system, sync_folder
 from edgekube.lib.filesystem.mounts import missing_mount
 from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.node.local_volumes.standby.store import CopyStore
 from edgekube.node.volumes.base import private_dir_of
 
 NEW_VOLUME_MODE = 0o777
@@ -58,6 +60,8 @@ class DiskState:
     was_recreated: bool = False
     """Whether only the volume's directory has another inode, and is empty."""
     can_take_back: bool = False
+    has_copy: bool = False
+    """Whether a complete standby copy exists."""
     can_cancel_install: bool = False
     """Whether new data is complete, but the old data is still in place."""
     has_handed_over_data: bool = False
@@ -107,6 +111,7 @@ class VolumeDisk:
             was_copied=inodes != recorded,
             was_recreated=inodes != recorded and inodes[1] == recorded[1] and _is_empty(self.directory),
             can_take_back=bool(moved_to) and (self.private_dir / moved_to).is_dir(),
+            has_copy=bool(CopyStore(self.private_dir).copies()),
             can_cancel_install=bool(incoming) and (self.private_dir / incoming).is_dir(),
             has_handed_over_data=self._handed_over.exists(),
             set_aside_path=str(self._set_aside / str(newest)) if newest else "",

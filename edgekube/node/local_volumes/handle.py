@@ -50,8 +50,8 @@ class NodeVolume:
 
     @property
     def is_handed_over(self) -> bool:
-        """Whether another node has a copy that was made after the last pod had stopped."""
-        handover = self.volume.spec.handover
+        """Whether the volume is moving, and another node has a copy from after the last pod had stopped."""
+        handover = self.volume.spec.handover if self.volume.spec.transition else ""
         return bool(handover) and any(each.handover == handover for each in self.status.standbys)
 
     @contextmanager

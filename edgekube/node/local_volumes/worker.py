@@ -128,6 +128,8 @@ class VolumeWorker:
             has_lost_data = self.handle.placement.role == "Primary" and not self.handle.volume.spec.source
             self._set_outcome(Outcome("Missing" if has_lost_data else "Pending", str(error)))
             await self._update_tasks(group)
+            with suppress(EdgekubeError, OSError):  # The volume must be able to leave a failed disk.
+                await self._release()
             return self._backoff.next("volume")
         self._backoff.forget("volume")
         is_waiting = self._outcome.message and not self._outcome.is_active
@@ -152,11 +154,19 @@ class VolumeWorker:
         else:
             raise VolumeError(f"the disk does not keep the changes to {handle.private_dir}")
         await self._update_tasks(group)
-        if handle.volume.spec.handover or handle.placement.role != "Primary":
-            await self._stop_users()
+        await self._release()
         has_newer_copy = handle.placement.role == "Standby" and handle.status.state == "Ready"
         if state.has_handed_over_data and self._outcome.is_active and has_newer_copy:
             await handle.on_disk(handle.disk.remove_handed_over)
+
+    async def _release(self) -> None:
+        """Stop the pods if the volume is leaving this node or has left it, and confirm that to the server."""
+        handle = self.handle
+        handover = handle.volume.spec.handover
+        if handover or handle.placement.role != "Primary":
+            await self._stop_users()
+        if handle.placement.role == "Primary" and not self._interrupted.is_set():
+            handle.report(handover=handover)
 
     async def _adopt(self, state: DiskState) -> bool:
         """Write the identity, and return False if that failed. A full disk must not stop the pods."""
@@ -232,7 +242,7 @@ class VolumeWorker:
         if outcome != self._outcome or not outcome.is_active:
             fields |= {"state": outcome.state, "message": outcome.message}
         if state is not None:
-            fields["set_aside_path"] = state.set_aside_path
+            fields |= {"set_aside_path": state.set_aside_path, "has_copy": state.has_copy}
             if handle.placement.role == "Primary" or state.has_directory:
                 fields["epoch"] = max(handle.volume.spec.epoch, state.epoch)
         self._outcome = outcome

@@ -5,6 +5,7 @@ whether two pods wrote at the same time.
 """
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -199,6 +200,51 @@ def test_fenced_pod_fails_over_and_the_returning_node_sets_its_data_aside(cluste
             writer.written()
         )
     writer.assert_failover()
+    writer.delete()
+
+
+def test_standby_takes_over_lost_data_only_after_the_running_pod_has_stopped(cluster, tmp_path):
+    writer = Writer(cluster, tmp_path, name="lost")
+    writer.wait_for_copied_lines()
+    # As after a lazy unmount, the container keeps writing to a directory that the node cannot find.
+    for volume in writer.volumes():
+        (path,) = (Path(each["path"]) for each in volume["spec"]["placements"] if each["node"] == writer.old)
+        path.rename(path.with_name(f"hidden-{path.name}"))
+    writer.wait(lambda: writer.count_reports("state", "Missing") == len(CLAIMS), "the loss is reported")
+    refused = cluster.edgekube("volume", "start-empty", "first-lost-0", "--yes")
+    assert f"Node {writer.new} has a standby copy" in refused.stderr
+    assert f"{writer.old} stopped" not in writer.written()
+    for claim in CLAIMS:
+        result = cluster.edgekube("volume", "use-standby", f"{claim}-lost-0", "--yes")
+        assert result.returncode == 0, result.stderr
+        assert f"{writer.old} stopped" in writer.written()
+    writer.assert_failover()
+    writer.delete()
+
+
+def test_restored_server_returns_to_the_node_that_a_volume_has_moved_to(cluster, tmp_path):
+    writer = Writer(cluster, tmp_path, name="restored", copies=1)
+    old_paths = writer.paths()
+    snapshot = str(tmp_path / "snapshot")
+    cluster.edgekube("snapshot", "save", snapshot).check_returncode()
+    cluster.edgekube("volume", "move", "first-restored-0").check_returncode()
+    writer.assert_no_loss()
+    writer.wait(lambda: not remains_of(old_paths), "the old node has deleted its data")
+    before_restore = writer.written()
+    cluster.lab.power("server1", "off")
+    data_dir = str(cluster.lab.server_paths.root)
+    cluster.edgekube("snapshot", "restore", snapshot, "--data-dir", data_dir).check_returncode()
+    cluster.lab.power("server1", "on")
+    writer.wait(lambda: writer.count_reports("state", "Missing") == len(CLAIMS), "the loss is reported")
+    cluster.lab.wait_ready([writer.new])
+    for claim in CLAIMS:
+        result = cluster.edgekube("volume", "use-standby", f"{claim}-restored-0", "--to", writer.new, "--yes")
+        assert result.returncode == 0, result.stderr
+    writer.wait(lambda: writer.written().count(f"{writer.new} 1") == 2, "the pod has started again")
+    for claim in CLAIMS:
+        command = ("exec", "restored-0", "--", "cat", f"/{claim}/lines")
+        text = writer.wait(partial(cluster.kubectl, *command, check=False), "the pod can be entered")
+        assert text.splitlines()[: len(before_restore)] == before_restore
     writer.delete()
 
 

@@ -56,7 +56,7 @@ def test_status_and_problems(state, status, problems):
         ({"copy": {}, "standby_state": "Pending"}, "volume use-standby"),
         ({"backup": {"time": OLD}}, "backup restore"),
         ({"backup": {"time": OLD}, "copy": {"time": RECENT}}, "volume use-standby"),
-        ({"backup": {"time": RECENT}, "copy": {"time": OLD}}, "backup restore"),
+        ({"backup": {"time": RECENT}, "copy": {"time": OLD}}, "backup restore --discard-standby"),
     ],
 )
 def test_lost_volume_is_recovered_from_the_newest_data(state, command):

@@ -66,6 +66,7 @@ class LocalVolumeReconciler:
         self._events = context.events.recorder("local-volume-controller")
         self._options = context.options
         self._pod_timer = _ChangeTimer(context.tick)
+        self._primary_timer = _ChangeTimer(context.tick)
         self._error_timer = _ChangeTimer(context.tick)
         # With one worker, each volume of a pod sees the decisions that were made for the others.
         self.controller: Controller[Key] = Controller("local-volumes", self, workers=1)
@@ -105,6 +106,7 @@ class LocalVolumeReconciler:
         claim = self._claim_of(persistent)
         if (volume := self._volumes.get(key)) is None:
             self._pod_timer.forget(key)
+            self._primary_timer.forget(key)
             self._error_timer.forget(key)
             nodes = {node.metadata.name: node for node in self._nodes}
             if persistent and (created := new_local_volume(persistent, nodes, claim=claim)):
@@ -146,6 +148,9 @@ class LocalVolumeReconciler:
             now=self._options.clock(),
             lease_age_seconds=self._options.pod_lease_age(primary_name(volume)),
             same_pods_seconds=self._pod_timer.seconds(key, {pod.metadata.uid for pod in pods}),
+            same_primary_seconds=self._primary_timer.seconds(
+                key, (volume.spec.epoch, volume.spec.transition)
+            ),
             error_seconds=self._error_timer.seconds(key, step),
         )
 

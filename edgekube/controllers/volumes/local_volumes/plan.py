@@ -1,11 +1,13 @@
 """Decides the next step for one LocalVolume. The functions in this module do no I/O."""
 
 import contextlib
+import dataclasses
 
 from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import LocalVolumeSpec, LocalVolumeStatus, VolumeNodeStatus, VolumeSource
 from edgekube.api.helpers.persistent_volumes import Volume, is_being_reclaimed, is_deleted_and_unbound
+from edgekube.api.types import core_v1
 from edgekube.controllers.volumes.local_path_provisioner import copy_settings
 from edgekube.controllers.volumes.local_volumes.fencing import current_fencing, fencing_to_record
 from edgekube.controllers.volumes.local_volumes.persistent_volumes import (
@@ -15,13 +17,17 @@ from edgekube.controllers.volumes.local_volumes.persistent_volumes import (
 )
 from edgekube.controllers.volumes.local_volumes.standbys import plan_standbys, with_roles
 from edgekube.controllers.volumes.local_volumes.state import Plan, VolumeState, standby_names
-from edgekube.controllers.volumes.local_volumes.transitions import plan_transition, step_error
+from edgekube.controllers.volumes.local_volumes.transitions import plan_transition, step_error, stranded_pods
 from edgekube.controllers.volumes.local_volumes.triggers import (
     follow_sibling,
     plan_drain,
     plan_failover,
     plan_request,
 )
+from edgekube.lib.clock import parse_time
+
+LATE_POD_SECONDS = 10.0
+"""The time after a transition in which the scheduler may still bind a new pod to the previous primary."""
 
 
 def plan(state: VolumeState) -> Plan:
@@ -40,7 +46,17 @@ def plan(state: VolumeState) -> Plan:
         return plan_transition(state, transition)
     if spec.request:
         return plan_request(state, spec.request)
-    return follow_sibling(state) or _plan_protection(state)
+    planned = follow_sibling(state) or _plan_protection(state)
+    return dataclasses.replace(planned, evict=_late_pods(state)) if planned.spec == state.spec else planned
+
+
+def _late_pods(state: VolumeState) -> list[core_v1.Pod]:
+    """Return the pods that the scheduler has bound to the previous primary before it saw the change.
+
+    A pod that was created later has a fixed `nodeName`. Evicting it would only create another such pod.
+    """
+    limit = state.now - state.same_primary_seconds + LATE_POD_SECONDS
+    return [pod for pod in stranded_pods(state) if parse_time(pod.metadata.creation_timestamp) <= limit]
 
 
 def planned_status(state: VolumeState, planned: Plan) -> LocalVolumeStatus:
@@ -94,6 +110,8 @@ def _refreshed_spec(state: VolumeState, persistent: Volume) -> LocalVolumeSpec:
             spec = replace(spec, copies=copies, copy_interval_seconds=interval)
     if spec.transition:
         return spec
+    if spec.request is None or spec.handover != spec.request.id:
+        spec = replace(spec, handover="")
     if (report := state.report(state.primary)) and report.state == "Ready":
         return replace(spec, source=None, epoch=report.epoch)
     has_run = any(pod.status.phase == "Running" for pod in state.pods)

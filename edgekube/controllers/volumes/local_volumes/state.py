@@ -21,9 +21,6 @@ from edgekube.controllers.nodes.health import is_node_ready
 from edgekube.controllers.pod_gc import is_out_of_service
 from edgekube.lib.clock import parse_time
 
-MAX_EPOCH_LEAD = 100_000
-"""The maximum lead of a reported epoch over the spec. A forged epoch could otherwise cause an overflow."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VolumeState:
@@ -46,6 +43,8 @@ class VolumeState:
     """The time since the primary last renewed the lease of its fenced pods."""
     same_pods_seconds: float = 0.0
     """The time since the set of pods last changed, or since the controller started."""
+    same_primary_seconds: float = 0.0
+    """The time since the last transition ended, or since the controller started."""
     error_seconds: float = 0.0
     """The time for which the current step of a transition has been failing."""
 
@@ -61,9 +60,14 @@ class VolumeState:
 
     @property
     def next_epoch(self) -> int:
-        """An epoch that no node has reported yet."""
+        """An epoch that no node has used yet.
+
+        After the server was restored from a snapshot, any node may hold data of a later epoch than the spec
+        shows. The resourceVersion is higher than all of them, because a restore advances it.
+        """
         reports = filter(None, (self.report(each.node) for each in self.spec.placements))
-        return max((each.epoch for each in reports), default=self.spec.epoch) + 1
+        newest = max((each.epoch for each in reports), default=self.spec.epoch)
+        return max(newest + 1, int(self.volume.metadata.resource_version))
 
     @property
     def is_primary_healthy(self) -> bool:
@@ -71,9 +75,8 @@ class VolumeState:
         return self.is_online(self.primary) and self.reports(self.primary, "Ready")
 
     def report(self, node: str) -> VolumeNodeStatus | None:
-        """Return a node's report, unless its epoch is outdated or implausible."""
-        report = report_of(self.volume, node)
-        return report if report and report.epoch <= self.spec.epoch + MAX_EPOCH_LEAD else None
+        """Return a node's report, unless its epoch is outdated."""
+        return report_of(self.volume, node)
 
     def reports(self, node: str, data_state: str) -> bool:
         """Return whether a node reports a state, such as Ready."""

@@ -6,6 +6,8 @@
 4. When the target has the data, the source is removed. This commits the transition.
 5. The PersistentVolume moves to the target, and the pods on other nodes are evicted.
 
+The other transitions begin with step 3, after `triggers` has established that the old pods have stopped.
+
 No pod is scheduled to the target before step 5, so a return to the old data loses no writes.
 """
 
@@ -22,6 +24,7 @@ from edgekube.api.edge.local_volumes import (
     VolumeTransition,
     report_of,
 )
+from edgekube.api.types import core_v1
 from edgekube.control.events import NORMAL, WARNING, EventToRecord
 from edgekube.controllers.volumes.local_volumes.persistent_volumes import on_primary
 from edgekube.controllers.volumes.local_volumes.standbys import with_roles
@@ -152,14 +155,19 @@ def _finish(state: VolumeState, transition: VolumeTransition) -> Plan:
         "Restore": f"The backup was restored on {target}.",
         "StartEmpty": f"The volume has started empty on {target}.",
     }.get(transition.action, f"The volume now uses the copy on {target}.")
-    stranded = (pod for pod in state.pods if pod.spec.node_name not in {"", target})
     return Plan(
         spec=replace(state.spec, transition=None),
         persistent=on_primary(state),
-        evict=[pod for pod in stranded if not pod.metadata.deletion_timestamp],
+        evict=stranded_pods(state),
         result=_result(transition, "Succeeded", message=text),
         event=EventToRecord(NORMAL, "VolumeChanged", text),
     )
+
+
+def stranded_pods(state: VolumeState) -> list[core_v1.Pod]:
+    """Return the pods that cannot start, because they are bound to another node than the primary."""
+    pods = (pod for pod in state.pods if pod.spec.node_name not in {"", state.primary})
+    return [pod for pod in pods if not pod.metadata.deletion_timestamp]
 
 
 def _result(

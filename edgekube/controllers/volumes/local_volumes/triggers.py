@@ -5,11 +5,22 @@ import zlib
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.local_volumes import RequestResult, VolumeRequest, VolumeSource, VolumeTransition
+from edgekube.api.edge.local_volumes import (
+    RequestResult,
+    VolumeRequest,
+    VolumeSource,
+    VolumeTransition,
+    placement_of,
+)
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.control.events import WARNING, EventToRecord
 from edgekube.controllers.volumes.local_volumes.fencing import have_pods_stopped
-from edgekube.controllers.volumes.local_volumes.standbys import candidates, shortage_reason, target_refusal
+from edgekube.controllers.volumes.local_volumes.standbys import (
+    candidates,
+    shortage_reason,
+    target_refusal,
+    with_roles,
+)
 from edgekube.controllers.volumes.local_volumes.state import (
     Plan,
     VolumeState,
@@ -29,19 +40,88 @@ def plan_request(state: VolumeState, request: VolumeRequest) -> Plan:
     if request.action == "Move" and target == state.primary:
         result = RequestResult(id=request.id, state="Succeeded", message=f"The volume is on {target}.")
         return Plan(spec=state.spec, result=result)
-    refusal = _primary_refusal(state, request.action, target=target)
-    if refusal := refusal or _requested_target_refusal(state, request.action, target=target):
+    if refusal := (
+        _primary_refusal(state, request.action, target=target)
+        or _requested_target_refusal(state, request.action, target=target)
+        or _copy_refusal(state, request)
+    ):
         return _refuse(state, request.id, message=refusal)
     transition = VolumeTransition(
         id=request.id, action=request.action, from_node=state.primary, to_node=target, is_requested=True
     )
     if request.action == "Move":
         return begin_move(state, transition)
+    return _replace_data(state, request, transition=transition)
+
+
+def _replace_data(state: VolumeState, request: VolumeRequest, *, transition: VolumeTransition) -> Plan:
+    if transition.to_node != state.primary and (stopping := _stop_pods(state, request.id)):
+        return stopping
     if request.action == "UseStandby":
-        return _promote(state, transition)
+        return _use_standby(state, transition, is_target_named=bool(request.node))
     backup = VolumeSource(type="Backup", backup=request.backup, volume=request.volume)
     source = backup if request.action == "Restore" else VolumeSource(type="Empty")
     return Plan(spec=switch(state, transition, source=source))
+
+
+def _use_standby(state: VolumeState, transition: VolumeTransition, *, is_target_named: bool) -> Plan:
+    """Promote the target's copy, or return to the data that it had as a primary.
+
+    A promotion turns a copy into the volume's data, which the node sets aside if the promotion is reverted.
+    Such data can also be months old, so it is used only if the administrator has named the node.
+    """
+    target = transition.to_node
+    if (report := state.report(target)) is None:
+        # After the server was restored, the data can be on a node without a role, which sends no reports.
+        spec = state.spec if placement_of(state.volume, target) else with_roles(state, {target: "Retired"})
+        text = f"Waiting for {target} to report its data."
+        return Plan(spec=spec, result=RequestResult(id=transition.id, state="Running", message=text))
+    if report.state == "Ready" or report.has_copy or state.has_newer_data(target):
+        return _promote(state, transition)
+    if not is_target_named:
+        message = f"Node {target} has no complete copy of the volume."
+        if report.set_aside_path:
+            message += (
+                f" It has set data aside in {report.set_aside_path}. To use the data that it last had as the "
+                f"primary, repeat the command with --to {target}."
+            )
+        return _refuse(state, transition.id, message=message)
+    text = f"The volume returns to the data that {target} had as the primary. All later changes are lost."
+    spec = switch(state, transition, source=VolumeSource(type="Existing", epoch=1))
+    return Plan(spec=spec, event=EventToRecord(WARNING, "VolumeFailover", text))
+
+
+def _stop_pods(state: VolumeState, request_id: str) -> Plan | None:
+    """Make an online primary stop its pods. Return None when it has confirmed that, or if it is offline.
+
+    A container keeps running when its disk is unmounted, so missing data is no proof that it has stopped.
+    """
+    report = state.report(state.primary)
+    has_stopped = report is not None and report.handover == state.spec.handover == request_id
+    if has_stopped or not state.is_online(state.primary):
+        return None
+    result = RequestResult(id=request_id, state="Running", message=f"Stopping the pods on {state.primary}.")
+    return Plan(spec=replace(state.spec, handover=request_id), result=result)
+
+
+def _copy_refusal(state: VolumeState, request: VolumeRequest) -> str:
+    """Return why new data must not replace a standby copy, or "" if nothing would be lost.
+
+    A primary that has the data sets it aside. Otherwise, a copy may be all that remains of it.
+    """
+    if request.action not in {"Restore", "StartEmpty"} or request.discard_standby or state.is_primary_healthy:
+        return ""
+    # The report of an offline node can be from an earlier epoch.
+    holders = (each.node for each in state.volume.status.nodes if each.has_copy)
+    if not (node := min((name for name in holders if not state.is_written_off(name)), default="")):
+        return ""
+    copied_at = copy_on(state.volume, node).time
+    claim = f"{state.spec.claim_name} -n {state.spec.claim_namespace}"
+    return (
+        f"Node {node} has a standby copy{copied_at and f' from {copied_at}'}, which the new data would "
+        f"replace. To use that copy, run `edgekube volume use-standby {claim}`. To replace it, repeat the "
+        "command with --discard-standby."
+    )
 
 
 def _has_ended(state: VolumeState, transition_id: str) -> bool:
@@ -56,7 +136,12 @@ def _refuse(state: VolumeState, transition_id: str, *, message: str) -> Plan:
 
 def _default_target(state: VolumeState, request: VolumeRequest) -> str:
     if request.action == "UseStandby":
-        return next(iter(_nodes_with_copies(state)), "")
+        names = _nodes_with_copies(state)
+        standbys = standby_names(state.volume)
+        if not all(state.is_online(name) or state.is_written_off(name) for name in standbys):
+            # The offline standby may only be rebooting, and its copy is newer than that of a retired node.
+            names = [name for name in names if name in standbys or state.has_newer_data(name)]
+        return next(iter(names), "")
     if request.action != "Move" and state.is_online(state.primary):
         return state.primary
     return next(iter(candidates(state)), "")
@@ -74,7 +159,8 @@ def _primary_refusal(state: VolumeState, action: str, *, target: str) -> str:
         return "" if state.is_primary_healthy else text
     if not state.is_online(primary):
         return "" if have_pods_stopped(state) else _proof_instructions(primary)
-    if target == primary or state.reports(primary, "Missing"):
+    has_outdated_data = action == "UseStandby" and state.has_newer_data(target)
+    if target == primary or state.reports(primary, "Missing") or has_outdated_data:
         return ""
     return (
         f"Node {primary} has not reported a loss of the data. Run `edgekube volume move`, or power "
@@ -84,8 +170,11 @@ def _primary_refusal(state: VolumeState, action: str, *, target: str) -> str:
 
 def _requested_target_refusal(state: VolumeState, action: str, *, target: str) -> str:
     if action == "UseStandby":
-        subject = f"Node {target} is not a" if target else "The volume has no"
-        return "" if target in _nodes_with_copies(state) else f"{subject} standby node that is Ready."
+        if target in _nodes_with_copies(state):
+            return ""
+        if not target or placement_of(state.volume, target):
+            subject = f"Node {target} is not a" if target else "The volume has no"
+            return f"{subject} standby node that is Ready."
     if not target:
         return f"No other node can take the volume: {shortage_reason(state)}."
     if target == state.primary and state.is_online(target):
@@ -105,12 +194,16 @@ def _nodes_with_copies(state: VolumeState) -> list[str]:
 
     A node that does not report Ready may still have a copy from an earlier epoch.
     """
-    names = (each.node for each in state.spec.placements if each.role in {"Standby", "Retired"})
+    names = [each.node for each in state.spec.placements if each.role in {"Standby", "Retired"}]
+    if (report := state.report(state.primary)) and report.state == "Missing" and report.has_copy:
+        # The server was restored from a snapshot that was taken before this node became a standby.
+        names.append(state.primary)
     return sorted(
         (name for name in names if state.is_online(name) and not state.has_old_agent(name)),
         key=lambda name: (
             not state.has_newer_data(name),
             not state.reports(name, "Ready"),
+            not ((report := state.report(name)) and report.has_copy),
             name not in standby_names(state.volume),
             not _can_run_pods(state, name),
             name not in map(primary_name, state.siblings),
@@ -162,7 +255,10 @@ def _describe_loss(state: VolumeState, target: str) -> str:
         seconds = min(seconds, state.spec.copy_interval_seconds)
     minutes = max(1, math.ceil(seconds / 60))
     unit = "minute" if minutes == 1 else "minutes"
-    return f"Up to {minutes} {unit} of data may be lost. The copy is from {copy.time}."
+    text = f"Up to {minutes} {unit} of data may be lost. The copy is from {copy.time}."
+    if state.is_online(state.primary):
+        return text
+    return f"{text} Anything that pods wrote after {state.primary} went offline is lost too."
 
 
 def follow_sibling(state: VolumeState) -> Plan | None:

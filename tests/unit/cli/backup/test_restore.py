@@ -1,12 +1,14 @@
 """Tests which backup `edgekube backup restore` selects."""
 
+import argparse
+
 import pytest
 from msgspec.structs import replace
 
 from edgekube.api.edge.backups import Backup
 from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, LocalVolumeStatus, RequestResult
 from edgekube.api.types import meta_v1
-from edgekube.cli.backup.restore import select_backup
+from edgekube.cli.backup.restore import add, select_backup
 from edgekube.cli.parsing import UsageError
 from edgekube.lib.clock import parse_time
 
@@ -45,6 +47,14 @@ def test_retry_after_a_failed_restore_does_not_select_the_backup_of_the_new_volu
     failed = replace(volume(epoch=3), status=LocalVolumeStatus(result=RequestResult(id="r", state="Failed")))
     with pytest.raises(UsageError, match="the deleted volume is a1ff"):
         select_backup(failed, [backup(1, "deleted"), backup(2, "present")])
+
+
+def test_invalid_time_is_refused():
+    parser = argparse.ArgumentParser(exit_on_error=False)
+    add(parser)
+    assert parser.parse_args(["--before=1970-01-01T00:01:00Z"]).before == 60
+    with pytest.raises(argparse.ArgumentError, match="'yesterday' is not a time"):
+        parser.parse_args(["--before=yesterday"])
 
 
 @pytest.mark.parametrize(

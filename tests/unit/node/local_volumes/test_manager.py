@@ -1,6 +1,7 @@
 """Test local-path volumes with a kubelet, a fake runtime and real directories."""
 
 import asyncio
+import errno
 import shutil
 from dataclasses import replace
 
@@ -12,6 +13,8 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.node.kubelet import KubeletHooks
 from edgekube.node.local_volumes.base import VolumeFeatures, VolumeTask
+from edgekube.node.local_volumes.disk import VolumeDisk
+from edgekube.node.local_volumes.handle import NodeVolume
 from edgekube.node.volumes.base import VolumeError
 from edgekube.runtime.base import ContainerPhase
 from edgekube.testing.board import FakeBoard
@@ -197,11 +200,20 @@ async def test_former_primary_stops_its_pod_and_keeps_its_data_until_the_volume_
     assert (node.report["state"], list(node.disk.iterdir())) == ("Deleted", [])
 
 
+async def test_data_is_set_aside_after_a_handover_that_was_no_move(node):
+    await start_with_data(node)
+    await node.assign(other="Standby", handover="h1")
+    node.handles["Primary"].report_standbys((StandbyCopy(node="pi2", handover="h1"),))
+    await node.assign("Standby", other="Primary", epoch=2)
+    assert (node.private / "set-aside/1/rows").read_text() == "original"
+
+
 @pytest.mark.parametrize("has_failed", [False, True])
 async def test_handed_over_data_stays_until_the_move_has_succeeded(node, has_failed):
     await start_with_data(node)
     assert list(node.handles["Primary"].running_pods()) == ["uid-web"]
-    await node.assign(other="Standby", handover="h1")
+    move = {"action": "Move", "fromNode": "pi", "toNode": "pi2"}
+    await node.assign(other="Standby", handover="h1", transition=move)
     assert "moving to another node" in node.refusal
     assert not node.handles["Primary"].running_pods()
     node.handles["Primary"].report_standbys((StandbyCopy(node="pi2", handover="h1"),))
@@ -213,6 +225,41 @@ async def test_handed_over_data_stays_until_the_move_has_succeeded(node, has_fai
         node.handles["Standby"].report_copy(is_complete=True)
         await asyncio.sleep(1)
     assert list(node.disk.rglob("rows")) == ([node.file] if has_failed else [])
+
+
+@pytest.mark.parametrize("is_disk_failing", [False, True])
+async def test_primary_without_data_confirms_a_handover_after_it_has_stopped_the_pod(
+    node, monkeypatch, is_disk_failing
+):
+    def fail(_disk):
+        raise OSError(errno.EIO, "Input/output error")
+
+    await start_with_data(node)
+    node.directory.rename(node.disk / "away")
+    if is_disk_failing:
+        monkeypatch.setattr(VolumeDisk, "inspect", fail)
+    await node.assign(other="Standby")
+    assert node.running()
+    assert (node.report["state"], node.report.get("handover")) == ("Missing", None)
+    running_at_reports = []
+    report = NodeVolume.report
+
+    def record(handle, **fields):
+        running_at_reports.extend(node.running() if fields.get("handover") else ())
+        report(handle, **fields)
+
+    monkeypatch.setattr(NodeVolume, "report", record)
+    await node.assign(other="Standby", handover="h1")
+    assert (node.report["state"], node.report["handover"], running_at_reports) == ("Missing", "h1", [])
+
+
+async def test_node_reports_a_copy_of_an_earlier_epoch(node):
+    node.harness.start()
+    await node.assign("Retired", other="Primary", epoch=5)
+    assert "hasCopy" not in node.report
+    (node.private / "copies/complete-1-epoch-1").mkdir(parents=True)
+    await node.assign("Retired", other="Primary", epoch=5)
+    assert node.report["hasCopy"]
 
 
 @pytest.mark.parametrize("role", ["Standby", "Deleted"])

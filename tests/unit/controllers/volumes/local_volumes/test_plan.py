@@ -24,6 +24,7 @@ from edgekube.controllers.volumes.local_path_provisioner import new_volume
 from edgekube.controllers.volumes.local_volumes.persistent_volumes import new_local_volume
 from edgekube.controllers.volumes.local_volumes.plan import depends_on_time, plan, planned_status
 from edgekube.controllers.volumes.local_volumes.state import VolumeState, primary_name, standby_names
+from edgekube.hub.uplink.local_volume_reports import MAX_EPOCH
 from edgekube.lib.clock import format_time
 
 START = 1_800_000_000
@@ -55,6 +56,8 @@ class Cluster:
         self.disks = {}
         self.errors = {}
         self.events = []
+        self.revision = 0
+        self.is_stopping_slowly = False
         for name in "abc":
             self.set_node(name, **(nodes or {}).get(name, {}))
         self.pods = [pod("a", is_fenced=is_fenced)]
@@ -65,11 +68,17 @@ class Cluster:
                 metadata=meta, provisioner="edgekube.io/local-path", parameters={"copies": str(count)}
             )
             self.persistent[index] = new_volume(claim, self.classes[index], self.nodes["a"])
-            self.volumes[index] = new_local_volume(self.persistent[index], self.nodes)
+            self.create_volume(index)
         for content in ("copied", "latest"):
             self.settle()
             for index in self.volumes:
                 self.disk("a", index).data = content
+
+    def create_volume(self, index=0):
+        self.revision += 1
+        volume = new_local_volume(self.persistent[index], self.nodes)
+        meta = replace(volume.metadata, resource_version=str(self.revision))
+        self.volumes[index] = replace(volume, metadata=meta)
 
     def set_node(self, name, *, ready=True, taint="", cordoned=False, is_old=False, labels=(), path=""):
         condition = {"type": "Ready", "status": "True" if ready else "Unknown"}
@@ -119,7 +128,7 @@ class Cluster:
         return node, self.disk(node, index).data
 
     def request(self, action, *, until=lambda: False, **fields):
-        request = VolumeRequest(id=self.volumes[0].metadata.resource_version, action=action, **fields)
+        request = VolumeRequest(id=f"request-{self.revision}", action=action, **fields)
         self.update(0, spec=replace(self.spec, request=request))
         self.settle(until)
         return self.status.result
@@ -148,7 +157,8 @@ class Cluster:
         old = self.volumes[index]
         if replace(old, **fields) == old:
             return False
-        meta = replace(old.metadata, resource_version=str(int(old.metadata.resource_version or 0) + 1))
+        self.revision += 1
+        meta = replace(old.metadata, resource_version=str(self.revision))
         self.volumes[index] = replace(old, metadata=meta, **fields)
         return True
 
@@ -197,7 +207,9 @@ class Cluster:
         if not role or not self._is_working(node):
             return False
         if role == "Primary":
-            return self.report(node, index, **self._run_primary(node, index))
+            handover = "" if self.is_stopping_slowly else self.volumes[index].spec.handover
+            fields = self.run_primary(node, index)
+            return self.report(node, index, handover=handover, has_copy=disk.copy is not None, **fields)
         if disk.data is not None and disk.epoch > epoch:
             return self.report(node, index, state="Ready", epoch=disk.epoch)
         if role == "Deleted":
@@ -208,9 +220,10 @@ class Cluster:
             disk.demoted = disk.data
             disk.data = None
         state = "SetAside" if role == "Retired" else "Ready" if disk.copy_epoch == epoch else "Pending"
-        return self.report(node, index, state=state, set_aside_path="/aside" if disk.set_aside else "")
+        path = "/aside" if disk.set_aside else ""
+        return self.report(node, index, state=state, set_aside_path=path, has_copy=disk.copy is not None)
 
-    def _run_primary(self, node, index):
+    def run_primary(self, node, index):
         disk = self.disk(node, index)
         spec = self.volumes[index].spec
         if (source := spec.source) and disk.epoch < spec.epoch:
@@ -221,6 +234,7 @@ class Cluster:
             if data is not None and disk.epoch >= source.epoch:
                 disk.data = data
                 disk.epoch = spec.epoch
+                disk.copy = None if source.type == "Standby" else disk.copy
         if disk.data is None or disk.epoch < spec.epoch:
             return {"state": "Missing", "message": "the directory does not exist"}
         copies = tuple(self._copy(disk, each, index) for each in standby_names(self.volumes[index]))
@@ -506,15 +520,105 @@ def test_replaced_board_waits_for_a_choice_and_a_failed_restore_keeps_the_copy(m
     cluster.settle()
     assert (cluster.served(), cluster.spec.source) == (("a", leftover), None)
     cluster.errors["Backup"] = "wrong key"
-    assert cluster.request("Restore").state == "Failed"
+    assert "wrong key" in cluster.request("Restore", discard_standby=True).message
     assert cluster.request("UseStandby").state == "Succeeded"
     assert cluster.served() == ("b", "copied")
 
 
-def test_restored_server_offers_the_newer_data_of_a_former_standby(make):
+@pytest.mark.parametrize("is_standby_online", [False, True])
+@pytest.mark.parametrize(("action", "data"), [("Restore", "backup"), ("StartEmpty", "")])
+def test_new_data_replaces_the_last_copy_only_if_the_request_says_so(make, is_standby_online, action, data):
+    cluster = make()
+    cluster.set_node("b", ready=is_standby_online)
+    cluster.disks["a", 0] = Disk()
+    cluster.settle()
+    cluster.errors["Backup"] = "wrong key"
+    for _ in range(2):
+        assert "Node b has a standby copy" in cluster.request(action).message
+        assert "wrong key" in cluster.request("Restore", discard_standby=True).message
+    assert cluster.disk("b").copy == "copied"
+    cluster.errors.clear()
+    assert cluster.request(action, discard_standby=True).state == "Succeeded"
+    assert cluster.served() == ("a", data)
+
+
+def test_restore_of_a_healthy_volume_needs_no_permission_to_replace_the_copy(make):
+    cluster = make()
+    assert cluster.request("Restore").state == "Succeeded"
+    assert (cluster.served(), cluster.disk("b").copy) == (("a", "backup"), "backup")
+
+
+@pytest.mark.parametrize("action", ["UseStandby", "Restore", "StartEmpty"])
+@pytest.mark.parametrize("ending", ["stopped", "written off", "offline", "canceled", "data returns"])
+def test_volume_leaves_a_primary_with_missing_data_only_after_its_pods_have_stopped(make, action, ending):
+    cluster = make()
+    disk = cluster.disks.pop(("a", 0))
+    cluster.is_stopping_slowly = True
+    cluster.settle()
+    assert cluster.request(action, node="b", discard_standby=True).message == "Stopping the pods on a."
+    assert (cluster.roles()["a"], cluster.pods) == ("Primary", [pod("a")])
+    match ending:
+        case "stopped":
+            cluster.is_stopping_slowly = False
+        case "written off":
+            cluster.write_off("a")
+        case "offline":
+            cluster.set_node("a", ready=False)
+        case "canceled":
+            cluster.update(0, spec=replace(cluster.spec, request=None))
+        case "data returns":
+            cluster.disks["a", 0] = disk
+    cluster.settle()
+    assert cluster.served()[0] == ("b" if ending in {"stopped", "written off"} else "a")
+
+
+def test_copy_of_a_reverted_promotion_is_used_if_the_request_names_its_node(make):
+    cluster = make()
+    cluster.disks["a", 0] = Disk()
+    cluster.settle()
+    cluster.request("UseStandby", until=lambda: cluster.spec.transition)
+    cluster.run_primary("b", 0)  # The node installs its copy, but its report is delayed.
+    cluster.update(0, spec=replace(cluster.spec, request=None))
+    cluster.settle()
+    assert (cluster.served(), cluster.disk("b").copy) == (("a", None), None)
+    assert "repeat the command with --to b" in cluster.request("UseStandby").message
+    assert cluster.request("UseStandby", node="b").state == "Succeeded"
+    assert cluster.served() == ("b", "copied")
+
+
+def test_older_copy_of_a_retired_node_is_not_selected_while_the_standby_is_offline(make):
+    cluster = make()
+    cluster.set_node("b", ready=False)
+    cluster.settle(now=START + 700)
+    cluster.disks["a", 0] = Disk()
+    cluster.settle()
+    cluster.set_node("b")
+    cluster.set_node("c", ready=False)
+    assert "no standby node that is Ready" in cluster.request("UseStandby").message
+    assert cluster.request("UseStandby", node="b").state == "Succeeded"
+    assert cluster.served() == ("b", "copied")
+
+
+@pytest.mark.parametrize(("age", "node"), [(61, ""), (55, ""), (45, "a")])
+def test_pod_on_the_previous_primary_is_evicted_unless_it_was_created_much_later(make, age, node):
+    cluster = make()
+    cluster.request("Move")
+    meta = meta_v1.ObjectMeta(name="late", creation_timestamp=format_time(START - age))
+    cluster.pods = [replace(pod("a"), metadata=meta)]
+    cluster.settle(same_primary_seconds=60)
+    assert cluster.pods[0].spec.node_name == node
+
+
+@pytest.mark.parametrize("has_old_data", [False, True])
+def test_restored_server_offers_the_newer_data_of_a_former_standby(make, has_old_data):
     cluster = make()
     snapshot = (dict(cluster.volumes), dict(cluster.persistent))
-    cluster.request("Move")
+    if has_old_data:
+        cluster.write_off("a")
+        cluster.settle()
+        cluster.set_node("a")
+    else:
+        cluster.request("Move")
     cluster.disk("b").data = "after the snapshot"
     cluster.volumes, cluster.persistent = snapshot
     cluster.settle()
@@ -523,12 +627,41 @@ def test_restored_server_offers_the_newer_data_of_a_former_standby(make):
     assert cluster.served() == ("b", "after the snapshot")
 
 
+@pytest.mark.parametrize(
+    ("action", "data"), [("UseStandby", "after the snapshot"), ("Restore", "backup"), ("StartEmpty", "")]
+)
+def test_restored_server_controls_the_data_on_a_node_that_had_no_role_in_the_snapshot(make, action, data):
+    cluster = make(copies=[1])
+    snapshot = (dict(cluster.volumes), dict(cluster.persistent))
+    cluster.request("Move", node="c")
+    cluster.disk("c").data = "after the snapshot"
+    cluster.volumes, cluster.persistent = snapshot
+    cluster.settle()
+    assert cluster.served() == ("a", None)
+    assert "does not exist" in cluster.request("UseStandby", node="b").message
+    assert cluster.request(action, node="c").state == "Succeeded"
+    assert cluster.served() == ("c", data)
+
+
+def test_restored_server_uses_the_copy_on_the_earlier_primary_if_the_later_one_is_dead(make):
+    cluster = make()
+    snapshot = (dict(cluster.volumes), dict(cluster.persistent))
+    cluster.request("Move")
+    cluster.disk("b").data = "after the snapshot"
+    cluster.settle()
+    cluster.volumes, cluster.persistent = snapshot
+    cluster.write_off("b", "removal")
+    cluster.settle()
+    assert cluster.request("UseStandby").state == "Succeeded"
+    assert cluster.served() == ("a", "after the snapshot")
+
+
 def test_lost_local_volume_catches_up_with_the_epoch_on_disk(make):
     cluster = make()
     cluster.request("Move")
-    cluster.volumes[0] = new_local_volume(cluster.persistent[0], cluster.nodes)
+    cluster.create_volume()
     cluster.settle()
-    assert (cluster.served(), cluster.spec.epoch) == (("b", "latest"), 2)
+    assert (cluster.served(), cluster.spec.epoch) == (("b", "latest"), cluster.disk("b").epoch)
 
 
 def test_volume_on_an_old_agent_is_not_created_twice_and_is_copied_after_the_upgrade(make):
@@ -622,14 +755,14 @@ def test_forged_reports_of_other_nodes_do_not_complete_a_handover(make, node):
     before = cluster.spec
     final = (StandbyCopy(node="b", time=format_time(START), handover=before.handover),)
     for state in ("Ready", "Missing", "SetAside", "Deleted"):
-        for epoch in (1, 2, 2**63 - 1):
+        for epoch in (1, 2, MAX_EPOCH):
             cluster.report(node, state=state, epoch=epoch, standbys=final)
             assert plan(cluster.state()).spec == before
     cluster.report("a", state="Ready", standbys=final)
-    assert plan(cluster.state()).spec.epoch == 2
+    assert plan(cluster.state()).spec.epoch > before.epoch
 
 
-@pytest.mark.parametrize("forged", [{"state": "Deleted"}, {"state": "Ready", "epoch": 2**63 - 1}])
+@pytest.mark.parametrize("forged", [{"state": "Deleted"}, {"state": "Missing", "epoch": MAX_EPOCH}])
 def test_forged_report_of_the_primary_does_not_affect_the_standby(make, forged):
     cluster = make()
     cluster.report("a", **forged)
