@@ -638,7 +638,8 @@ def test_restored_server_controls_the_data_on_a_node_that_had_no_role_in_the_sna
     cluster.volumes, cluster.persistent = snapshot
     cluster.settle()
     assert cluster.served() == ("a", None)
-    assert "does not exist" in cluster.request("UseStandby", node="b").message
+    if action == "UseStandby":
+        assert "does not exist" in cluster.request(action, node="b").message
     assert cluster.request(action, node="c").state == "Succeeded"
     assert cluster.served() == ("c", data)
 
