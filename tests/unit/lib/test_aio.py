@@ -56,12 +56,19 @@ async def test_supervised_async_loop_is_restarted_after_an_error(caplog):
 async def test_blocking_call_that_hangs_times_out_and_is_not_started_in_a_second_thread():
     threads = DaemonThreads(limit=2)
     end = threading.Event()
+    older_threads = set(threading.enumerate())
+
+    def calls():
+        return sorted(
+            t.name for t in set(threading.enumerate()) - older_threads if t.name.startswith("call ")
+        )
+
     for key in ("a", "a", "b", "c"):
         with pytest.raises(TimeoutError):
             await threads.run(key, end.wait, timeout_seconds=0.01)
-    assert sorted(t.name for t in threading.enumerate() if t.name.startswith("call ")) == ["call a", "call b"]
+    assert calls() == ["call a", "call b"]
     end.set()
-    while any(thread.name.startswith("call ") for thread in threading.enumerate()):
+    while calls():
         await asyncio.sleep(0.01)
     assert await threads.run("a", lambda: 1, timeout_seconds=10) == 1
     with pytest.raises(ZeroDivisionError):

@@ -15,6 +15,7 @@ from edgekube.runtime.podman.client import THREADS, ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.connection import PodmanSocket
 from edgekube.runtime.podman.images.manager import PodmanImages, PullOptions
 from edgekube.runtime.podman.images.mounts import ImageMounts
+from tests.support.waiting import until
 
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
@@ -147,6 +148,8 @@ async def test_hung_or_missing_podman_service_raises_runtime_unavailable(tmp_pat
     async with fake_service(tmp_path, hang=True) as service:
         with pytest.raises(RuntimeUnavailable, match="did not respond"):
             await send(service)
+        # A client in a thread can time out before the service accepts the connection, which would leak it.
+        await until(lambda: service.requests)
     with pytest.raises(RuntimeUnavailable, match="No such file"):
         await send(service)
 
@@ -208,10 +211,12 @@ async def test_abandoned_podman_stream_releases_its_thread(tmp_path):
 
 async def test_concurrent_podman_requests_use_bounded_thread_pool(tmp_path):
     response = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 1\r\n\r\n1"
+    older_threads = set(threading.enumerate())
     async with fake_service(tmp_path, response) as service, pool(service) as podman:
         responses = await asyncio.gather(*(podman.request(ApiRequest("GET", "/x")) for _ in range(50)))
         assert responses == [1] * 50
-        assert sum(thread.name.startswith("podman") for thread in threading.enumerate()) <= THREADS
+        threads = set(threading.enumerate()) - older_threads
+        assert 0 < sum(thread.name.startswith("podman") for thread in threads) <= THREADS
 
 
 async def test_image_pull_error_inside_http_200_stream_is_raised(tmp_path):
