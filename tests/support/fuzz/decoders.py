@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import contextlib
 import gzip
 import json
 import struct
@@ -12,12 +13,14 @@ from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import SimpleNamespace
 
 import msgspec
 import yaml
 
 from edgekube.api import cron, jsonpath, patch, quantity, selectors
 from edgekube.api.cel import CelError, compile_expression
+from edgekube.api.edge.backups import Retention
 from edgekube.api.errors import StatusError
 from edgekube.api.patch import strategic_patch
 from edgekube.api.schema import Schemas
@@ -27,10 +30,17 @@ from edgekube.apiserver.base.request_info import parse_path
 from edgekube.apiserver.endpoints.list_watch import ContinueToken
 from edgekube.apiserver.serving.parsing import parse_target
 from edgekube.apiserver.streams.spdy import DICTIONARY, SpdyConnection, SpdyError, data
+from edgekube.backups.records import parse_records, plan_retention
 from edgekube.lib import pki
+from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.net.tls import certificate_der
 from edgekube.lib.work_budget import WorkBudget
 from edgekube.network.neighbors import arp, ndp
 from edgekube.node.env import env_file
+from edgekube.node.local_volumes.backup import gateway
+from edgekube.node.local_volumes.standby import protocol
+from edgekube.node.local_volumes.standby.peers import key_digest
+from edgekube.node.local_volumes.standby.scan import invalidate
 from edgekube.proxy.dns import forwarder, message
 from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.registry.client import RegistryRefusal, bearer_authorization, token_url
@@ -107,6 +117,47 @@ def frames(sent):
         await stream.close()
 
     asyncio.run(receive())
+
+
+STANDBY_MESSAGES = (
+    protocol.Hello("pvc-1", 1),
+    protocol.Directory("a", "b"),
+    protocol.Begin(),
+    protocol.Pass(bytes(16), 5, bytes(16)),
+    protocol.Data(b"data"),
+    protocol.Exited(23, "text"),
+    protocol.Commit(),
+)
+
+
+def standby_message(sent):
+    """Receive one message of the standby protocol. Apply it to a directory if it starts a pass."""
+
+    async def receive():
+        reader = asyncio.StreamReader()
+        reader.feed_data(len(sent).to_bytes(4) + sent)
+        reader.feed_eof()
+        return await protocol.Channel(reader, None, peer_key="").receive(protocol.Message)
+
+    if isinstance(received := asyncio.run(receive()), protocol.Pass):
+        with TemporaryDirectory() as folder:
+            Path(folder, "file").touch()
+            invalidate(Path(folder), received)
+
+
+def backup_gateway_response(sent):
+    """Treat the input as a Date header, a `|` and a body, both of an error and of a successful response."""
+    date, _, body = sent.partition(b"|")
+
+    async def read_body(_limit):
+        return body
+
+    def request(_method, _path):
+        response = SimpleNamespace(headers={"date": date.decode("latin-1")})
+        return contextlib.nullcontext((response, SimpleNamespace(read_body=read_body)))
+
+    gateway._refusal(403, body)
+    return asyncio.run(gateway._open(SimpleNamespace(server="server", request=request), "open-for-backup"))
 
 
 def patched(kind):
@@ -342,6 +393,30 @@ DECODERS = {
         (pki.BadCertificateRequest,),
         (pki.request(pki.new_key(), pki.Subject(name="a", hosts=("b", "::1"))),),
         (b"A", b"=", b"\n"),
+    ),
+    "standby-certificate": Decoder(
+        key_digest,
+        (MalformedData,),
+        (certificate_der(authority().certificate),),
+        (b"\x30\x80", b"\x30\x00", b"\x30\x84\xff\xff\xff\xff", b"\x30\xff", b"\xa0"),
+    ),
+    "standby-message": Decoder(
+        standby_message,
+        (protocol.CopyError,),
+        tuple(map(encode_msgpack, STANDBY_MESSAGES)),
+        (b"\x91", b"\x81\xa1a", b"\xc6\xff\xff\xff\xff", encode_msgpack(protocol.Failed("text"))),
+    ),
+    "backup-gateway-response": Decoder(
+        backup_gateway_response,
+        (gateway.BackupError,),
+        (b'Mon, 04 May 2026 12:00:00 GMT|{"password":"a","backup":"b","message":"c","other":[1]}',),
+        (*BRACKETS, b"\xff", b'|{"message":"\xff"}', b'|{"a":' + b"[" * 5000),
+    ),
+    "backup-records": Decoder(
+        text_of(lambda text: plan_retention(parse_records(text.split()), Retention())),
+        (),
+        (b"000001_1777896000_%s_%s_pvc-1.record" % (b"a" * 12, b"b" * 64),),
+        (b"9", b"_", b" ", "\u0669".encode()),
     ),
     "service-account-token": Decoder(
         text_of(lambda text: signer().verify(text)),

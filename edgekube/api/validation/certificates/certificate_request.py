@@ -10,6 +10,7 @@ import re
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors, repeated
+from edgekube.lib.formats import der
 from edgekube.lib.json_types import JsonObject
 
 USAGES = (
@@ -145,47 +146,10 @@ def pkcs10(request: str) -> str:
     if not found or found[1] != b"CERTIFICATE REQUEST":
         return "PEM block type must be CERTIFICATE REQUEST"
     try:
-        der = base64.b64decode(b"".join(found[2].split()), validate=True)
+        der.signed_contents(base64.b64decode(b"".join(found[2].split()), validate=True))
     except (binascii.Error, ValueError):
         return "asn1: structure error: malformed certificate request"
-    return "" if _is_request(der) else "asn1: structure error: malformed certificate request"
-
-
-def _is_request(der: bytes) -> bool:
-    """Return whether DER data has the outer structure of a PKCS#10 certificate request.
-
-    That structure is a sequence of the request information, the algorithm and the signature (RFC 2986 §4.2).
-    """
-    whole = _element(der, 0)
-    if whole is None or whole[0] != 0x30 or whole[2] != len(der):
-        return False
-    offset = whole[1]
-    tags = []
-    while offset < len(der):
-        part = _element(der, offset)
-        if part is None:
-            return False
-        tags.append(part[0])
-        offset = part[2]
-    return tags == [0x30, 0x30, 0x03]
-
-
-def _element(der: bytes, offset: int) -> tuple[int, int, int] | None:
-    """Parse the header of the DER element at `offset`.
-
-    Returns:
-        The tag and the start and end offsets of the content, or None if the element is truncated.
-    """
-    if offset + 2 > len(der):
-        return None
-    tag = der[offset]
-    length = der[offset + 1]
-    start = offset + 2
-    if length & 0x80:
-        size = length & 0x7F
-        length = int.from_bytes(der[start : start + size], "big")
-        start = start + size
-    return (tag, start, start + length) if start + length <= len(der) else None
+    return ""
 
 
 def _usages(usages: list[str], errors: FieldErrors) -> None:

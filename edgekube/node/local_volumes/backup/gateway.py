@@ -10,12 +10,11 @@ from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from urllib.parse import urlsplit
 
-import msgspec
-
 from edgekube.api.edge.backups import RepositoryAccess, gateway_path
 from edgekube.api.types import meta_v1
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.http1 import ClientConnection, HttpError, Response
 from edgekube.runtime.base import ClusterServers
 from edgekube.runtime.registry.cluster_servers import client_context
@@ -117,15 +116,15 @@ async def _open(gateway: Gateway, purpose: str) -> Repository:
     async with gateway.request("POST", purpose) as (response, client):
         body = await client.read_body(MAX_MESSAGE_BYTES)
     try:
-        access = msgspec.json.decode(body, type=RepositoryAccess)
+        access = decode_json(body, RepositoryAccess)
         server_time = parsedate_to_datetime(response.headers.get("date", "")).timestamp()
-    except (msgspec.DecodeError, ValueError) as error:
+    except (ValueError, OverflowError) as error:
         raise BackupError(f"{gateway.server} sent an invalid response: {error}") from error
     return Repository(gateway=gateway, access=access, clock_offset=server_time - time.monotonic())
 
 
 def _refusal(status: int, body: bytes) -> Refused:
-    with contextlib.suppress(msgspec.DecodeError):
-        if message := msgspec.json.decode(body, type=meta_v1.Status).message:
+    with contextlib.suppress(MalformedData):
+        if message := decode_json(body, meta_v1.Status).message:
             return Refused(status, message)
     return Refused(status, f"the server's backup gateway responded with the HTTP status {status}")

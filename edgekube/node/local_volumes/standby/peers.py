@@ -21,6 +21,7 @@ from pathlib import Path
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.edge.reserved_ports import VOLUME_COPIES
 from edgekube.api.types import core_v1
+from edgekube.lib.formats import der
 from edgekube.lib.net.tcp_keepalive import socket_options
 from edgekube.lib.net.tls import certificate_der, ignore_dates
 from edgekube.node.local_volumes.standby.protocol import Channel, Disconnected
@@ -29,9 +30,6 @@ HANDSHAKE_TIMEOUT_SECONDS = 15.0
 DEAD_PEER_SECONDS = 60
 MAX_CERTIFICATE_BYTES = 4096
 ACCEPTED = b"+"
-_TAGS_BEFORE_KEY = (0xA0, 0x02, 0x30, 0x30, 0x30, 0x30)
-"""The DER tags of the version, serial number, algorithm, issuer, validity and subject (RFC 5280, 4.1)."""
-_SEQUENCE = 0x30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,25 +114,8 @@ class Peers:
 
 
 def key_digest(certificate: bytes) -> str:
-    """Return the SHA-256 digest of a DER certificate's public key. Raise ValueError if it is malformed.
-
-    The agent does not import the package `cryptography`, which would use 19 MB of memory.
-    """
-    rest = certificate
-    for _ in ("Certificate", "TBSCertificate"):
-        rest = rest[_contents(rest, _SEQUENCE)]
-    for tag in _TAGS_BEFORE_KEY:
-        rest = rest[_contents(rest, tag).stop :]
-    return hashlib.sha256(rest[: _contents(rest, _SEQUENCE).stop]).hexdigest()
-
-
-def _contents(data: bytes, tag: int) -> slice:
-    """Return the position of the contents of the DER value at the start of `data`."""
-    # OpenSSL also accepts the indefinite length 0x80, with which it could find another key than this code.
-    if len(data) < 2 or data[0] != tag or data[1] == 0x80:
-        raise ValueError("the certificate is malformed")
-    start = 2 + max(data[1] - 0x80, 0)
-    return slice(start, start + (int.from_bytes(data[2:start]) if start > 2 else data[1]))
+    """Return the SHA-256 digest of a DER certificate's public key. Raise ValueError if it is malformed."""
+    return hashlib.sha256(der.public_key(certificate)).hexdigest()
 
 
 def _verified(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, key: str) -> Channel:
