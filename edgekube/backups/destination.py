@@ -48,6 +48,9 @@ class Repositories:
         except ResticFailed:
             if not await self.server.is_empty():
                 raise
+            # The server's repository may have been moved away because it was damaged.
+            if volume := next((each.volume for each in await self.records() if each.volume), ""):
+                await self.of(volume).check_key()
             await self.server.create()
 
     async def require_prepared(self) -> None:
@@ -63,7 +66,13 @@ class Repositories:
         return parse_records(await self.files.names(RECORDS))
 
     async def earlier_files(self, volume: str, folder: str, *, attempt: str) -> frozenset[str]:
-        """Return the files that a repository's folder had at the first call with this value of `attempt`."""
+        """Return the files in a repository's folder that a node must not replace.
+
+        They include all files that existed at the first call with this value of `attempt`.
+        """
+        if folder == "index":
+            # The server itself can write a new index during an attempt, and delete the earlier one.
+            return await self.of(volume).names(folder)
         cached = self._earlier_files.get((volume, folder))
         if cached is None or cached[0] != attempt:
             cached = (attempt, await self.of(volume).names(folder))

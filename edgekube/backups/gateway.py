@@ -8,6 +8,7 @@ import asyncio
 import hashlib
 import re
 from collections.abc import AsyncIterator
+from typing import NoReturn
 
 import msgspec
 from aiohttp import web
@@ -16,7 +17,7 @@ from edgekube.api import names
 from edgekube.api.edge.backups import OPEN_FOR_BACKUP, OPEN_FOR_RESTORE, RepositoryAccess, is_backup_requested
 from edgekube.api.edge.local_volumes import LocalVolume, VolumeBackupStatus, VolumeSource, primary_of
 from edgekube.api.errors import BadRequest, Conflict, Expired, Forbidden, StatusError, Timeout
-from edgekube.api.resource import Key
+from edgekube.api.resource import Key, key_of
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.request_info import parse_path
 from edgekube.apiserver.node.identity import node_of
@@ -31,6 +32,7 @@ from edgekube.backups.repository import FILE_NAME, FOLDERS
 from edgekube.backups.settings import BackupError
 from edgekube.control.object_cache import Lister
 from edgekube.control.writer import ObjectWriter
+from edgekube.lib.aio import Signal, race
 from edgekube.lib.net.metered_server import renew_allowance
 
 READABLE = re.compile(rf"config|(?:{'|'.join(FOLDERS)})(?:/{FILE_NAME.pattern})?")
@@ -55,6 +57,12 @@ def _is_primary(volume: LocalVolume, node: str) -> bool:
     return bool(node) and primary is not None and primary.node == node
 
 
+def _request_state(volume: LocalVolume | None) -> tuple[bool, str]:
+    """Return a value that changes when a volume's backup ends, but not when its request is replaced."""
+    status = volume.status.backup if volume else None
+    return volume is not None and is_backup_requested(volume), status.request if status else ""
+
+
 class BackupGateway:
     """Checks the requests of nodes, and passes them to rclone."""
 
@@ -69,6 +77,8 @@ class BackupGateway:
         self._volumes = volumes
         self._reader = reader
         self._slots = TransferSlots("backups", per_user=MAX_REQUESTS_PER_NODE)
+        self._volume_changed = Signal()
+        volumes.subscribe(lambda _old, _new: self._volume_changed.notify())
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
         """Serve a request for the subresource `backups`."""
@@ -94,7 +104,12 @@ class BackupGateway:
                 await self._require_backup(name, node)
             return await self._download(raw, name=name, path=path)
         if method == "POST" and WRITABLE.fullmatch(path):
-            await self._upload(raw, request, name=name, path=path)
+            volume = await self._require_backup(name, node)
+            # An unfinished upload is visible at the destination, and rclone deletes it when it fails. If it
+            # outlasted the backup, a prune could keep it as the only copy of the data of earlier backups.
+            await race(
+                self._upload(raw, request, volume=volume, path=path), self._raise_when_backup_ends(volume)
+            )
         elif method == "DELETE" and WRITABLE.fullmatch(path) and path.startswith("locks/"):
             await self._require_backup(name, node)
             async with self._destination.open(check=False) as repositories:
@@ -106,18 +121,23 @@ class BackupGateway:
     def _sources(self, name: str, node: str) -> set[VolumeSource]:
         return {source for each in self._volumes if (source := restore_source(each, node, repository=name))}
 
-    async def _require_backup(self, name: str, node: str) -> str:
-        """Return a text that identifies the backup that a node may take now, or raise an error."""
+    async def _require_backup(self, name: str, node: str) -> LocalVolume:
+        """Return the volume if the node may take a backup of it now, or raise an error."""
         # The cache could miss that another server has started to prune the repository.
         volume = await self._reader.get_live(Key("", name))
         if volume is None or not _is_primary(volume, node):
             raise Forbidden(f"only the primary node of the volume {name} can access its backups")
         if not is_backup_requested(volume):
             raise Expired(f"no backup of the volume {name} is requested")
-        status = volume.status.backup or VolumeBackupStatus()
-        if status.is_in_maintenance:
+        if volume.status.backup and volume.status.backup.is_in_maintenance:
             raise Conflict("the server is verifying the earlier backups of this volume")
-        return f"{status.time} {status.request} {volume.spec.backup_request}"
+        return volume
+
+    async def _raise_when_backup_ends(self, volume: LocalVolume) -> NoReturn:
+        await self._volume_changed.until_changed(
+            lambda: _request_state(self._volumes.get(key_of(volume))), _request_state(volume)
+        )
+        raise Expired(f"the backup of the volume {volume.metadata.name} has ended")
 
     async def _open_for_backup(self, name: str, node: str) -> RepositoryAccess:
         await self._require_backup(name, node)
@@ -129,7 +149,7 @@ class BackupGateway:
             await repository.prepare_backup()
             parent = records[-1].snapshot if records else ""
             is_present = parent in await repository.names("snapshots")
-            return RepositoryAccess(password=repository.node_password, backup=parent if is_present else "")
+            return RepositoryAccess(password=repository.password, backup=parent if is_present else "")
 
     async def _open_for_restore(self, name: str, node: str) -> RepositoryAccess:
         await self._reader.get_live(Key("", name))
@@ -142,7 +162,7 @@ class BackupGateway:
             repository = repositories.of(name)
             record = select_record(await repository.records(), wanted.pop(), owner=repository.owner)
             await repository.repair_index()
-            return RepositoryAccess(password=repository.node_password, backup=record.snapshot)
+            return RepositoryAccess(password=repository.password, backup=record.snapshot)
 
     async def _download(self, raw: web.BaseRequest, *, name: str, path: str) -> web.StreamResponse:
         is_listing = path in FOLDERS
@@ -162,9 +182,13 @@ class BackupGateway:
             await send_stream(raw, response, body=reply.content)
             return response
 
-    async def _upload(self, raw: web.BaseRequest, request: Request, *, name: str, path: str) -> None:
+    async def _upload(
+        self, raw: web.BaseRequest, request: Request, *, volume: LocalVolume, path: str
+    ) -> None:
+        name = volume.metadata.name
         node = node_of(request.user)
-        attempt = await self._require_backup(name, node)
+        status = volume.status.backup or VolumeBackupStatus()
+        attempt = f"{status.time} {status.request} {volume.spec.backup_request}"
         size = raw.content_length or 0
         if not 0 < size <= MAX_FILE_BYTES:
             raise BadRequest(f"the Content-Length of an upload must be between 1 and {MAX_FILE_BYTES}")

@@ -24,6 +24,7 @@ from edgekube.store.encryption import open_file, seal_file
 RECORDS = "records"
 FOLDERS = ("snapshots", "index", "data", "locks", "keys")
 FILE_NAME = re.compile(r"[0-9a-f]{64}")
+MAX_OUTPUT_BYTES = 1 << 16
 RESTIC_OPTIONS = ("--no-cache", "--quiet", f"--pack-size={PACK_SIZE_MIB}", "--option=rest.connections=2")
 
 
@@ -50,23 +51,31 @@ class Repository:
         self._restic_slot = restic_slot
 
     @property
-    def node_password(self) -> str:
-        """The password that opens only this repository."""
+    def password(self) -> str:
+        """The password that opens only this repository.
+
+        The server also uses it, because the master key opens every repository. With the master key, it would
+        not notice if the destination replaced its repository with one that a node can decrypt.
+        """
         return self._derive_key("password").hex()
 
     def _derive_key(self, purpose: str) -> bytes:
         return hmac.digest(self._key.encode(), f"edgekube {purpose} {self.path}".encode(), "sha256")
 
     async def restic(self, *arguments: str, stdin: bytes = b"") -> bytes:
-        """Run a restic command with the master key, and return its output."""
+        """Run a restic command, and return its output."""
         environment = go_environment(
-            RESTIC_REPOSITORY=f"rest:{self.files.local_url}/{self.path}/", RESTIC_PASSWORD=self._key
+            RESTIC_REPOSITORY=f"rest:{self.files.local_url}/{self.path}/", RESTIC_PASSWORD=self.password
         )
+        # A node can forge a volume's repository for which restic prints any amount of errors.
+        limit = MAX_OUTPUT_BYTES if self._volume else None
         try:
             command = (*background_command("restic", BACKUP_USER), *RESTIC_OPTIONS, *arguments)
             async with self._restic_slot:
                 with memory_file(stdin) as file:
-                    result = await run_program(*command, stdin=file, cwd="/", env=environment)
+                    result = await run_program(
+                        *command, stdin=file, cwd="/", env=environment, max_output_bytes=limit
+                    )
         except OSError as error:
             raise BackupError(f"cannot run restic: {error}") from error
         if result.exit_code == 0:
@@ -83,7 +92,7 @@ class Repository:
         raise ResticFailed(f"restic {arguments[0]} failed: {' '.join(output.split())[:MAX_MESSAGE_LENGTH]}")
 
     async def check_key(self) -> None:
-        """Raise ResticFailed unless the repository exists and the master key opens it."""
+        """Raise ResticFailed unless the repository exists and belongs to the master key."""
         await self.restic("cat", "config", "--no-lock")
 
     async def names(self, folder: str) -> frozenset[str]:
@@ -100,8 +109,8 @@ class Repository:
             await self.clear(folder)
         await self.files.delete(f"{self.path}/config", missing_ok=True)
         await self.restic("init")
-        if self._volume:
-            await self.restic("key", "add", stdin=f"{self.node_password}\n".encode())
+        # This key lets an administrator read the repository without edgekube.
+        await self.restic("key", "add", stdin=f"{self._key}\n".encode())
         await self.files.sync()
 
     async def prepare_backup(self) -> None:

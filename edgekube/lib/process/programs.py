@@ -20,6 +20,7 @@ async def run_program(
     stdin: int = asyncio.subprocess.DEVNULL,
     cwd: str | None = None,
     env: Mapping[str, str] | None = None,
+    max_output_bytes: int | None = None,
 ) -> ProgramResult:
     """Run a program and wait until it exits. If the calling task is canceled, kill the program.
 
@@ -29,6 +30,8 @@ async def run_program(
         stdin: The file descriptor of the standard input. By default, there is no input.
         cwd: The working directory, or None for that of this process.
         env: The environment, or None for that of this process.
+        max_output_bytes: The number of bytes to keep from the start of each output, or None to keep all.
+            Set it if untrusted data determines the size of the output.
 
     Raises:
         OSError: The program could not be started.
@@ -42,9 +45,23 @@ async def run_program(
         env=env,
     )
     try:
-        stdout, stderr = await process.communicate()
+        if max_output_bytes is None:
+            stdout, stderr = await process.communicate()
+        else:
+            stdout, stderr = await asyncio.gather(
+                _read_start(process.stdout, max_output_bytes), _read_start(process.stderr, max_output_bytes)
+            )
+            await process.wait()
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
         exit_code = await process.wait()
     return ProgramResult(exit_code, stdout, stderr or b"")
+
+
+async def _read_start(stream: asyncio.StreamReader | None, size: int) -> bytes:
+    """Read a stream to its end, and return its first `size` bytes."""
+    start = b""
+    while stream is not None and (piece := await stream.read(1 << 16)):
+        start += piece[: size - len(start)]
+    return start

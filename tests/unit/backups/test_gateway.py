@@ -1,13 +1,16 @@
 """Tests what a node can do with backups, using real restic and rclone."""
 
+import asyncio
 import hashlib
 import io
 import random
 
+import aiohttp
 import pytest
 
 from edgekube.api.edge.backups import BACKUPS_PATH, CONFIGURATION_PATH, gateway_path
 from edgekube.api.edge.local_volumes import VolumeSource
+from edgekube.lib.aio import cancel_and_wait
 from tests.support.backups import KEY, restic
 from tests.support.waiting import until
 
@@ -67,3 +70,55 @@ async def test_node_can_only_add_to_its_own_requested_backup(server):
     assert await server.call("GET", GATEWAY + snapshot, user="node2") == stored
     await refused("POST", new, "only the primary", user="node2", data=b"new")
     assert await server.restore() == b"good"
+
+
+@pytest.mark.attack("stolen board", "keeps an upload open, to withdraw a file after the server has pruned")
+async def test_unfinished_upload_is_removed_when_its_backup_ends(server):
+    await server.configure()
+    await server.create_volume()
+    await server.open_for_backup()
+    content = bytes(2 << 20)
+    name = hashlib.sha256(content).hexdigest()
+    file = server.destination / "volumes/pvc-1/data" / name[:2] / name
+    released = asyncio.Event()
+
+    async def stalled_body():
+        yield content
+        await released.wait()
+
+    headers = {"Authorization": "Bearer node1", "Content-Length": str(len(content) + 1)}
+    async with aiohttp.ClientSession(headers=headers) as session:
+        url = f"{server.server.url}{GATEWAY}data/{name}"
+        upload = asyncio.ensure_future(session.post(url, data=stalled_body(), ssl=False))
+        try:
+            await until(file.exists, seconds=60)
+            await server.patch(spec={"backupRequest": "a newer request"})
+            await server.call("GET", GATEWAY + "config", user="node1")
+            assert not upload.done()
+            await server.report(state="Failed")
+            await until(lambda: not file.exists(), seconds=60)
+            assert "has ended" in (await (await upload).json())["message"]
+        finally:
+            released.set()
+            await cancel_and_wait(upload)
+
+
+@pytest.mark.attack("stolen board", "overwrites the index that the server has rebuilt during its backup")
+async def test_node_cannot_replace_a_rebuilt_index(server):
+    async def upload(folder, name, content):
+        return await server.request("POST", f"{GATEWAY}{folder}/{name}", user="node1", data=content)
+
+    await server.configure()
+    await server.create_volume()
+    await server.back_up(b"good")
+    await server.open_for_backup()
+    folder = server.destination / "volumes/pvc-1/index"
+    for kind in ("index", "locks"):
+        assert (await upload(kind, hashlib.sha256(bytes(200)).hexdigest(), bytes(200)))[0] == 200
+    earlier = set(folder.iterdir())
+    await server.call("POST", GATEWAY + "open-for-backup", user="node1")
+    (rebuilt,) = set(folder.iterdir()) - earlier
+
+    _, status = await upload("index", rebuilt.name, io.BytesIO(bytes(1 << 20)))
+    assert await server.restore() == b"good"
+    assert "already exists" in status["message"]

@@ -1,10 +1,18 @@
 """Tests that faults and forged snapshots never destroy a good backup, using real restic and rclone."""
 
+import asyncio
 import hashlib
+import json
+import shutil
+import tracemalloc
+from unittest.mock import AsyncMock
 
 import pytest
 
-from edgekube.api.edge.backups import VERIFY_PATH
+from edgekube.api.edge.backups import CONFIGURATION_PATH, SERVER_BACKUP_PATH, VERIFY_PATH
+from edgekube.backups.repository import Repository, ResticFailed
+from tests.support.backups import KEY, restic
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -74,3 +82,57 @@ async def test_half_written_files_block_neither_a_restore_nor_a_backup(server, r
     )
     assert (await server.maintain()).error == ""
     assert await server.restore() == b"newer"
+
+
+@pytest.mark.attack("stolen board", "holds the destination, and swaps keys to read the server's backups")
+async def test_server_does_not_back_up_into_a_repository_that_a_node_can_open(server, repository):
+    await server.open_for_backup()
+    await until(lambda: any(server.destination.glob("server-verified/*")), seconds=120, interval=0.05)
+    assert b"server.tar" in await restic(server.destination / "server", KEY, "--no-lock", "ls", "latest")
+    shutil.rmtree(server.destination / "server")
+    shutil.copytree(repository, server.destination / "server")
+
+    code, status = await server.request("POST", SERVER_BACKUP_PATH)
+    assert code != 200
+    assert "the key does not open the backups of the server" in status["message"]
+    assert not snapshots(server.destination / "server")
+
+
+async def test_verification_fails_if_a_node_could_not_open_the_repository(server, repository):
+    access = await server.open_for_backup()
+    await server.report(state="Succeeded", id=await server.upload(access, b"good"))
+    assert await server.call("POST", VERIFY_PATH, json={"volume": "pvc-1"}) == {}
+    keys = json.loads(await restic(repository, access["password"], "--no-lock", "key", "list", "--json"))
+    (used,) = (each["id"] for each in keys if each["current"])
+    next(repository.glob(f"keys/{used}*")).unlink()
+    assert "are damaged" in (await server.call("POST", VERIFY_PATH, json={"volume": "pvc-1"})).get(
+        "error", ""
+    )
+
+
+async def test_wrong_key_is_refused_if_only_the_backups_of_volumes_remain(server, repository):
+    await server.back_up(b"good")
+    moved = server.folder / "moved"
+    for folder in ("volumes", "records/volumes"):
+        shutil.copytree(server.destination / folder, moved / folder)
+    configuration = server.configuration(destination={"url": str(moved)})
+
+    code, status = await server.request("PUT", CONFIGURATION_PATH, json=configuration | {"key": "x" * 20})
+    assert code != 200
+    assert "the key does not open the backups of the volume pvc-1" in status["message"]
+    await server.configure(**configuration)
+    assert await server.restore() == b"good"
+
+
+@pytest.mark.attack("stolen board", "forges a repository whose errors fill the server's memory")
+async def test_output_of_restic_about_a_volume_is_not_kept_in_memory(monkeypatch):
+    flood = "yes hint | head -c 30000000; yes error | head -c 30000000 >&2; exit 1"
+    monkeypatch.setattr("edgekube.backups.repository.background_command", lambda *_: ["sh", "-c", flood])
+    files = AsyncMock(url="/backups", local_url="http://local", names=AsyncMock(return_value=()))
+    tracemalloc.start()
+    try:
+        with pytest.raises(ResticFailed, match="restic check failed: error error"):
+            await Repository(files, "pvc-1", key=KEY, restic_slot=asyncio.Lock()).restic("check")
+        assert tracemalloc.get_traced_memory()[1] < 10 << 20
+    finally:
+        tracemalloc.stop()

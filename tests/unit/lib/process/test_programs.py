@@ -24,3 +24,8 @@ async def test_run_program_kills_the_program_when_it_is_canceled(tmp_path):
         await task
     with pytest.raises(ProcessLookupError):
         os.kill(pid, 0)
+
+
+async def test_run_program_keeps_only_the_start_of_limited_output():
+    script = "seq 100000; echo error >&2; exec >&- 2>&-; sleep 0.01; exit 3"
+    assert await run_program("sh", "-c", script, max_output_bytes=4) == (3, b"1\n2\n", b"erro")
