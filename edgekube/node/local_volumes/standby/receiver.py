@@ -209,10 +209,6 @@ class _StandbyVolume:
         first, *others = await asyncio.to_thread(store.copies)
         if others:
             return ""
-        try:
-            await asyncio.to_thread(lambda: store.require_space(disk_usage(first.path).size))
-        except DiskFull:
-            return ""
         command = (
             "setpriv",
             "--pdeathsig=KILL",
@@ -221,10 +217,15 @@ class _StandbyVolume:
             "--preserve=xattr",
             "--no-target-directory",
         )
-        if (await run_program(*command, str(first.path), str(store.partial))).exit_code:
-            await _finish_in_thread(store.discard_partial)
-            return ""
-        return await _finish_in_thread(partial(store.commit, self.epoch))
+        with contextlib.suppress(DiskFull):
+            await asyncio.to_thread(lambda: store.require_space(disk_usage(first.path).size))
+            copying = run_program(*command, str(first.path), str(store.partial), max_output_bytes=0)
+            # That check does not cover the inodes that the copy needs.
+            if (await race(copying, self._watch_space())).exit_code == 0:
+                await asyncio.to_thread(store.require_space)
+                return await _finish_in_thread(partial(store.commit, self.epoch))
+        await _finish_in_thread(store.discard_partial)
+        return ""
 
 
 async def _finish_in_thread(work: Callable[[], T]) -> T:

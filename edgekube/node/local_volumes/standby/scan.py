@@ -18,21 +18,26 @@ from edgekube.node.local_volumes.standby.protocol import MAX_FILES, MAX_SPARSE_F
 
 HASH_BYTES = 8
 MIN_HOLE_BYTES = 1 << 20
+_BUCKETS = 256
 _HOLES = struct.Struct(">QQ")
 
 
 class HashSet:
-    """A set of 8-byte hashes that needs about a tenth of the memory of a Python set."""
+    """A set of 8-byte hashes that needs about a tenth of the memory of a Python set.
+
+    A pod can choose file names with similar hashes. Python's `hash` selects the bucket because it has a
+    random key, so those names cannot all fall into one bucket.
+    """
 
     def __init__(self) -> None:
         self._buckets: dict[int, bytearray] = {}
 
     def add(self, value: bytes) -> None:
-        """Add a hash to the bucket of its first byte."""
-        self._buckets.setdefault(value[0], bytearray()).extend(value)
+        """Add a hash."""
+        self._buckets.setdefault(hash(value) % _BUCKETS, bytearray()).extend(value)
 
     def __contains__(self, value: bytes) -> bool:
-        return value in self._buckets.get(value[0], b"")
+        return value in self._buckets.get(hash(value) % _BUCKETS, b"")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

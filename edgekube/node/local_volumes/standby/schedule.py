@@ -4,7 +4,9 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -21,7 +23,11 @@ from edgekube.node.local_volumes.standby.sender import FREEZE_LIMIT_SECONDS, Cop
 log = logging.getLogger(__name__)
 
 DEFAULT_INTERVAL_SECONDS = 300
-MAX_CONCURRENT_COPIES = 2
+MAX_CONCURRENT_COPIES = 3
+MAX_CONCURRENT_COPIES_PER_NAMESPACE = 2
+"""A pod can make rsync hang, for example on a FIFO. One namespace must therefore not occupy all slots."""
+MIN_OVERDUE_SECONDS = 30
+"""A copy no longer counts as current when an attempt has taken this long, and longer than the interval."""
 RUNNING_TIME_FACTOR = 4
 """After a freeze, a pod runs for at least this multiple of its duration, even if a copy is then late."""
 UNREPORTED_DISCONNECTS = 3
@@ -54,6 +60,9 @@ class CopyScheduler:
         self._peers = peers
         self._freezer = freezer
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_COPIES)
+        self._namespace_slots = defaultdict[str, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(MAX_CONCURRENT_COPIES_PER_NAMESPACE)
+        )
 
     async def run(self, handle: VolumeHandle) -> None:
         """Run a loop for each standby of one volume, until the task is canceled."""
@@ -89,9 +98,10 @@ class CopyScheduler:
         while True:
             interval, handover = _settings(handle)
             started_at = now()
+            overdue = replace(state, time=verified_time, is_current=False)
+            on_overdue = partial(report, overdue) if state.is_current else lambda: None
             try:
-                async with self._slots:
-                    result = await sender.copy()
+                result = await self._copy(sender, handle, on_overdue=on_overdue)
             except (EdgekubeError, OSError) as error:
                 failures += 1
                 pause = plan_retry(error, failures=failures, interval=interval)
@@ -113,6 +123,18 @@ class CopyScheduler:
             if state.time or state.error:
                 report(state)
             await _wait(handle, pause, settings=(interval, handover))
+
+    async def _copy(
+        self, sender: Sender, handle: VolumeHandle, *, on_overdue: Callable[[], None]
+    ) -> CopyResult:
+        """Make a copy when a slot is free. Call `on_overdue` if the wait and the copy take too long."""
+        interval, _ = _settings(handle)
+        timer = asyncio.get_running_loop().call_later(max(interval, MIN_OVERDUE_SECONDS), on_overdue)
+        try:
+            async with self._namespace_slots[handle.volume.spec.claim_namespace], self._slots:
+                return await sender.copy()
+        finally:
+            timer.cancel()
 
 
 def _settings(handle: VolumeHandle) -> tuple[int, str]:

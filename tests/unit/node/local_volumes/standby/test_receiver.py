@@ -10,7 +10,9 @@ import stat
 
 import pytest
 
+from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
 from edgekube.lib.net.tls import certificate_der
+from edgekube.lib.process.programs import run_program
 from edgekube.node.local_volumes.standby import rsync
 from edgekube.node.local_volumes.standby.protocol import (
     Begin,
@@ -22,7 +24,7 @@ from edgekube.node.local_volumes.standby.protocol import (
     Pass,
 )
 from edgekube.node.local_volumes.standby.receiver import MAX_HANDSHAKES, promote
-from tests.support.node.standby import Handle, describe
+from tests.support.node.standby import Handle, Pair, describe
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.root
@@ -185,3 +187,21 @@ async def test_full_disk_is_reported_and_keeps_the_last_copy(pair, is_honest):
     await pair.sender.copy()
     assert describe(pair.newest) == describe(pair.data)
     assert not pair.standby.message
+
+
+@pytest.mark.extended
+@pytest.mark.attack("pod", "creates empty files to use up the inodes of a standby")
+@pytest.mark.parametrize(("files", "copies"), [(20, 2), (92, 1)])
+async def test_second_directory_is_filled_only_if_the_reserved_inodes_stay_free(tmp_path, files, copies):
+    disk = tmp_path / "disk"
+    mount_tmpfs(disk, size=16 << 20)
+    try:
+        await run_program("mount", "-o", "remount,nr_inodes=200", str(disk))
+        async with Pair(tmp_path, disk).receiving() as pair:
+            for number in range(files):
+                (pair.data / str(number)).touch()
+            await pair.sender.copy()
+            assert os.statvfs(disk).f_favail >= 20
+            assert len(pair.store.copies()) == copies
+    finally:
+        unmount(disk)

@@ -1,14 +1,16 @@
 """Test when copies are made, and what the primary reports."""
 
 import asyncio
+import contextlib
 
 import pytest
 
 from edgekube.node.containers.freeze import FreezeError, Freezer
+from edgekube.node.local_volumes.standby import schedule
 from edgekube.node.local_volumes.standby.protocol import Disconnected
 from edgekube.node.local_volumes.standby.schedule import CopyScheduler, plan_pause, plan_retry
 from edgekube.node.local_volumes.standby.sender import CopyResult
-from tests.support.node.standby import running
+from tests.support.node.standby import Handle, running
 from tests.support.waiting import until
 
 
@@ -63,3 +65,51 @@ async def test_report_is_stable_while_idle_and_keeps_the_time_during_an_outage(s
         assert not failed.is_current
         async with pair.receiving():
             assert not (await reported(pair, lambda copy: copy.is_current)).error
+
+
+@pytest.fixture
+def hanging(monkeypatch):
+    """Make each copy hang after a volume was reported as current, and return a list of those volumes."""
+    volumes = []
+
+    class Sender:
+        def __init__(self, handle, _node, **_dependencies):
+            self.handle = handle
+
+        async def copy(self):
+            reports = self.handle.standbys
+            if any(each.is_current for each in reports):
+                volumes.append(self.handle)
+                await asyncio.Event().wait()
+            return CopyResult(data_at=asyncio.get_running_loop().time(), was_unchanged=bool(reports))
+
+    monkeypatch.setattr(schedule, "Sender", Sender)
+    monkeypatch.setattr(schedule, "plan_pause", lambda *_result, **_times: 0)
+    return volumes
+
+
+@pytest.mark.attack("pod", "makes rsync hang, to stop the standby copies of other namespaces")
+async def test_hanging_copies_of_one_namespace_do_not_stop_those_of_another(hanging, tmp_path):
+    scheduler = CopyScheduler(None, None)
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def start(name, namespace):
+            handle = Handle(tmp_path, name)
+            handle.update(claim_namespace=namespace)
+            await stack.enter_async_context(running(scheduler.run(handle)))
+            return handle
+
+        for number in range(5):
+            await start(f"hostile-{number}", "hostile")
+        await until(lambda: len(hanging) == 2)
+        other = await start("other", "shop")
+        await until(lambda: other.standbys)
+
+
+async def test_copy_stops_counting_as_current_while_the_next_one_hangs(hanging, tmp_path, monkeypatch):
+    monkeypatch.setattr(schedule, "DEFAULT_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(schedule, "MIN_OVERDUE_SECONDS", 0)
+    handle = Handle(tmp_path)
+    async with running(CopyScheduler(None, None).run(handle)):
+        await until(lambda: hanging and not handle.standbys[0].is_current)
+        assert handle.standbys[0].time
