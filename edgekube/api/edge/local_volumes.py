@@ -51,7 +51,10 @@ class VolumeSource(_Value, frozen=True, kw_only=True):
     volume: str = ""
     """The volume that the backup was taken from, if it is another volume."""
     epoch: int = 0
-    """The oldest epoch whose data the source Existing accepts. With 0, it accepts any directory."""
+    """The oldest epoch whose data the source Existing accepts. With 0, it accepts any directory.
+
+    If it is not 0, the source Standby prefers a directory of this epoch or a later one to the copy.
+    """
 
 
 class VolumeRequest(_Value, frozen=True, kw_only=True):
@@ -118,6 +121,8 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
 
     A node creates data only while this field is set, so lost data is never replaced by an empty directory.
     """
+    restored_at: str = ""
+    """The time at which a restore or an empty start last replaced the data."""
     copies: int = 1
     """The desired number of copies, including that on the primary."""
     copy_interval_seconds: int = 0

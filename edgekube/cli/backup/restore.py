@@ -130,10 +130,9 @@ def select_backup(
     }
     own = newest.pop(volume.metadata.name, None)
     earlier = max(newest.values(), key=lambda each: each.time, default=None)
-    # A failed request raises the epoch without replacing the data.
-    has_failed = volume.status.result is not None and volume.status.result.state == "Failed"
+    restored_at = parse_time(volume.spec.restored_at)
     # The schedule may have backed up the new, empty volume before the user could restore the deleted one.
-    if own and earlier and before is None and (volume.spec.epoch == 1 or has_failed):
+    if own and earlier and before is None and not 0 < restored_at <= parse_time(own.time):
         raise UsageError(
             f"the claim {claim} was deleted and created again. Choose its data with --backup or --before.\n"
             f"The last backup of the deleted volume is {earlier.id[:SHORT_ID_LENGTH]} from {earlier.time}.\n"

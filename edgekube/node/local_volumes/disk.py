@@ -7,7 +7,6 @@ their disk. Nothing is stored inside `DIR`, because pods can change it and Postg
 - `incoming` is scratch space for new data.
 - `set-aside/NUMBER` holds data that was replaced. It is deleted only with the node's other data.
 - `copies` holds the standby copies, which `CopyStore` manages.
-- `handed-over` holds data that another node has received completely.
 """
 
 import contextlib
@@ -64,7 +63,6 @@ class DiskState:
     """Whether a complete standby copy exists."""
     can_cancel_install: bool = False
     """Whether new data is complete, but the old data is still in place."""
-    has_handed_over_data: bool = False
     set_aside_path: str = ""
     unmounted: Path | None = None
     """The mount point of the volume's disk, if that disk is not mounted."""
@@ -89,7 +87,7 @@ class VolumeDisk:
         self.private_dir = private_dir_of(directory)
         self._scratch = self.private_dir / "incoming"
         self._set_aside = self.private_dir / "set-aside"
-        self._handed_over = self.private_dir / "handed-over"
+        self._store = CopyStore(self.private_dir)
 
     def inspect(self) -> DiskState:
         """Return the current state of the directories."""
@@ -111,9 +109,8 @@ class VolumeDisk:
             was_copied=inodes != recorded,
             was_recreated=inodes != recorded and inodes[1] == recorded[1] and _is_empty(self.directory),
             can_take_back=bool(moved_to) and (self.private_dir / moved_to).is_dir(),
-            has_copy=bool(CopyStore(self.private_dir).copies()),
+            has_copy=bool(self._store.copies()),
             can_cancel_install=bool(incoming) and (self.private_dir / incoming).is_dir(),
-            has_handed_over_data=self._handed_over.exists(),
             set_aside_path=str(self._set_aside / str(newest)) if newest else "",
             unmounted=missing_mount(self.directory),
         )
@@ -178,11 +175,12 @@ class VolumeDisk:
             self._identity_file().save(Identity(volume=self._name, epoch=identity.epoch))
 
     def set_aside(self, epoch: int, *, is_handed_over: bool) -> None:
-        """Move the volume's directory, which has the data of `epoch`, into the private directory."""
+        """Move the volume's directory, which has the data of `epoch`, into the private directory.
+
+        Data that the new primary has received completely becomes this node's standby copy.
+        """
         self.create_private_dir()
-        if is_handed_over:
-            self.remove_handed_over()
-        target = self._handed_over if is_handed_over else self._next_set_aside()
+        target = self._store.next_copy(epoch) if is_handed_over else self._next_set_aside()
         moved_to = str(target.relative_to(self.private_dir))
         identity = Identity(volume=self._name, epoch=epoch, inodes=self._inodes(), moved_to=moved_to)
         self._identity_file().save(identity)
@@ -192,12 +190,9 @@ class VolumeDisk:
         """Undo `set_aside`."""
         _move(self.private_dir / identity.moved_to, self.directory)
 
-    def remove_handed_over(self) -> None:
-        """Delete the data that another node has received."""
-        if self._handed_over.exists():
-            # After a power cut, `take_back` must not find a partly deleted directory.
-            _move(self._handed_over, self.new_scratch())
-            self.remove_scratch()
+    def discard_copies(self) -> None:
+        """Delete the standby copies."""
+        self._store.discard(self._store.copies())
 
     def delete(self) -> None:
         """Delete all data of the volume."""

@@ -49,10 +49,10 @@ class NodeVolume:
         self._listeners: set[asyncio.Event] = set()
 
     @property
-    def is_handed_over(self) -> bool:
-        """Whether the volume is moving, and another node has a copy from after the last pod had stopped."""
+    def final_copy_holders(self) -> set[str]:
+        """The nodes that have received a copy during a move, after the last pod had stopped."""
         handover = self.volume.spec.handover if self.volume.spec.transition else ""
-        return bool(handover) and any(each.handover == handover for each in self.status.standbys)
+        return {each.node for each in self.status.standbys if handover and each.handover == handover}
 
     @contextmanager
     def changes(self) -> Iterator[asyncio.Event]:

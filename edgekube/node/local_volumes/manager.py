@@ -106,23 +106,24 @@ class LocalVolumes:
 
     async def _serve(self, name: str) -> None:
         """Run one worker after another for a volume, until the node has no role for it."""
-        is_handed_over = False
+        holders: set[str] = set()
         while (volume := self._volumes.get(Key("", name))) and (own := placement_of(volume, self._node)):
             handle = NodeVolume(volume, own, users=self._users, send=self._send)
             handle.needs_check.set()
+            primary = primary_of(volume)
             self._workers[name] = VolumeWorker(
                 handle,
                 users=self._users,
                 features=self._features,
                 has_synchronized=lambda: self._has_synchronized,
-                is_handed_over=is_handed_over,
+                is_handed_over=primary is not None and primary.node in holders,
             )
             self._changed.notify()
             try:
                 await self._workers[name].run()
             finally:
                 del self._workers[name]
-            is_handed_over = handle.is_handed_over
+            holders = handle.final_copy_holders
         self._served.remove(name)
 
     async def _await_synchronization(self) -> None:

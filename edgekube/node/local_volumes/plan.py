@@ -70,8 +70,11 @@ def _plan_primary(spec: LocalVolumeSpec, path: str, *, disk: DiskState) -> Step 
         return Outcome("Pending" if needs_new_data else "Missing", unmounted_message(disk.unmounted))
     # In the first epoch, no outdated data exists. An earlier version of the agent creates no identity.
     is_original = spec.epoch == 1 and (disk.is_identity_damaged or source == "Empty")
-    accepts_existing = spec.source is not None and source == "Existing" and disk.epoch >= spec.source.epoch
-    if disk.has_directory and not disk.was_recreated and (accepts_existing or is_original):
+    oldest_epoch = spec.source.epoch if spec.source else 0
+    accepts_existing = source == "Existing" and disk.epoch >= oldest_epoch
+    # After the server was restored, it can promote a node that has already become the primary.
+    is_promoted = source == "Standby" and disk.epoch >= oldest_epoch > 0
+    if disk.has_directory and not disk.was_recreated and (accepts_existing or is_promoted or is_original):
         return Step.ADOPT
     if accepts_existing and disk.can_take_back and disk.epoch < spec.epoch:
         return Step.TAKE_BACK
@@ -86,6 +89,12 @@ def _loss_reason(disk: DiskState) -> str:
     if disk.identity is not None:
         return "holds an outdated version of the data"
     return f"exists, but its identity file is {'damaged' if disk.is_identity_damaged else 'missing'}"
+
+
+def has_obsolete_copies(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) -> bool:
+    """Return whether a primary still has copies from its time as a standby, which no revert can need."""
+    is_settled = placement.role == "Primary" and not (spec.source or spec.transition)
+    return is_settled and disk.has_copy and disk.holds(spec.epoch)
 
 
 def refusal(volume: LocalVolume, outcome: Outcome) -> str:

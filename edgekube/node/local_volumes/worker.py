@@ -15,7 +15,7 @@ from edgekube.lib.filesystem.disk_usage import disk_usage
 from edgekube.node.local_volumes.base import VolumeFeatures
 from edgekube.node.local_volumes.disk import DiskState
 from edgekube.node.local_volumes.handle import NodeVolume
-from edgekube.node.local_volumes.plan import Outcome, Step, plan, refusal, size_to_report
+from edgekube.node.local_volumes.plan import Outcome, Step, has_obsolete_copies, plan, refusal, size_to_report
 from edgekube.node.local_volumes.users import VolumeUsers
 from edgekube.node.volumes.base import VolumeError
 
@@ -35,7 +35,7 @@ class VolumeWorker:
 
     Args:
         has_synchronized: Returns whether the node has received the server's objects since it booted.
-        is_handed_over: Whether the previous worker has completed a handover of the data.
+        is_handed_over: Whether the previous worker has handed all data over to the new primary.
     """
 
     def __init__(
@@ -155,9 +155,17 @@ class VolumeWorker:
             raise VolumeError(f"the disk does not keep the changes to {handle.private_dir}")
         await self._update_tasks(group)
         await self._release()
-        has_newer_copy = handle.placement.role == "Standby" and handle.status.state == "Ready"
-        if state.has_handed_over_data and self._outcome.is_active and has_newer_copy:
-            await handle.on_disk(handle.disk.remove_handed_over)
+        if has_obsolete_copies(handle.volume.spec, handle.placement, disk=state):
+            await self._discard_copies()
+
+    async def _discard_copies(self) -> None:
+        """Delete the copies on a primary. A failure must not make its data count as missing."""
+        try:
+            await self.handle.on_disk(self.handle.disk.discard_copies)
+        except VolumeError as error:
+            log.warning("cannot delete the obsolete standby copies of a volume: %s", error)
+        else:
+            self.handle.report(has_copy=False)
 
     async def _release(self) -> None:
         """Stop the pods if the volume is leaving this node or has left it, and confirm that to the server."""

@@ -5,7 +5,6 @@ whether two pods wrote at the same time.
 """
 
 import json
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -118,6 +117,10 @@ class Writer:
 
         self.wait(has_copies, "the standby has received lines")
 
+    def read_volume(self, claim):
+        command = ("exec", f"{self.name}-0", "--", "cat", f"/{claim}/lines")
+        return self.wait(lambda: self.cluster.kubectl(*command, check=False), "the pod runs").splitlines()
+
     def old_lines(self, lines):
         return [line for line in lines if line.startswith(self.old)]
 
@@ -126,10 +129,7 @@ class Writer:
         self.wait(lambda: f"{self.new} 10" in self.written(), f"the pod writes on {self.new}")
         written = self.written()
         assert not self.old_lines(written[written.index(f"{self.new} 1") :]), "two pods wrote at once"
-        texts = (
-            self.cluster.kubectl("exec", f"{self.name}-0", "--", "cat", f"/{each}/lines") for each in CLAIMS
-        )
-        return [self.old_lines(text.splitlines()) for text in texts]
+        return [self.old_lines(self.read_volume(claim)) for claim in CLAIMS]
 
     def assert_no_loss(self):
         for lines in self.surviving_lines():
@@ -179,6 +179,15 @@ def test_node_can_be_turned_off_without_loss_as_soon_as_it_is_drained(cluster, t
     writer.assert_no_loss()
     cluster.lab.start_node(writer.old)
     cluster.kubectl("uncordon", writer.old)
+    writer.wait(lambda: writer.count_reports("state", "Ready") == 2 * len(CLAIMS), "the old node has copies")
+    # The final copy of this move is written into the directory that the old node has handed over.
+    cluster.edgekube("volume", "move", "first-drained-0", "--to", writer.old).check_returncode()
+    writer.wait(
+        lambda: writer.written().count(f"{writer.old} 1") == 2, "the pod writes on the old node again"
+    )
+    expected = writer.written()
+    for claim in CLAIMS:
+        assert writer.read_volume(claim)[: len(expected)] == expected
     writer.delete()
 
 
@@ -242,9 +251,7 @@ def test_restored_server_returns_to_the_node_that_a_volume_has_moved_to(cluster,
         assert result.returncode == 0, result.stderr
     writer.wait(lambda: writer.written().count(f"{writer.new} 1") == 2, "the pod has started again")
     for claim in CLAIMS:
-        command = ("exec", "restored-0", "--", "cat", f"/{claim}/lines")
-        text = writer.wait(partial(cluster.kubectl, *command, check=False), "the pod can be entered")
-        assert text.splitlines()[: len(before_restore)] == before_restore
+        assert writer.read_volume(claim)[: len(before_restore)] == before_restore
     writer.delete()
 
 

@@ -89,8 +89,9 @@ def _plan_protection(state: VolumeState) -> Plan:
         message = f"Node {state.primary} needs a newer version of edgekube to copy the volume."
         return Plan(spec=spec, message=message if spec.copies > 1 else "")
     planned = (plan_drain(state) or plan_standbys(state)) if state.is_primary_healthy else Plan(spec=spec)
-    if newer := next(filter(state.has_newer_data, standby_names(state.volume)), ""):
-        command = f"edgekube volume use-standby {spec.claim_name} -n {spec.claim_namespace}"
+    others = (each.node for each in spec.placements if each.role != "Primary")
+    if newer := next(filter(state.has_newer_data, others), ""):
+        command = f"{state.use_standby_command} --to {newer}"
         message = f"Node {newer} reports newer data. To use it, run `{command}`."
         return Plan(spec=planned.spec, event=planned.event, message=message)
     return planned

@@ -74,6 +74,11 @@ class VolumeState:
         """Whether the primary is online and has the data."""
         return self.is_online(self.primary) and self.reports(self.primary, "Ready")
 
+    @property
+    def use_standby_command(self) -> str:
+        """The command that promotes a copy of this volume."""
+        return f"edgekube volume use-standby {self.spec.claim_name} -n {self.spec.claim_namespace}"
+
     def report(self, node: str) -> VolumeNodeStatus | None:
         """Return a node's report, unless its epoch is outdated."""
         return report_of(self.volume, node)

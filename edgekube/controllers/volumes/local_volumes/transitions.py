@@ -29,6 +29,7 @@ from edgekube.control.events import NORMAL, WARNING, EventToRecord
 from edgekube.controllers.volumes.local_volumes.persistent_volumes import on_primary
 from edgekube.controllers.volumes.local_volumes.standbys import with_roles
 from edgekube.controllers.volumes.local_volumes.state import Plan, VolumeState, copy_on, primary_name
+from edgekube.lib.clock import format_time
 
 COPY_ERROR_SECONDS = 60.0
 """The time limit for retrying a copy or a promotion. A new standby needs a moment to open its port."""
@@ -77,6 +78,8 @@ def plan_transition(state: VolumeState, transition: VolumeTransition) -> Plan:
         return _plan_copy(state, transition)
     text = f"Waiting for {target} to prepare the data."
     message = "" if state.is_online(target) else f"{text} That node is not Ready."
+    if message and state.is_written_off(target) and not transition.is_requested:
+        message += f" To use another copy, run `{state.use_standby_command}`, or restore a backup."
     return Plan(
         spec=state.spec, result=_result(transition, "Running", message=message or text), message=message
     )
@@ -107,6 +110,12 @@ def _recorded_failure(volume: LocalVolume, transition: VolumeTransition) -> str:
 def _cancellation(state: VolumeState, transition: VolumeTransition) -> str:
     request = state.spec.request
     is_canceled = transition.is_requested and (request is None or request.id != transition.id)
+    if is_canceled and transition.from_node == transition.to_node:
+        # The pods start as soon as the node has the new data, so a return could discard their writes.
+        return (
+            "the request was canceled. If the node had already installed the new data, it keeps that data, "
+            "and `edgekube volume list` shows where it has set the previous data aside"
+        )
     return "the request was canceled" if is_canceled else ""
 
 
@@ -155,8 +164,11 @@ def _finish(state: VolumeState, transition: VolumeTransition) -> Plan:
         "Restore": f"The backup was restored on {target}.",
         "StartEmpty": f"The volume has started empty on {target}.",
     }.get(transition.action, f"The volume now uses the copy on {target}.")
+    spec = replace(state.spec, transition=None)
+    if transition.action in {"Restore", "StartEmpty"}:
+        spec = replace(spec, restored_at=format_time(state.now))
     return Plan(
-        spec=replace(state.spec, transition=None),
+        spec=spec,
         persistent=on_primary(state),
         evict=stranded_pods(state),
         result=_result(transition, "Succeeded", message=text),

@@ -111,15 +111,19 @@ def _copy_refusal(state: VolumeState, request: VolumeRequest) -> str:
     """
     if request.action not in {"Restore", "StartEmpty"} or request.discard_standby or state.is_primary_healthy:
         return ""
-    # The report of an offline node can be from an earlier epoch.
-    holders = (each.node for each in state.volume.status.nodes if each.has_copy)
+    # The report of an offline node can be from an earlier epoch. A node with an error may be unable to read
+    # its disk, for example because that is not mounted.
+    holders = (
+        each.node
+        for each in state.volume.status.nodes
+        if each.has_copy or (each.state == "Pending" and each.message and each.node != state.primary)
+    )
     if not (node := min((name for name in holders if not state.is_written_off(name)), default="")):
         return ""
     copied_at = copy_on(state.volume, node).time
-    claim = f"{state.spec.claim_name} -n {state.spec.claim_namespace}"
     return (
         f"Node {node} has a standby copy{copied_at and f' from {copied_at}'}, which the new data would "
-        f"replace. To use that copy, run `edgekube volume use-standby {claim}`. To replace it, repeat the "
+        f"replace. To use that copy, run `{state.use_standby_command}`. To replace it, repeat the "
         "command with --discard-standby."
     )
 
@@ -140,7 +144,7 @@ def _default_target(state: VolumeState, request: VolumeRequest) -> str:
         standbys = standby_names(state.volume)
         if not all(state.is_online(name) or state.is_written_off(name) for name in standbys):
             # The offline standby may only be rebooting, and its copy is newer than that of a retired node.
-            names = [name for name in names if name in standbys or state.has_newer_data(name)]
+            names = [name for name in names if name in standbys]
         return next(iter(names), "")
     if request.action != "Move" and state.is_online(state.primary):
         return state.primary
@@ -192,8 +196,10 @@ def _proof_instructions(node: str) -> str:
 def _nodes_with_copies(state: VolumeState) -> list[str]:
     """Return the online nodes that may have a copy, with the best one first.
 
-    A node that does not report Ready may still have a copy from an earlier epoch.
+    A node that does not report Ready may still have a copy from an earlier epoch. A retired node may no
+    longer be trusted, so no report can rank it above a standby that has a copy.
     """
+    standbys = standby_names(state.volume)
     names = [each.node for each in state.spec.placements if each.role in {"Standby", "Retired"}]
     if (report := state.report(state.primary)) and report.state == "Missing" and report.has_copy:
         # The server was restored from a snapshot that was taken before this node became a standby.
@@ -201,10 +207,10 @@ def _nodes_with_copies(state: VolumeState) -> list[str]:
     return sorted(
         (name for name in names if state.is_online(name) and not state.has_old_agent(name)),
         key=lambda name: (
-            not state.has_newer_data(name),
-            not state.reports(name, "Ready"),
+            not (name in standbys and state.has_newer_data(name)),
+            not (name in standbys and state.reports(name, "Ready")),
             not ((report := state.report(name)) and report.has_copy),
-            name not in standby_names(state.volume),
+            name not in standbys,
             not _can_run_pods(state, name),
             name not in map(primary_name, state.siblings),
             -parse_time(copy_on(state.volume, name).time),
@@ -222,7 +228,8 @@ def plan_failover(state: VolumeState) -> Plan:
     """Promote a standby of a volume whose primary is not Ready, or explain what prevents that."""
     if not have_pods_stopped(state):
         return Plan(spec=state.spec, message=_proof_instructions(state.primary))
-    target = next((name for name in _nodes_with_copies(state) if state.reports(name, "Ready")), "")
+    standbys = (name for name in _nodes_with_copies(state) if name in standby_names(state.volume))
+    target = next((name for name in standbys if state.reports(name, "Ready")), "")
     if not target:
         message = "The volume cannot fail over, because no Ready node reports a complete copy."
         return Plan(spec=state.spec, message=message)
@@ -235,11 +242,8 @@ def plan_failover(state: VolumeState) -> Plan:
 
 def _promote(state: VolumeState, transition: VolumeTransition) -> Plan:
     target = transition.to_node
-    source = VolumeSource(type="Standby")
-    loss = _describe_loss(state, target)
-    if state.has_newer_data(target):
-        source = VolumeSource(type="Existing", epoch=state.spec.epoch + 1)
-        loss = "That node has the newest data."
+    source = VolumeSource(type="Standby", epoch=state.spec.epoch + 1)
+    loss = "That node has the newest data." if state.has_newer_data(target) else _describe_loss(state, target)
     text = f"The volume fails over from {state.primary} to {target}. {loss}"
     event = EventToRecord(WARNING, "VolumeFailover", text)
     return Plan(spec=switch(state, transition, source=source), event=event)
@@ -251,7 +255,8 @@ def _describe_loss(state: VolumeState, target: str) -> str:
         return "The age of the copy is unknown. All changes since it was made are lost."
     lost_at = state.now if state.is_online(state.primary) else state.readiness_changed_at(state.primary)
     seconds = lost_at - copied_at
-    if copy.is_current and not copy.error:
+    # A primary that has lost its data no longer checks the copy, although its pods may still write.
+    if copy.is_current and not copy.error and state.reports(state.primary, "Ready"):
         seconds = min(seconds, state.spec.copy_interval_seconds)
     minutes = max(1, math.ceil(seconds / 60))
     unit = "minute" if minutes == 1 else "minutes"

@@ -7,6 +7,7 @@ it again. Nothing is assumed about the contents of a `partial` that an earlier a
 
 import os
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -72,11 +73,16 @@ class CopyStore:
 
     def commit(self, epoch: int) -> str:
         """Make `partial` the newest copy, and return its ID."""
-        number = max((copy.number for copy in self.copies()), default=0) + 1
-        sync_file_system(self._folder)
-        path = self.partial.rename(self._folder / f"complete-{number}-epoch-{epoch}")
+        path = self.partial.rename(self.next_copy(epoch))
         sync_folder(self._folder)
         return _id_of(path)
+
+    def next_copy(self, epoch: int) -> Path:
+        """Sync the disk, and return the name that makes a directory the newest copy."""
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        number = max((copy.number for copy in self.copies()), default=0) + 1
+        sync_file_system(self._folder)
+        return self._folder / f"complete-{number}-epoch-{epoch}"
 
     def discard_partial(self) -> None:
         """Free the space of an incomplete copy."""
@@ -88,12 +94,16 @@ class CopyStore:
         copies = self.copies()
         if not copies:
             raise CopyError(f"this node has no complete standby copy in {self._folder}")
+        self.discard(copies[:-1])
+        return copies[-1].path
+
+    def discard(self, copies: Iterable[Copy]) -> None:
+        """Delete complete copies and the incomplete one. A power cut leaves no partly deleted copy."""
         self.discard_partial()
-        for copy in copies[:-1]:
+        for copy in copies:
             copy.path.rename(self.partial)
             sync_folder(self._folder)
             self.discard_partial()
-        return copies[-1].path
 
     def require_space(self, more_bytes: int = 0) -> None:
         """Raise DiskFull unless the disk has room for more data, in addition to its reserve."""

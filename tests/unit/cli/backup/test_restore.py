@@ -3,18 +3,17 @@
 import argparse
 
 import pytest
-from msgspec.structs import replace
 
 from edgekube.api.edge.backups import Backup
-from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, LocalVolumeStatus, RequestResult
+from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec
 from edgekube.api.types import meta_v1
 from edgekube.cli.backup.restore import add, select_backup
 from edgekube.cli.parsing import UsageError
 from edgekube.lib.clock import parse_time
 
 
-def volume(*, epoch=1):
-    spec = LocalVolumeSpec(claim_namespace="shop", claim_name="db", epoch=epoch)
+def volume(**fields):
+    spec = LocalVolumeSpec(claim_namespace="shop", claim_name="db", **fields)
     return LocalVolume(metadata=meta_v1.ObjectMeta(name="present"), spec=spec)
 
 
@@ -40,13 +39,13 @@ def test_backup_of_a_new_volume_does_not_hide_that_of_the_deleted_one():
     with pytest.raises(UsageError, match="the deleted volume is a1ff"):
         select_backup(volume(), backups)
     assert select_backup(volume(), backups, before=parse_time("2026-05-02T00:00:00Z")) == backups[0]
-    assert select_backup(volume(epoch=2), backups) == backups[1]
+    assert select_backup(volume(restored_at="2026-05-02T00:00:00Z"), backups) == backups[1]
 
 
-def test_retry_after_a_failed_restore_does_not_select_the_backup_of_the_new_volume():
-    failed = replace(volume(epoch=3), status=LocalVolumeStatus(result=RequestResult(id="r", state="Failed")))
+@pytest.mark.parametrize("fields", [{"epoch": 7}, {"restored_at": "2026-05-03T00:00:00Z"}])
+def test_backup_of_the_new_volume_is_not_selected_after_a_move_or_if_it_precedes_the_restore(fields):
     with pytest.raises(UsageError, match="the deleted volume is a1ff"):
-        select_backup(failed, [backup(1, "deleted"), backup(2, "present")])
+        select_backup(volume(**fields), [backup(1, "deleted"), backup(2, "present")])
 
 
 def test_invalid_time_is_refused():

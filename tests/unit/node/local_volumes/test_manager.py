@@ -66,13 +66,16 @@ class VolumeNode:
             raise VolumeError(self.backup_error)
         return scratch
 
-    async def assign(self, role="Primary", *, source=None, other=None, **fields):
+    async def assign(self, role="Primary", *, source=None, source_epoch=0, other=None, **fields):
         roles = {"pi": role, "pi2": other}
         placements = [
             {"node": node, "role": each, "path": str(self.directory)} for node, each in roles.items() if each
         ]
         spec = {"claimNamespace": "default", "claimName": "web", "placements": placements, **fields}
-        tree = {"metadata": {"name": "pv1"}, "spec": {**spec, "source": source and {"type": source}}}
+        tree = {
+            "metadata": {"name": "pv1"},
+            "spec": {**spec, "source": source and {"type": source, "epoch": source_epoch}},
+        }
         self.harness.cache.local_volumes.set(msgspec.convert(tree, LocalVolume))
         await asyncio.sleep(12)
 
@@ -200,31 +203,51 @@ async def test_former_primary_stops_its_pod_and_keeps_its_data_until_the_volume_
     assert (node.report["state"], list(node.disk.iterdir())) == ("Deleted", [])
 
 
-async def test_data_is_set_aside_after_a_handover_that_was_no_move(node):
+MOVE = {"action": "Move", "fromNode": "pi", "toNode": "pi2"}
+
+
+@pytest.mark.parametrize(("transition", "holder"), [(None, "pi2"), (MOVE, "pi3")])
+async def test_data_is_set_aside_unless_a_move_has_sent_it_to_the_new_primary(node, transition, holder):
     await start_with_data(node)
-    await node.assign(other="Standby", handover="h1")
-    node.handles["Primary"].report_standbys((StandbyCopy(node="pi2", handover="h1"),))
+    await node.assign(other="Standby", handover="h1", transition=transition)
+    node.handles["Primary"].report_standbys((StandbyCopy(node=holder, handover="h1"),))
     await node.assign("Standby", other="Primary", epoch=2)
     assert (node.private / "set-aside/1/rows").read_text() == "original"
 
 
-@pytest.mark.parametrize("has_failed", [False, True])
-async def test_handed_over_data_stays_until_the_move_has_succeeded(node, has_failed):
+async def test_handed_over_data_becomes_a_copy_and_is_taken_back_if_the_move_fails(node):
     await start_with_data(node)
     assert list(node.handles["Primary"].running_pods()) == ["uid-web"]
-    move = {"action": "Move", "fromNode": "pi", "toNode": "pi2"}
-    await node.assign(other="Standby", handover="h1", transition=move)
+    await node.assign(other="Standby", handover="h1", transition=MOVE)
     assert "moving to another node" in node.refusal
     assert not node.handles["Primary"].running_pods()
     node.handles["Primary"].report_standbys((StandbyCopy(node="pi2", handover="h1"),))
     await node.assign("Standby", other="Primary", epoch=2)
-    if has_failed:
-        await node.assign(epoch=3, source="Existing")
-        await node.harness.until(node.running)
-    else:
-        node.handles["Standby"].report_copy(is_complete=True)
-        await asyncio.sleep(1)
-    assert list(node.disk.rglob("rows")) == ([node.file] if has_failed else [])
+    assert list(node.disk.rglob("rows")) == [node.private / "copies/complete-1-epoch-1/rows"]
+    assert (node.report["hasCopy"], node.report.get("setAsidePath")) == (True, None)
+    await node.assign(epoch=3, source="Existing")
+    await node.harness.until(node.running)
+    assert list(node.disk.rglob("rows")) == [node.file]
+
+
+async def test_primary_deletes_its_copies_only_after_a_restore_is_committed(node):
+    copy = node.private / "copies/complete-1-epoch-1"
+    copy.mkdir(parents=True)
+    node.harness.start()
+    await node.assign(epoch=2)
+    assert (node.report["state"], copy.exists()) == ("Missing", True)
+    await node.assign(epoch=3, source="Backup")
+    assert (node.report["state"], copy.exists()) == ("Ready", True)
+    await node.assign(epoch=3)
+    assert (node.report.get("hasCopy"), copy.exists()) == (None, False)
+
+
+@pytest.mark.parametrize(("oldest_epoch", "state"), [(3, "Ready"), (4, "Pending")])
+async def test_promotion_keeps_data_that_is_newer_than_the_restored_server_knows(node, oldest_epoch, state):
+    await start_with_data(node)
+    await node.assign(epoch=3, source="Existing")
+    await node.assign(epoch=9, source="Standby", source_epoch=oldest_epoch)
+    assert (node.report["state"], node.file.read_text()) == (state, "original")
 
 
 @pytest.mark.parametrize("is_disk_failing", [False, True])

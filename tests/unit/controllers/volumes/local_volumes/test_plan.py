@@ -216,7 +216,11 @@ class Cluster:
             del self.disks[node, index]
             return self.report(node, index, state="Deleted")
         if disk.data is not None:
-            disk.set_aside += [] if disk.data == disk.handed_over else [disk.data]
+            if disk.data == disk.handed_over:
+                disk.copy = disk.data
+                disk.copy_epoch = disk.epoch
+            else:
+                disk.set_aside.append(disk.data)
             disk.demoted = disk.data
             disk.data = None
         state = "SetAside" if role == "Retired" else "Ready" if disk.copy_epoch == epoch else "Pending"
@@ -229,9 +233,11 @@ class Cluster:
         if (source := spec.source) and disk.epoch < spec.epoch:
             existing = disk.demoted if disk.data is None else disk.data
             data = {"Empty": "", "Backup": "backup", "Standby": disk.copy, "Existing": existing}[source.type]
+            if source.type == "Standby" and disk.data is not None and disk.epoch >= source.epoch > 0:
+                data = disk.data
             if source.type != "Existing" and (data is None or source.type in self.errors):
                 return {"message": self.errors.get(source.type, "there is no copy")}
-            if data is not None and disk.epoch >= source.epoch:
+            if data is not None and (source.type != "Existing" or disk.epoch >= source.epoch):
                 disk.data = data
                 disk.epoch = spec.epoch
                 disk.copy = None if source.type == "Standby" else disk.copy
@@ -242,7 +248,9 @@ class Cluster:
 
     def _copy(self, disk, node, index):
         spec = self.volumes[index].spec
-        if error := self.errors.get((node, index), "" if self._is_working(node) else "no connection"):
+        # A former primary opens its port only after it has set its data aside.
+        is_listening = self._is_working(node) and self.disk(node, index).data is None
+        if error := self.errors.get((node, index), "" if is_listening else "no connection"):
             return StandbyCopy(node=node, error=error)
         self.disk(node, index).copy = disk.data
         self.disk(node, index).copy_epoch = spec.epoch
@@ -546,6 +554,64 @@ def test_restore_of_a_healthy_volume_needs_no_permission_to_replace_the_copy(mak
     cluster = make()
     assert cluster.request("Restore").state == "Succeeded"
     assert (cluster.served(), cluster.disk("b").copy) == (("a", "backup"), "backup")
+    assert cluster.spec.restored_at == format_time(START)
+
+
+@pytest.mark.parametrize(("message", "state"), [("no disk is mounted", "Failed"), ("", "Running")])
+def test_standby_that_cannot_read_its_disk_may_have_the_last_copy(make, message, state):
+    cluster = make()
+    cluster.report("a", state="Missing")
+    cluster.report("b", message=message)
+    request = VolumeRequest(id="r", action="StartEmpty")
+    cluster.update(0, spec=replace(cluster.spec, request=request))
+    for _ in range(2):
+        cluster.run_controller()
+    assert cluster.status.result.state == state
+
+
+def test_former_primary_has_a_copy_if_the_target_of_a_move_dies_before_it_sends_one(make):
+    cluster = make()
+    cluster.errors["a", 0] = "no connection"
+    cluster.request("Move")
+    cluster.write_off("b")
+    assert "Node a has a standby copy" in cluster.request("Restore").message
+    assert cluster.request("UseStandby").state == "Succeeded"
+    assert cluster.served() == ("a", "latest")
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_forged_report_of_a_retired_node_does_not_attract_the_volume(make, is_requested):
+    cluster = make()
+    cluster.set_node("b", ready=False)
+    cluster.settle(now=START + 700)
+    cluster.set_node("b")
+    cluster.report("b", state="Ready", has_copy=True, epoch=cluster.spec.epoch + 1)
+    cluster.write_off("a")
+    request = VolumeRequest(id="r", action="UseStandby") if is_requested else None
+    cluster.update(0, spec=replace(cluster.spec, request=request))
+    assert plan(cluster.state()).spec.transition.to_node == "c"
+
+
+def test_loss_is_not_limited_to_one_interval_after_the_primary_has_stopped_checking(make):
+    cluster = make()
+    cluster.report(
+        "a", state="Missing", standbys=(StandbyCopy(node="b", time=format_time(START), is_current=True),)
+    )
+    cluster.times["now"] += 6000
+    cluster.write_off("a")
+    cluster.settle()
+    assert "Up to 100 minutes" in cluster.events[0]
+
+
+def test_failover_whose_target_is_dead_names_the_command_that_uses_another_copy(make):
+    cluster = make(copies=[3])
+    cluster.write_off("a")
+    cluster.settle(lambda: cluster.spec.transition)
+    cluster.write_off("b")
+    cluster.settle()
+    assert "run `edgekube volume use-standby data0 -n default`" in cluster.status.message
+    assert cluster.request("UseStandby").state == "Succeeded"
+    assert cluster.served() == ("c", "copied")
 
 
 @pytest.mark.parametrize("action", ["UseStandby", "Restore", "StartEmpty"])
