@@ -12,6 +12,8 @@ class Mount:
     source: str
     target: str
     read_only: bool = False
+    restrictions: tuple[str, ...] = ()
+    """Any of the mount flags "nodev", "noexec" and "nosuid". A runtime applies them or refuses the mount."""
     propagation: str = "private"
     image: bool = False
     """If true, `source` is an image reference, and the image's files are mounted read-only (KEP-4639)."""

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from edgekube.api.helpers.mount_options import effective_options, restrictions
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
@@ -72,7 +73,7 @@ def network_volume(
         return None
     if persistent_volume is not None:
         name = persistent_volume.metadata.name
-        spec = persistent_volume.spec
+        spec = msgspec.structs.replace(persistent_volume.spec, mount_options=_options(persistent_volume))
     else:
         handle = "csi-" + sha256(f"{pod.metadata.uid}{volume.name}".encode()).hexdigest()
         source = msgspec.to_builtins(getattr(volume, kind)) | {"volumeHandle": handle}
@@ -96,6 +97,32 @@ def network_volume(
         key_of_claim(pod, volume) if persistent_volume else None,
         bool(read_only),
     )
+
+
+def _options(volume: core_v1.PersistentVolume) -> tuple[str, ...]:
+    return effective_options(volume.metadata.annotations, volume.spec.mount_options)
+
+
+def directory_restrictions(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> frozenset[str]:
+    """Return the flags, such as "ro", that the options of a local or hostPath PersistentVolume set.
+
+    The result is empty for any other volume.
+
+    Raises:
+        VolumeError: The claim does not exist or is not bound, or a flag cannot be applied.
+    """
+    if volume.persistent_volume_claim is None and volume.ephemeral is None:
+        return frozenset()
+    found = bound_volume(cache, pod, volume)
+    if not (found.spec.local or found.spec.host_path) or found.spec.volume_mode == "Block":
+        return frozenset()
+    flags = restrictions(_options(found))
+    if "nosymfollow" in flags:
+        raise VolumeError(
+            f'the mount option nosymfollow is not supported. Remove it from volume "{found.metadata.name}", '
+            "and set it for the whole disk in /etc/fstab"
+        )
+    return flags
 
 
 def _inline_options(fs_type: str) -> tuple[str, ...]:
@@ -182,8 +209,9 @@ async def make(context: VolumeContext, volume: core_v1.Volume, folder: Path) -> 
     """
     persistent_volume = bound_volume(context.cache, context.pod, volume)
     path = path_of(context.cache, context.pod, volume)
+    is_writable = "ro" not in directory_restrictions(context.cache, context.pod, volume)
     if persistent_volume.spec.local is not None:
-        if context.fs_group is not None and await on_disk(context.disks, path, path.is_dir):
+        if context.fs_group is not None and is_writable and await on_disk(context.disks, path, path.is_dir):
             await _apply_fs_group(context, volume, path, context.fs_group)
         return MountedVolume(path)
     host_volume = core_v1.Volume(name=volume.name, host_path=persistent_volume.spec.host_path)
@@ -208,10 +236,17 @@ def local_paths(cache: ClusterCache, pod: core_v1.Pod) -> Iterator[tuple[str, Ke
                     yield volume.name, key, path_of(cache, pod, volume)
 
 
-def path_problem(path: Path) -> str:
-    """Return why a volume that has no LocalVolume cannot be used, or "" if it can. This call blocks."""
+def path_problem(path: Path, *, is_block: bool) -> str:
+    """Return why a volume that has no LocalVolume cannot be used, or "" if it can. This call blocks.
+
+    Args:
+        is_block: Whether the volume has volumeMode Block.
+    """
     if mount_point := missing_mount(path):
         return unmounted_message(mount_point)
+    if not is_block and path.is_block_device():
+        # The kubelet would format and mount the device. A bind mount would only expose the device file.
+        return f'path "{path}" is a block device. Mount it in /etc/fstab, and use the mount point as the path'
     return "" if path.exists() else f'path "{path}" does not exist'
 
 

@@ -165,7 +165,12 @@ class VolumeManager:
         for name, key, path in claim.local_paths(self._cache, pod):
             if self._guard and (volume := self._cache.local_volumes.get(key)):
                 await self._guard().check(volume)
-            elif problem := await on_disk(self._disks, path, partial(claim.path_problem, path)):
+                continue
+            persistent = self._cache.volumes.get(key)
+            is_block = persistent is not None and persistent.spec.volume_mode == "Block"
+            if problem := await on_disk(
+                self._disks, path, partial(claim.path_problem, path, is_block=is_block)
+            ):
                 raise _setup_error(name, problem)
         # This loop does not wait, so its result still applies when the caller starts the container.
         for name, key, path in claim.local_paths(self._cache, pod):
@@ -299,6 +304,10 @@ class VolumeManager:
                 image=True,
                 sub_path=sub_path,
             )
+        try:
+            flags = claim.directory_restrictions(self._cache, pod, volume)
+        except VolumeError as error:
+            raise ConfigError(str(error)) from error
         return Mount(
             source=str(source),
             sub_path=sub_path,
@@ -306,7 +315,9 @@ class VolumeManager:
             read_only=bool(mount.read_only)
             or kind in READ_ONLY
             or _read_only(volume)
+            or "ro" in flags
             or bool(remote and remote.read_only),
+            restrictions=tuple(sorted(flags - {"ro"})),
             propagation=PROPAGATION.get(mount.mount_propagation, "private"),
         )
 

@@ -114,9 +114,15 @@ def resources(limits: ResourceLimits) -> JsonObject:
 
 
 def bind_mount(mount: Mount) -> JsonObject:
-    """Build an entry of HostConfig.Mounts. Raise InvalidContainerSpec for an image volume."""
+    """Build an entry of HostConfig.Mounts. Raise InvalidContainerSpec for a mount that needs podman."""
     if mount.image:
         raise InvalidContainerSpec(f'image volume "{mount.source}" needs podman; this node runs Docker')
+    if mount.restrictions:
+        flags = ", ".join(mount.restrictions)
+        raise InvalidContainerSpec(
+            f'the volume at "{mount.target}" has the mount options {flags}, which Docker cannot apply. '
+            "Remove them from the PersistentVolume, and set them for the disk in /etc/fstab"
+        )
     # "private" is the default. Docker rejects it as an explicit option for a directory that contains Docker's
     # data directory, such as /.
     options = {} if mount.propagation == "private" else {"Propagation": mount.propagation}

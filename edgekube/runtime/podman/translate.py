@@ -276,7 +276,12 @@ def _limits(limits: ResourceLimits) -> JsonObject:
 
 
 def _mount(mount: Mount) -> JsonObject:
-    options = ["rbind", "ro" if mount.read_only else "rw", PROPAGATIONS[mount.propagation]]
+    options = [
+        "rbind",
+        "ro" if mount.read_only else "rw",
+        PROPAGATIONS[mount.propagation],
+        *mount.restrictions,
+    ]
     target = _target(mount)
     destination = f"/{target}" if target in USER_FILES else target
     return {"type": "bind", "source": mount.source, "destination": destination, "options": options}

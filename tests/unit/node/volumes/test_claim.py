@@ -12,6 +12,7 @@ from edgekube.lab.power import cut_power
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.volumes.base import VolumeError
+from edgekube.node.volumes.claim import network_volume
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.reclaim import VolumeReclaimer, directory_of
@@ -61,6 +62,7 @@ async def set_up_volumes(tmp_path, pod_factory, claims=(), volumes=(), source=CL
         certificates=PodCertificates(None),
     )
     await manager.make(pod_factory({"volumes": [source]}), PodPlacement("10.244.0.5", "10.0.0.1"), token)
+    return manager
 
 
 async def test_local_path_volume_without_a_local_volume_object_is_never_created(tmp_path, pod_factory):
@@ -124,6 +126,79 @@ async def test_persistent_volume_claim_that_cannot_be_mounted_raises_a_descripti
 ):
     with pytest.raises(VolumeError, match=message):
         await set_up_volumes(tmp_path, pod_factory, claims, [volume(source)])
+
+
+OPTIONS_ANNOTATION = "volume.beta.kubernetes.io/mount-options"
+
+
+@pytest.mark.parametrize("kind", ["local", "hostPath"])
+@pytest.mark.parametrize(
+    ("options", "annotations", "expected"),
+    [
+        (["rw", "noatime"], {}, (False, ())),
+        (["ro"], {}, (True, ())),
+        (["noexec,nodev"], {}, (False, ("nodev", "noexec"))),
+        (["users"], {}, (False, ("nodev", "noexec", "nosuid"))),
+        (["noexec"], {OPTIONS_ANNOTATION: "ro,nosuid"}, (True, ("nosuid",))),
+    ],
+)
+async def test_mount_options_restrict_the_mount_of_a_directory(
+    tmp_path, pod_factory, kind, options, annotations, expected
+):
+    found = volume({kind: {"path": str(tmp_path)}, "mountOptions": options}, annotations=annotations)
+    manager = await set_up_volumes(tmp_path, pod_factory, [claim()], [found])
+    container = core_v1.Container(
+        name="c", volume_mounts=(core_v1.VolumeMount(name="data", mount_path="/d"),)
+    )
+    mount, *_ = await manager.mounts(pod_factory({"volumes": [CLAIMED]}), container, {}, attempt=0)
+    assert (mount.read_only, mount.restrictions) == expected
+
+
+async def test_restriction_that_no_runtime_can_apply_is_refused(tmp_path, pod_factory):
+    found = volume({**local_path(tmp_path), "mountOptions": ["nosymfollow"]})
+    with pytest.raises(VolumeError, match="nosymfollow is not supported"):
+        await set_up_volumes(tmp_path, pod_factory, [claim()], [found])
+    await set_up_volumes(tmp_path, pod_factory, [claim()], [volume(local_path(tmp_path))])
+
+
+@pytest.mark.parametrize(("options", "is_changed"), [([], True), (["ro"], False)])
+async def test_fs_group_does_not_change_a_volume_with_the_option_ro(
+    tmp_path, pod_factory, options, is_changed
+):
+    folder = tmp_path / "data"
+    folder.mkdir(mode=0o700)
+    found = volume({**local_path(folder), "mountOptions": options})
+
+    def pod_with_group(spec):
+        return pod_factory({**spec, "securityContext": {"fsGroup": folder.stat().st_gid}})
+
+    await set_up_volumes(tmp_path, pod_with_group, [claim()], [found])
+    assert (folder.stat().st_mode & 0o777 != 0o700) == is_changed
+
+
+async def test_local_block_device_is_refused_as_a_file_system(tmp_path, pod_factory, monkeypatch):
+    monkeypatch.setattr("pathlib.Path.is_block_device", lambda path: path == tmp_path)
+    with pytest.raises(VolumeError, match="is a block device"):
+        await set_up_volumes(tmp_path, pod_factory, [claim()], [volume(local_path(tmp_path))])
+    block = volume({**local_path(tmp_path), "volumeMode": "Block"})
+    await set_up_volumes(tmp_path, pod_factory, [claim()], [block])
+
+
+@pytest.mark.parametrize(
+    ("annotations", "expected"),
+    [
+        ({}, ("soft",)),
+        ({OPTIONS_ANNOTATION: "ro,nfsvers=3"}, ("ro", "nfsvers=3")),
+        ({OPTIONS_ANNOTATION: ""}, ()),
+    ],
+)
+def test_annotation_replaces_the_mount_options_of_a_network_volume(
+    tmp_path, pod_factory, annotations, expected
+):
+    found = volume({"nfs": {"server": "nas", "path": "/"}, "mountOptions": ["soft"]}, annotations=annotations)
+    pod = pod_factory({"volumes": [CLAIMED]})
+    remote = network_volume(cache_of([found], [claim()]), pod, pod.spec.volumes[0], root=tmp_path)
+    assert remote.spec.mount_options == expected
 
 
 @pytest.mark.parametrize("path", ["/data/other", "/data/pv1", "/", "storage/pv1_x", "/data/pv10_default_web"])

@@ -264,3 +264,15 @@ async def test_oom_kill_of_a_child_process_kills_the_whole_container(node):
     script = "tail -c 64m /dev/zero; sleep 20; exit 0"
     info, _ = await node.run_to_exit("sh", "-c", script, limits=ResourceLimits(memory=16 << 20))
     assert (info.exit_code, info.oom_killed) == (137, True)
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_restrictions_of_a_mount_apply_in_the_container(node: Node, read_only):
+    flags = ("nodev", "noexec", "nosuid")
+    plain = Mount(source=str(node.folder), target="/plain")
+    restricted = Mount(source=str(node.folder), target="/restricted", read_only=read_only, restrictions=flags)
+    container = await run_in_pod(node, mounts=(plain, restricted))
+    lines = node.machine.podman("exec", container, "busybox", "cat", "/proc/mounts").splitlines()
+    options = {fields[1]: set(fields[3].split(",")) for fields in map(str.split, lines)}
+    assert "noexec" not in options["/plain"]
+    assert options["/restricted"] >= {*flags, "ro" if read_only else "rw"}
