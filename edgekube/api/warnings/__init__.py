@@ -8,8 +8,10 @@ warnings in Kubernetes' registry strategy for that kind. Read this module first,
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 
+from edgekube.api.helpers.data_sources import SOURCE
 from edgekube.api.resource import AnyResource
 from edgekube.api.warnings import network, pods, storage_and_nodes
+from edgekube.api.warnings.data_sources import dropped_source
 from edgekube.lib.json_types import JsonObject
 
 Rule = Callable[[JsonObject], Iterator[str]]
@@ -42,6 +44,17 @@ DEPRECATED = {
     ("", "componentstatuses"): "v1 ComponentStatus is deprecated in v1.19+",
 }
 """The warning that is returned for every request to a deprecated resource."""
+
+
+def dropped(resource: AnyResource, tree: JsonObject, old: JsonObject) -> Iterator[str]:
+    """Yield the warnings for fields that the registry is about to drop, which the other rules never see.
+
+    Args:
+        tree: The object as the client sent it.
+        old: The stored object, or {} for a new object.
+    """
+    if (resource.group, resource.kind) == ("", "PersistentVolumeClaim") and SOURCE not in old.get("spec", {}):
+        yield from dropped_source(tree.get("spec", {}), "spec")
 
 
 def created(resource: AnyResource, tree: JsonObject) -> Iterator[str]:

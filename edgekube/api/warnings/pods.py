@@ -6,6 +6,7 @@ from typing import Any
 from edgekube.api import names
 from edgekube.api.validation.pods.pod_annotations import APPARMOR
 from edgekube.api.warnings.addresses import address
+from edgekube.api.warnings.data_sources import dropped_source
 from edgekube.api.warnings.fractional_bytes import fraction, fractions
 from edgekube.api.warnings.node_labels import LABELS, in_terms
 from edgekube.api.warnings.ports import ports
@@ -183,8 +184,9 @@ def _volumes(volumes: Sequence[JsonObject], path: str) -> Iterator[str]:
         yield from removed_volume_types(volume, f"{path}.volumes[{index}]")
         template = ((volume.get("ephemeral") or {}).get("volumeClaimTemplate") or {}).get("spec")
         if template:
-            field_path = f"{path}.volumes[{index}].ephemeral.volumeClaimTemplate.spec.resources"
-            yield from fractions(template.get("resources"), field_path, ("storage",))
+            field_path = f"{path}.volumes[{index}].ephemeral.volumeClaimTemplate.spec"
+            yield from fractions(template.get("resources"), f"{field_path}.resources", ("storage",))
+            yield from dropped_source(template, field_path)
     yield from overlapping_paths(volumes)
 
 

@@ -2,9 +2,11 @@
 
 from collections.abc import Iterator
 
-from edgekube.api.helpers.annotations import MOUNTABLE_SECRETS_ANNOTATION
+from edgekube.api.helpers import mount_options
+from edgekube.api.helpers.annotations import MOUNT_OPTIONS_ANNOTATION, MOUNTABLE_SECRETS_ANNOTATION
 from edgekube.api.warnings import pods
 from edgekube.api.warnings.addresses import network
+from edgekube.api.warnings.data_sources import dropped_source
 from edgekube.api.warnings.fractional_bytes import fractions
 from edgekube.api.warnings.node_labels import LABELS, in_terms
 from edgekube.lib.json_types import JsonObject
@@ -13,8 +15,10 @@ DEPRECATED_VOLUME_ANNOTATIONS = {
     "volume.beta.kubernetes.io/storage-class": (
         'deprecated since v1.8; use "storageClassName" attribute instead'
     ),
-    "volume.beta.kubernetes.io/mount-options": 'deprecated since v1.31; use "mountOptions" attribute instead',
+    MOUNT_OPTIONS_ANNOTATION: 'deprecated since v1.31; use "mountOptions" attribute instead',
 }
+GROUP_ANNOTATION = "pv.beta.kubernetes.io/gid"
+"""The kubelet adds this group to the pods that use a PersistentVolume. The agent does not."""
 
 
 def _annotations(tree: JsonObject) -> JsonObject:
@@ -39,6 +43,32 @@ def volume(tree: JsonObject) -> Iterator[str]:
         required.get("nodeSelectorTerms") or (), "spec.nodeAffinity.required.nodeSelectorTerms[{}]"
     )
     yield from pods.removed_volume_types(spec, "spec")
+    yield from _ignored_mount_options(spec, annotations)
+    if GROUP_ANNOTATION in annotations:
+        yield (
+            f"metadata.annotations[{GROUP_ANNOTATION}]: has no effect. Add the group to "
+            "securityContext.supplementalGroups of the pods"
+        )
+
+
+def _ignored_mount_options(spec: JsonObject, annotations: JsonObject) -> Iterator[str]:
+    """Yield a warning for the mount options that a directory or a raw block device cannot have."""
+    options = mount_options.split_options(
+        mount_options.effective_options(annotations, spec.get("mountOptions") or ())
+    )
+    if spec.get("volumeMode") == "Block":
+        ignored = list(options)
+        remedy = "A volume with volumeMode Block is not mounted"
+    elif "local" in spec or "hostPath" in spec:
+        known = mount_options.DEFAULTS.union(mount_options.RESTRICTIONS)
+        ignored = [name for name in options if name not in known]
+        remedy = "Set them for the whole disk in /etc/fstab"
+    else:
+        return
+    if ignored:
+        is_annotated = MOUNT_OPTIONS_ANNOTATION in annotations
+        path = f"metadata.annotations[{MOUNT_OPTIONS_ANNOTATION}]" if is_annotated else "spec.mountOptions"
+        yield f"{path}: these options have no effect on this volume: {', '.join(ignored)}. {remedy}"
 
 
 def claim(tree: JsonObject) -> Iterator[str]:
@@ -51,8 +81,9 @@ def stateful_set(tree: JsonObject) -> Iterator[str]:
     spec = tree.get("spec", {})
     yield from pods.template_at("spec", "template")(tree)
     for index, template in enumerate(spec.get("volumeClaimTemplates") or ()):
-        path = f"spec.volumeClaimTemplates[{index}].spec.resources"
-        yield from fractions(template.get("spec", {}).get("resources"), path, ("storage",))
+        path = f"spec.volumeClaimTemplates[{index}].spec"
+        yield from fractions(template.get("spec", {}).get("resources"), f"{path}.resources", ("storage",))
+        yield from dropped_source(template.get("spec", {}), path)
     if (spec.get("revisionHistoryLimit") or 0) < 0:
         yield (
             "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value "

@@ -111,6 +111,7 @@ class Registry:
         attributes = self._attributes("create", request, obj)
         try:
             await self.admission.admit(attributes)
+            request.warnings += warnings.dropped(resource, obj, {})
             finish_create(resource, obj)
             causes = await request.validate(validation.create, obj)
             self._validate(request, normalized, causes, attributes.missing)
@@ -275,6 +276,8 @@ class Registry:
         new["metadata"].pop("resourceVersion", None)
         metadata.keep_immutable_metadata(new, old)
         await request.offload.run(defaults.apply, resource, new)
+        if strategy is WHOLE_OBJECT:
+            request.warnings += warnings.dropped(resource, new, old)
         strategy.prepare(resource, new, old)
         if normalized.missing:
             # Fields that this write may not change were restored from the stored object, so check again which

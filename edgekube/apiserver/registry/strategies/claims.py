@@ -1,10 +1,7 @@
 """Keeps `dataSource` and `dataSourceRef` of a PersistentVolumeClaim in sync (KEP-1495)."""
 
+from edgekube.api.helpers.data_sources import REFERENCE, SOURCE, is_source_dropped
 from edgekube.lib.json_types import JsonObject
-
-SOURCE = "dataSource"
-REFERENCE = "dataSourceRef"
-_OLD_KINDS = frozenset({("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")})
 
 
 def match_data_sources(new: JsonObject, old: JsonObject | None = None) -> None:
@@ -19,7 +16,7 @@ def match_data_sources(new: JsonObject, old: JsonObject | None = None) -> None:
     if REFERENCE in spec:
         if "namespace" not in spec[REFERENCE]:
             spec.setdefault(SOURCE, dict(spec[REFERENCE]))
+    elif is_source_dropped(spec) and SOURCE not in before:
+        del spec[SOURCE]
     elif source := spec.pop(SOURCE, None):
-        is_known = (source.get("apiGroup", ""), source["kind"]) in _OLD_KINDS
-        if is_known or SOURCE in before:
-            spec.update({SOURCE: source, REFERENCE: dict(source)})
+        spec.update({SOURCE: source, REFERENCE: dict(source)})

@@ -218,3 +218,51 @@ def test_ambiguous_ip_addresses_and_cidrs_are_rejected(rule, text, expected):
 def test_duplicate_port_warnings_are_bounded_for_a_pod_with_many_containers():
     containers = [({"ports": [{"containerPort": 80}]}, f"spec.containers[{n}]") for n in range(1000)]
     assert len(list(ports(containers))) < MAX_COMPARED * 1000
+
+
+@pytest.mark.parametrize(
+    ("manifest", "path"),
+    [
+        (
+            "{apiVersion: apps/v1, kind: StatefulSet, spec: {volumeClaimTemplates: [CLAIM]}}",
+            "spec.volumeClaimTemplates[0]",
+        ),
+        (
+            "{apiVersion: v1, kind: Pod, spec: {volumes: [{ephemeral: {volumeClaimTemplate: CLAIM}}]}}",
+            "spec.volumes[0].ephemeral.volumeClaimTemplate",
+        ),
+    ],
+)
+def test_claim_template_whose_data_source_will_be_dropped_causes_a_warning(manifest, path):
+    def with_source(field):
+        source = "{apiGroup: volsync.backube, kind: ReplicationDestination, name: a}"
+        return create_warnings(manifest.replace("CLAIM", f"{{spec: {{{field}: {source}}}}}"))
+
+    (warning,) = with_source("dataSource")
+    assert warning.startswith(f"{path}.spec.dataSource: ignored")
+    assert with_source("dataSourceRef") == []
+
+
+VOLUME = "{{apiVersion: v1, kind: PersistentVolume, metadata: {{annotations: {{{}}}}}, spec: {{{}}}}}"
+
+
+@pytest.mark.parametrize(
+    ("spec", "ignored"),
+    [
+        ("local: {path: /a}, mountOptions: [ro, 'noexec,umask=077', noatime]", "umask=077, noatime"),
+        ("hostPath: {path: /a}, mountOptions: [noatime]", "noatime"),
+        ("local: {path: /a}, volumeMode: Block, mountOptions: [ro]", "ro"),
+        ("local: {path: /a}, mountOptions: [defaults, rw, nodev]", ""),
+        ("nfs: {server: a, path: /a}, mountOptions: [noatime]", ""),
+    ],
+)
+def test_mount_options_without_effect_cause_a_warning(spec, ignored):
+    found = [each.partition(". ")[0] for each in create_warnings(VOLUME.format("", spec))]
+    expected = f"spec.mountOptions: these options have no effect on this volume: {ignored}"
+    assert found == ([expected] if ignored else [])
+
+
+def test_group_annotation_of_a_volume_causes_a_warning():
+    (warning,) = create_warnings(VOLUME.format("pv.beta.kubernetes.io/gid: '5'", ""))
+    assert "supplementalGroups" in warning
+    assert create_warnings(VOLUME.format("", "")) == []
