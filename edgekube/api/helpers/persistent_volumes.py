@@ -118,11 +118,7 @@ def find_matching_volume(
     taken = frozenset(taken)
     best = None
     for volume in volumes:
-        if (
-            volume.metadata.name in taken
-            or volume.metadata.deletion_timestamp
-            or not _satisfies(volume, claim)
-        ):
+        if volume.metadata.name in taken or volume.metadata.deletion_timestamp or mismatch(volume, claim):
             continue
         if node is not None and not is_usable_on_node(volume, *node):
             continue
@@ -235,13 +231,13 @@ def claim_reference(claim: Claim) -> core_v1.ObjectReference:
     )
 
 
-def _satisfies(volume: Volume, claim: Claim) -> bool:
-    """Return whether a volume's size, volume mode and access modes satisfy a claim."""
-    return (
-        capacity_bytes(volume) >= requested_bytes(claim)
-        and (volume.spec.volume_mode or "Filesystem") == (claim.spec.volume_mode or "Filesystem")
-        and set(claim.spec.access_modes) <= set(volume.spec.access_modes)
-    )
+def mismatch(volume: Volume, claim: Claim) -> str:
+    """Return why a volume's size, volume mode or access modes do not satisfy a claim, or "" if they do."""
+    if capacity_bytes(volume) < requested_bytes(claim):
+        return "requested PV is too small"
+    if (volume.spec.volume_mode or "Filesystem") != (claim.spec.volume_mode or "Filesystem"):
+        return "incompatible volumeMode"
+    return "" if set(claim.spec.access_modes) <= set(volume.spec.access_modes) else "incompatible accessMode"
 
 
 def _is_available_for(volume: Volume, claim: Claim) -> bool:

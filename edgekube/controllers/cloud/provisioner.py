@@ -35,7 +35,7 @@ def volume_request(claim: Claim, storage_class: storage_v1.StorageClass, *, zone
         zone: The availability zone to create the disk in.
 
     Raises:
-        CloudError: The claim has an unsupported access mode or a data source.
+        CloudError: The claim has an access mode or a field that a cloud disk does not support.
     """
     if set(claim.spec.access_modes) - MODES:
         raise CloudError(
@@ -43,6 +43,12 @@ def volume_request(claim: Claim, storage_class: storage_v1.StorageClass, *, zone
         )
     if claim.spec.data_source or claim.spec.data_source_ref:
         raise CloudError("spec.dataSource: snapshots and clones are not supported")
+    if (selector := claim.spec.selector) and (selector.match_labels or selector.match_expressions):
+        raise CloudError(
+            "spec.selector matches no existing volume. To get a new disk, create the claim without it"
+        )
+    if claim.spec.volume_attributes_class_name:
+        raise CloudError("spec.volumeAttributesClassName is not supported. Create the claim without it")
     parameters = {name: value for name, value in storage_class.parameters.items() if name != FS_TYPE}
     return VolumeRequest(
         name=_volume_name(claim),

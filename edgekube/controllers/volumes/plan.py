@@ -50,6 +50,9 @@ def plan_claim(
         return _plan_bound_claim(claim, volumes)
     if claim.spec.volume_name:
         volume = volumes.get(claim.spec.volume_name)
+        if volume is not None and volume.spec.claim_ref is None and (reason := rules.mismatch(volume, claim)):
+            text = f'Cannot bind to requested volume "{claim.spec.volume_name}": {reason}'
+            return ClaimPlan(event=EventToRecord(WARNING, "VolumeMismatch", text))
         free = volume is not None and (
             volume.spec.claim_ref is None or rules.is_bound_to_claim(volume, claim)
         )

@@ -8,9 +8,10 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, storage_v1
-from edgekube.cloud.base import InstanceMetadata, VolumeRequest
+from edgekube.cloud.base import CloudError, InstanceMetadata, VolumeRequest
 from edgekube.cloud.open import open_cloud
 from edgekube.controllers.cloud.plan import VOLUME_FINALIZER
+from edgekube.controllers.cloud.provisioner import volume_request
 
 DATA = Key("default", "data")
 
@@ -85,3 +86,17 @@ async def test_cloud_disk_created_just_before_a_crash_is_deleted_with_its_claim(
     await control_plane.client.delete(core.PERSISTENT_VOLUME_CLAIMS, DATA)
     await until(control_plane, core.PERSISTENT_VOLUME_CLAIMS, lambda found: not found)
     assert not cloud.volumes.disks
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [("selector", {"matchLabels": {"disk": "old"}}), ("volumeAttributesClassName", "gold")],
+)
+def test_claim_field_that_would_be_ignored_is_refused(field, value):
+    def request(spec):
+        claim = msgspec.convert({"spec": spec}, core_v1.PersistentVolumeClaim)
+        return volume_request(claim, storage_v1.StorageClass(provisioner=CLOUD_DRIVER), zone="a")
+
+    assert request({}).zone == "a"
+    with pytest.raises(CloudError, match=f"spec.{field}"):
+        request({field: value})

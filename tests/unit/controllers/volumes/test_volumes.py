@@ -422,6 +422,25 @@ def test_claim_field_that_would_be_ignored_is_refused(field, value):
     assert not find_matching_volume(claim_with(field, value), [volume()])
 
 
+@pytest.mark.parametrize(
+    ("field", "value", "reason"),
+    [
+        ("resources", {"requests": {"storage": "2Gi"}}, "requested PV is too small"),
+        ("volumeMode", "Block", "incompatible volumeMode"),
+        ("accessModes", ["ReadWriteMany"], "incompatible accessMode"),
+    ],
+)
+def test_claim_is_not_bound_to_a_named_volume_that_does_not_satisfy_it(field, value, reason):
+    def plan(unbound):
+        named = msgspec.structs.replace(unbound, spec=msgspec.structs.replace(unbound.spec, volume_name="v"))
+        return plan_claim(named, {"v": volume()}, classes())
+
+    assert plan(claim()).bind
+    refused = plan(claim_with(field, value))
+    assert refused.bind is None
+    assert refused.event.message == f'Cannot bind to requested volume "v": {reason}'
+
+
 def test_data_source_needs_a_provisioner_and_binds_to_the_volume_that_it_creates():
     clone = claim_with("dataSource", CLONE)
     assert "spec.dataSource" in plan_claim(clone, {"v": volume()}, classes()).event.message
