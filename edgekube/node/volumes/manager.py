@@ -355,7 +355,8 @@ class VolumeManager:
             path = self._source(pod, volumes[requested.name]).resolve()
             if not path.is_block_device():
                 raise VolumeError(f'volume "{requested.name}": {path} is not a block device')
-            devices.append(Device(source=str(path), target=requested.device_path))
+            permissions = "r" if _read_only(volumes[requested.name]) else "rwm"
+            devices.append(Device(source=str(path), target=requested.device_path, permissions=permissions))
         return tuple(devices)
 
     async def env_files(

@@ -184,6 +184,23 @@ async def test_local_block_device_is_refused_as_a_file_system(tmp_path, pod_fact
     await set_up_volumes(tmp_path, pod_factory, [claim()], [block])
 
 
+@pytest.mark.parametrize(("is_read_only", "permissions"), [(False, "rwm"), (True, "r")])
+async def test_block_device_of_a_read_only_claim_is_not_writable(
+    tmp_path, pod_factory, monkeypatch, is_read_only, permissions
+):
+    monkeypatch.setattr("pathlib.Path.is_block_device", lambda path: path == tmp_path)
+    source = {
+        **CLAIMED,
+        "persistentVolumeClaim": {**CLAIMED["persistentVolumeClaim"], "readOnly": is_read_only},
+    }
+    block = volume({**local_path(tmp_path), "volumeMode": "Block"})
+    manager = await set_up_volumes(tmp_path, pod_factory, [claim()], [block], source)
+    requested = core_v1.VolumeDevice(name="data", device_path="/dev/data")
+    container = core_v1.Container(name="c", volume_devices=(requested,))
+    (device,) = manager.devices(pod_factory({"volumes": [source]}), container)
+    assert device.permissions == permissions
+
+
 @pytest.mark.parametrize(
     ("annotations", "expected"),
     [
