@@ -80,7 +80,9 @@ def _use_standby(state: VolumeState, transition: VolumeTransition, *, is_target_
         return _promote(state, transition)
     if not is_target_named:
         message = f"Node {target} has no complete copy of the volume."
-        if report.set_aside_path:
+        if report.message:
+            message += f" It reports: {report.message}."
+        elif report.set_aside_path:
             message += (
                 f" It has set data aside in {report.set_aside_path}. To use the data that it last had as the "
                 f"primary, repeat the command with --to {target}."
@@ -114,17 +116,17 @@ def _copy_refusal(state: VolumeState, request: VolumeRequest) -> str:
     # The report of an offline node can be from an earlier epoch. A node with an error may be unable to read
     # its disk, for example because that is not mounted.
     holders = (
-        each.node
+        each
         for each in state.volume.status.nodes
         if each.has_copy or (each.state == "Pending" and each.message and each.node != state.primary)
     )
-    if not (node := min((name for name in holders if not state.is_written_off(name)), default="")):
+    if (holder := next((each for each in holders if not state.is_written_off(each.node)), None)) is None:
         return ""
-    copied_at = copy_on(state.volume, node).time
+    copied_at = copy_on(state.volume, holder.node).time
+    fact = f"Node {holder.node} {'has' if holder.has_copy else 'may have'} a standby copy"
     return (
-        f"Node {node} has a standby copy{copied_at and f' from {copied_at}'}, which the new data would "
-        f"replace. To use that copy, run `{state.use_standby_command}`. To replace it, repeat the "
-        "command with --discard-standby."
+        f"{fact}{copied_at and f' from {copied_at}'}, which the new data would replace. To use that copy, "
+        f"run `{state.use_standby_command}`. To replace it, repeat the command with --discard-standby."
     )
 
 
