@@ -52,11 +52,12 @@ async def test_custom_resources_are_served_from_crd_creation_until_crd_deletion(
     assert {r["name"] for r in groups["resources"]} == {"widgets", "widgets/status", "widgets/scale"}
     await api.call("DELETE", f"{DEFINITIONS}/widgets.example.com", code=200)
 
-    async def gone():
-        return (await api.send("GET", f"{DEFINITIONS}/widgets.example.com")).code == 404
+    async def is_gone(path):
+        return (await api.send("GET", path)).code == 404
 
-    await until(gone)
-    await api.get(WIDGETS, 404)
+    await until(lambda: is_gone(f"{DEFINITIONS}/widgets.example.com"))
+    # The server stops serving the resource only after its controller has seen the deletion.
+    await until(lambda: is_gone(WIDGETS))
     await api.get("/apis/example.com/v1", 404)
     # A new CRD with the same name starts without objects.
     await define(api, definition())
