@@ -69,7 +69,8 @@ async def test_pod_change_sends_one_message_to_its_node_only(cluster):
     await cluster.pod("b", node="n2")
     async with cluster.hub_running(), cluster.node_running() as one, cluster.node_running("n2") as two:
         await until(lambda: len(one.cache.pods) and len(two.cache.pods))
-        await until(lambda: cluster.settled("n1", "n2"))
+        # A node that starts together with the hub requests a second resync after a delay.
+        await until(lambda: one.in_sync and two.in_sync and cluster.settled("n1", "n2"))
         cluster.messages.clear()
         await cluster.client.patch(core.PODS, POD_A, {"metadata": {"labels": {"x": "1"}}})
         await until(lambda: one.cache.pods.get(POD_A).metadata.labels == {"x": "1"})
