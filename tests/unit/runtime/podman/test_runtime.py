@@ -355,9 +355,9 @@ async def test_running_container_can_be_removed_after_conmon_is_killed(node):
 
 def command_lines() -> list[list[str]]:
     found = []
-    for file in Path("/proc").glob("[0-9]*/cmdline"):
+    for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            argv = file.read_bytes().decode(errors="replace").split("\0")
+            argv = (process / "cmdline").read_bytes().decode(errors="replace").split("\0")
             found.append(argv)
     return found
 
