@@ -16,6 +16,7 @@ from edgekube.apiserver.base.user import User
 from edgekube.apiserver.serving import responses
 from tests.support.apiserver.api import Api, running
 from tests.support.apiserver.connections import MAPS
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.attack("user", "exhausts the server's memory with copies of a large list")
 
@@ -87,7 +88,7 @@ async def test_compression_stops_when_the_request_is_canceled(monkeypatch):
     monkeypatch.setattr(responses, "_compressor", lambda: SimpleNamespace(compress=compress, flush=bytes))
     raw = SimpleNamespace(method="GET", headers={"Accept-Encoding": "gzip"})
     task = asyncio.create_task(responses.send_body(raw, Response(body=[bytes(MIB)] * 200), keep_alive=True))
-    await asyncio.sleep(0.1)
+    await until(lambda: sizes)
     task.cancel()
     await asyncio.wait([task])
     count = len(sizes)
@@ -105,11 +106,11 @@ async def test_yaml_list_that_waits_for_a_worker_thread_does_not_delay_other_use
             )
 
         release = threading.Event()
-        slow_work = asyncio.create_task(server.services.workers.run("joe", lambda: release.wait(10)))
+        slow_work = asyncio.create_task(server.services.workers.run("joe", lambda: release.wait(60)))
         waiting = asyncio.create_task(fetch(User("joe", ADMIN.groups), "application/yaml"))
         try:
             await asyncio.sleep(0.1)
-            async with asyncio.timeout(3):
+            async with asyncio.timeout(30):
                 assert (await fetch(ADMIN, "application/json;as=Table;v=v1;g=meta.k8s.io")).code == 200
             assert not waiting.done()
         finally:

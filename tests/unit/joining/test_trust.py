@@ -61,22 +61,27 @@ def joined(data_dir):
 
 @contextmanager
 def server_of(authority, folder):
-    """Yield the URL of a server that answers one TLS connection with its CA certificate."""
+    """Yield the URL of a server that answers only one TLS connection with its CA certificate."""
     files = (folder / "server.crt", folder / "server.key")
     pki.issue(authority, pki.Subject(name="server", hosts=("127.0.0.1",)), datetime.now(UTC)).save(*files)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*files)
 
+    def accept_once():
+        with listener:
+            return listener.accept()[0]
+
     def answer():
-        with suppress(OSError), context.wrap_socket(listener.accept()[0], server_side=True) as connection:
+        with suppress(OSError), context.wrap_socket(accept_once(), server_side=True) as connection:
             connection.recv(4096)
             connection.sendall(b"HTTP/1.0 200 OK\r\n\r\n" + authority.certificate)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(30)
+        url = f"https://127.0.0.1:{listener.getsockname()[1]}"
         thread = threading.Thread(target=answer)
         thread.start()
-        yield f"https://127.0.0.1:{listener.getsockname()[1]}"
+        yield url
         thread.join()
 
 
@@ -148,9 +153,8 @@ def test_node_with_a_damaged_membership_file_still_refuses_to_join_another_clust
     for file in (paths.membership, copy_of(paths.membership)):
         file.write_text("damaged")
     applicant = Applicant.load(paths, "pi", files=SystemFiles(tmp_path))
-    with server_of(authority, tmp_path) as url, pytest.MonkeyPatch.context() as patch:
-        # The server accepts only the request for its CA, so the join request that follows times out.
-        patch.setattr("edgekube.joining.node.client.CONNECT_TIMEOUT_SECONDS", 0.5)
+    with server_of(authority, tmp_path) as url:
+        # The server accepts only the request for its CA, so the join request that follows fails.
         waiting = Enrollment(applicant, [url], searches=False).attempt(None)
     assert ("has a CA that does not match" in waiting.text) == is_refused
 
