@@ -11,6 +11,7 @@ from edgekube.config import membership
 from edgekube.config.paths import AgentPaths
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
+from tests.system.offline.observations import processes
 
 pytestmark = [
     pytest.mark.e2e,
@@ -73,10 +74,24 @@ def call(cluster, board):
 
 @pytest.fixture
 def mqtt(cluster, board):
-    """Return a function that runs a Mosquitto client with a node's certificate, by default node1's."""
+    """Return a function that runs a Mosquitto client with a node's certificate, by default node1's.
+
+    The broker allows one connection per certificate. The node's agent is suspended while the client runs,
+    because it would otherwise reconnect and displace the client.
+    """
     _, run = board
 
     def run_client(program, *args, node="node1"):
+        agents = processes(cluster.lab, node, "main agent")
+        for agent in agents:
+            agent.suspend()
+        try:
+            return run_with_certificate(program, *args, node=node)
+        finally:
+            for agent in agents:
+                agent.resume()
+
+    def run_with_certificate(program, *args, node):
         paths = AgentPaths(cluster.lab.options.directory / node / "agent")
         return run(
             [
@@ -149,13 +164,8 @@ def test_stolen_node_cannot_publish_mqtt_messages_as_another_node_or_as_the_serv
     name = membership.load(board[0].membership).facts.cluster
 
     def publish(topic):
-        # The broker allows one connection per node, so the reconnecting agent can displace this client.
-        for _ in range(10):
-            result = mqtt("mosquitto_pub", "-q", "1", "-t", topic, "-m", "x")
-            output = (result.stderr + result.stdout).lower()
-            if result.returncode == 0 or "authorized" in output:
-                break
-        return result.returncode, output
+        result = mqtt("mosquitto_pub", "-q", "1", "-t", topic, "-m", "x")
+        return result.returncode, (result.stderr + result.stdout).lower()
 
     assert publish(f"ek/{name}/n/node1/x") == (0, "")
     for topic in (f"ek/{name}/n/node2/up", f"ek/{name}/all/down"):
@@ -172,15 +182,9 @@ def test_cluster_keeps_working_after_malformed_mqtt_messages_from_node(
     ):
         (tmp_path / str(number)).write_bytes(body)
         for topic in ("up", "gone", "s/1/out"):
-            mqtt(
-                "mosquitto_pub",
-                "-q",
-                "1",
-                "-t",
-                f"ek/{name}/n/node1/{topic}",
-                "-f",
-                str(tmp_path / str(number)),
-            )
+            payload = ("-f", str(tmp_path / str(number))) if body else ("-n",)
+            result = mqtt("mosquitto_pub", "-q", "1", "-t", f"ek/{name}/n/node1/{topic}", *payload)
+            assert (result.returncode, result.stderr) == (0, "")
     assert_cluster_works()
 
 
