@@ -38,7 +38,8 @@ def footprint(name, folder):
 
     def relevant(found):
         """Drop other tests' mounts, and network namespaces that neither edgekube nor podman created."""
-        foreign = re.compile(r"ekt-|/pytest-of-|/run/netns/(?!ek-|netns-)")
+        # The test helpers use prefixes such as ekt- and ekrt- for their namespaces and directories.
+        foreign = re.compile(r"/ek[a-z]+-|/pytest-of-|/run/netns/(?!ek-|netns-)")
         return [line for line in found if str(folder) in line or not foreign.search(line)]
 
     processes = [
@@ -104,12 +105,14 @@ def test_agent_opens_only_one_connection_and_it_goes_to_the_mqtt_broker(cluster)
         for line in Path(f"/proc/{pid}/status").read_text().splitlines()
         if line.startswith("NSpid")
     )
-    out = eventually(
-        lambda: cluster.inside("ss", "-Htnp", "state", "established").stdout, "there are connections"
-    )
-    agent_connections = [line for line in out.splitlines() if f"pid={inner}," in line]
-    assert len(agent_connections) == 1, out
-    assert agent_connections[0].split()[3].endswith(":8883")
+
+    def agent_connections():
+        lines = cluster.inside("ss", "-Htnp", "state", "established").stdout.splitlines()
+        return [line for line in lines if f"pid={inner}," in line]
+
+    connections = eventually(agent_connections, "the agent is connected")
+    assert len(connections) == 1, connections
+    assert connections[0].split()[3].endswith(":8883")
 
 
 @contextlib.contextmanager
