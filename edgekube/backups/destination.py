@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from edgekube.api.edge.backups import Backup, Destination
+from edgekube.api.errors import StatusError
 from edgekube.backups.rclone import Rclone, run_rclone
 from edgekube.backups.records import Record, parse_records, select_record
 from edgekube.backups.repository import RECORDS, Repository, ResticFailed
@@ -172,14 +173,21 @@ class DestinationConnection:
         except HelperUnavailable as error:
             raise BackupError(str(error)) from error
 
+    def _access(self) -> tuple[Destination, str] | None:
+        """Return the settings that require a restart. A new schedule must not interrupt a backup."""
+        try:
+            configuration = self._settings.current()
+        except StatusError:
+            return None
+        return configuration.destination, configuration.key
+
     async def _serve(self, offer: Offer[Repositories]) -> None:
-        settings = self._settings
-        encoded = settings.encoded()
-        configuration = settings.current()
+        access = self._access()
+        configuration = self._settings.current()
         async with run_rclone(configuration.destination) as files:
             await race(
                 offer(Repositories(files, configuration.key)),
-                settings.changed.until_changed(settings.encoded, encoded),
+                self._settings.changed.until_changed(self._access, access),
                 _raise_on_exit(files),
             )
 

@@ -6,6 +6,7 @@ import hmac
 import re
 import time
 from contextlib import suppress
+from typing import NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from edgekube.backups.programs import background_command, go_environment, memory
 from edgekube.backups.rclone import MAX_MESSAGE_LENGTH, Rclone
 from edgekube.backups.records import Record, parse_records, plan_retention
 from edgekube.backups.settings import BackupError
+from edgekube.lib.aio import race
 from edgekube.lib.clock import format_time
 from edgekube.lib.process.helper_users import BACKUP_USER
 from edgekube.lib.process.programs import run_program
@@ -25,6 +27,7 @@ RECORDS = "records"
 FOLDERS = ("snapshots", "index", "data", "locks", "keys")
 FILE_NAME = re.compile(r"[0-9a-f]{64}")
 MAX_OUTPUT_BYTES = 1 << 16
+DESTINATION_CHECK_SECONDS = 10.0
 RESTIC_OPTIONS = ("--no-cache", "--quiet", f"--pack-size={PACK_SIZE_MIB}", "--option=rest.connections=2")
 
 
@@ -73,9 +76,10 @@ class Repository:
             command = (*background_command("restic", BACKUP_USER), *RESTIC_OPTIONS, *arguments)
             async with self._restic_slot:
                 with memory_file(stdin) as file:
-                    result = await run_program(
+                    running = run_program(
                         *command, stdin=file, cwd="/", env=environment, max_output_bytes=limit
                     )
+                    result = await race(running, self._raise_when_unreachable())
         except OSError as error:
             raise BackupError(f"cannot run restic: {error}") from error
         if result.exit_code == 0:
@@ -90,6 +94,12 @@ class Repository:
                 "`edgekube backup configure` printed when it first used this destination"
             )
         raise ResticFailed(f"restic {arguments[0]} failed: {' '.join(output.split())[:MAX_MESSAGE_LENGTH]}")
+
+    async def _raise_when_unreachable(self) -> NoReturn:
+        """Check the destination periodically, because restic 0.17 and later retry for 15 minutes."""
+        while True:
+            await asyncio.sleep(DESTINATION_CHECK_SECONDS)
+            await self.names("keys")
 
     async def check_key(self) -> None:
         """Raise ResticFailed unless the repository exists and belongs to the master key."""
