@@ -52,6 +52,7 @@ def test_server_without_backups_imports_only_the_entry_point():
 @pytest.mark.extended
 async def test_wrong_key_is_refused_and_backups_outlive_their_volume(server, monkeypatch):
     monkeypatch.setattr(destination, "IDLE_SECONDS", 1.0)
+    earlier_children = set(psutil.Process().children())
     key = (await server.configure(key=""))["key"]
     await server.create_volume()
     backup = await server.back_up(b"good")
@@ -71,7 +72,7 @@ async def test_wrong_key_is_refused_and_backups_outlive_their_volume(server, mon
     assert (await server.call("GET", BACKUPS_PATH))["items"][-1]["id"] == backup
     await server.call("POST", DELETE_PATH, json={"volume": "pvc-1"})
     assert not any(path.is_file() for path in server.destination.glob("**/pvc-1/**/*"))
-    await until(lambda: not psutil.Process().children(), seconds=120, interval=0.2)
+    await until(lambda: set(psutil.Process().children()) <= earlier_children, seconds=120, interval=0.2)
 
 
 @pytest.mark.extended
