@@ -39,7 +39,7 @@ def footprint(name, folder):
     def relevant(found):
         """Drop other tests' mounts, and network namespaces that neither edgekube nor podman created."""
         # The test helpers use prefixes such as ekt- and ekrt- for their namespaces and directories.
-        foreign = re.compile(r"/ek[a-z]+-|/pytest-of-|/run/netns/(?!ek-|netns-)")
+        foreign = re.compile(r"/ek[a-z]+-|/pytest-of-|/edgekube-tests/|/run/netns/(?!ek-|netns-)")
         return [line for line in found if str(folder) in line or not foreign.search(line)]
 
     processes = [
