@@ -6,6 +6,7 @@ from typing import Any
 from edgekube.api import names
 from edgekube.api.validation.pods.pod_annotations import APPARMOR
 from edgekube.api.warnings.addresses import address
+from edgekube.api.warnings.alpha_volume_fields import ignored_in_mounts, ignored_in_volume
 from edgekube.api.warnings.data_sources import dropped_source
 from edgekube.api.warnings.fractional_bytes import fraction, fractions
 from edgekube.api.warnings.node_labels import LABELS, in_terms
@@ -106,6 +107,7 @@ def _pod_warnings(tree: JsonObject, prefix: str) -> Iterator[str]:
     for container, path in found:
         yield from fractions(container.get("resources"), f"{path}.resources")
         yield from _shadowed_variables(container.get("env") or (), path)
+        yield from ignored_in_mounts(container, path)
     yield from ports(found)
 
 
@@ -182,6 +184,7 @@ def _annotations(spec: JsonObject, annotations: JsonObject, prefix: str) -> Iter
 def _volumes(volumes: Sequence[JsonObject], path: str) -> Iterator[str]:
     for index, volume in enumerate(volumes):
         yield from removed_volume_types(volume, f"{path}.volumes[{index}]")
+        yield from ignored_in_volume(volume, f"{path}.volumes[{index}]")
         template = ((volume.get("ephemeral") or {}).get("volumeClaimTemplate") or {}).get("spec")
         if template:
             field_path = f"{path}.volumes[{index}].ephemeral.volumeClaimTemplate.spec"

@@ -243,6 +243,40 @@ def test_claim_template_whose_data_source_will_be_dropped_causes_a_warning(manif
     assert with_source("dataSourceRef") == []
 
 
+@pytest.mark.parametrize(
+    ("source", "field", "path"),
+    [
+        ("emptyDir: {medium: Memory, FIELD}", "mode: 0", "emptyDir.mode"),
+        ("secret: {secretName: a, FIELD}", "defaultUser: 0", "secret.defaultUser"),
+        ("configMap: {items: [{key: a, path: a, FIELD}]}", "user: 1", "configMap.items[0].user"),
+        ("downwardAPI: {items: [{path: a, FIELD}]}", "user: 1", "downwardAPI.items[0].user"),
+        ("projected: {sources: [], FIELD}", "defaultUser: 1", "projected.defaultUser"),
+        (
+            "projected: {sources: [{serviceAccountToken: {path: a, FIELD}}]}",
+            "user: 1",
+            "projected.sources[0].serviceAccountToken.user",
+        ),
+        (
+            "projected: {sources: [{secret: {items: [{key: a, path: a, FIELD}]}}]}",
+            "user: 1",
+            "projected.sources[0].secret.items[0].user",
+        ),
+    ],
+)
+def test_alpha_field_of_a_volume_causes_a_warning(source, field, path):
+    manifest = POD.format("", f", volumes: [{{name: v, {source}}}]")
+    (warning,) = create_warnings(manifest.replace("FIELD", field))
+    assert warning.startswith(f"spec.volumes[0].{path}: ignored")
+    assert create_warnings(manifest.replace("FIELD", "")) == []
+
+
+def test_bind_mount_options_cause_a_warning():
+    manifest = POD.format(", volumeMounts: [{name: v, mountPath: /v, bindMountOptions: [OPTIONS]}]", "")
+    (warning,) = create_warnings(manifest.replace("OPTIONS", "noexec"))
+    assert warning.startswith("spec.containers[0].volumeMounts[0].bindMountOptions: ignored")
+    assert create_warnings(manifest.replace("OPTIONS", "")) == []
+
+
 VOLUME = "{{apiVersion: v1, kind: PersistentVolume, metadata: {{annotations: {{{}}}}}, spec: {{{}}}}}"
 
 
