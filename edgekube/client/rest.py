@@ -168,14 +168,15 @@ class RestClient:
 
         Raises:
             Unreachable: The connection or the TLS handshake failed.
+            KubeconfigError: A certificate or the key is invalid.
         """
         try:
+            if self._tls and self._context is None:
+                self._context = self.config.ssl_context()
             plain = socket.create_connection((_host(self._host), self._port), timeout=CONNECT_SECONDS)  # type: ignore[arg-type]  # getaddrinfo takes bytes, typeshed does not
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if not self._tls:
-                return plain
             if self._context is None:
-                self._context = self.config.ssl_context()
+                return plain
             # The host is reachable, so use the longer timeout. A node's local API only starts on the first
             # connection.
             plain.settimeout(self._seconds)

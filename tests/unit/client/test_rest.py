@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from edgekube.client.errors import Unreachable
+from edgekube.client.errors import KubeconfigError, Unreachable
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.rest import RestClient
 
@@ -15,3 +15,13 @@ def test_tls_handshake_uses_the_request_timeout_not_the_connect_timeout(monkeypa
         config = ClientConfig(server=f"https://127.0.0.1:{unresponsive.getsockname()[1]}")
         with pytest.raises(Unreachable):
             RestClient(config, seconds=0.01).connect()
+
+
+def test_invalid_certificate_is_reported_before_a_connection_is_opened():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        config = ClientConfig(server=f"https://127.0.0.1:{listener.getsockname()[1]}", authority=b"damaged")
+        with pytest.raises(KubeconfigError, match="cannot load the kubeconfig's certificates"):
+            RestClient(config).connect()
+        with pytest.raises(BlockingIOError):
+            listener.accept()
