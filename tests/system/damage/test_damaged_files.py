@@ -67,12 +67,15 @@ def copy(source, target):
 
 
 def data_files(root):
-    """Return the paths of the server's and the agent's regular files, relative to `root`."""
+    """Return the paths of the server's and the agent's regular files, relative to `root`.
+
+    The file in the pod's volume is left out, because edgekube keeps no checksum of a volume's data.
+    """
     return sorted(
         path.relative_to(root)
         for service in ("server", "agent")
         for path in (root / service).rglob("*")
-        if path.is_file() and not path.is_symlink()
+        if path.is_file() and not path.is_symlink() and path.name != workload.NOTE_FILE
     )
 
 

@@ -16,10 +16,14 @@ SETTINGS = {f"settings-{number}": {"text": f"value {number} " * 20} for number i
 """The data of each ConfigMap, by name."""
 PASSWORD = "correct horse battery staple"
 SERVICE_IP = "10.96.0.80"
+NOTE_FILE = "note-of-the-pod"
+"""The name of the file that the pod writes once to its volume."""
+NOTE = "written before the damage"
 SCRIPT = f"""
 cat /settings/text; echo
 cat /secret/password; echo
 echo "$PASSWORD"
+cat /volume/{NOTE_FILE}
 /bin/busybox timeout 3 wget -qO- http://{SERVICE_IP}
 /bin/busybox timeout 3 wget -qO- http://web.default.svc.cluster.local
 /bin/busybox sha256sum < /bin/busybox
@@ -32,18 +36,22 @@ class WrongData(AssertionError):
 
 
 def manifests() -> str:
-    """Return a pod with a ConfigMap, a Secret and a Service, and more ConfigMaps, as a JSON list."""
+    """Return a pod with a ConfigMap, a Secret, a volume and a Service, and more ConfigMaps, as a JSON list."""
     secret = {"name": "login", "key": "password"}
     container = {
         "name": "web",
         "image": IMAGE,
         "env": [{"name": "PASSWORD", "valueFrom": {"secretKeyRef": secret}}],
-        "volumeMounts": [{"name": name, "mountPath": f"/{name}"} for name in ("settings", "secret")],
+        "volumeMounts": [
+            {"name": name, "mountPath": f"/{name}"} for name in ("settings", "secret", "volume")
+        ],
     }
     volumes = [
         {"name": "settings", "configMap": {"name": "settings-0"}},
         {"name": "secret", "secret": {"secretName": "login"}},
+        {"name": "volume", "persistentVolumeClaim": {"claimName": "notes"}},
     ]
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}
     pod = {"containers": [container], "volumes": volumes, "terminationGracePeriodSeconds": 1}
     service = {
         "selector": {"app": "web"},
@@ -53,6 +61,7 @@ def manifests() -> str:
     items = [
         *({"kind": "ConfigMap", "metadata": {"name": name}, "data": data} for name, data in SETTINGS.items()),
         {"kind": "Secret", "metadata": {"name": "login"}, "stringData": {"password": PASSWORD}},
+        {"kind": "PersistentVolumeClaim", "metadata": {"name": "notes"}, "spec": claim},
         {"kind": "Service", "metadata": {"name": "web"}, "spec": service},
         {"kind": "Pod", "metadata": {"name": "web", "labels": {"app": "web"}}, "spec": pod},
     ]
@@ -85,17 +94,17 @@ def pod_fault(cluster) -> str:
     """Return a description of the fault in the pod, or "" if its files, Service and image are intact.
 
     Raises:
-        WrongData: The pod runs with a changed ConfigMap or Secret.
+        WrongData: The pod runs with a changed ConfigMap or Secret, or with an empty volume.
     """
     result = cluster.run([str(BIN / "kubectl"), "exec", "web", "--", "sh", "-c", SCRIPT])
     if result.returncode:
         return f"kubectl exec failed: {result.stderr.strip()}"
     lines = result.stdout.splitlines()
-    if lines[:3] != [SETTINGS["settings-0"]["text"], PASSWORD, PASSWORD]:
-        raise WrongData(f"the pod sees {lines[:3]}")
+    if lines[:4] != [SETTINGS["settings-0"]["text"], PASSWORD, PASSWORD, NOTE]:
+        raise WrongData(f"the pod sees {lines[:4]}")
     program = hashlib.sha256(Path(shutil.which("busybox")).read_bytes()).hexdigest()
     expected = ["Hello from web", "Hello from web", f"{program}  -"]
-    return "" if lines[3:] == expected else f"the pod printed {lines[3:]} and {result.stderr!r}"
+    return "" if lines[4:] == expected else f"the pod printed {lines[4:]} and {result.stderr!r}"
 
 
 def write_fault(cluster) -> str:
@@ -108,6 +117,8 @@ def write_fault(cluster) -> str:
 
 
 def create(cluster) -> None:
-    """Create the objects in a new cluster."""
+    """Create the objects in a new cluster, and write a file to the pod's volume."""
     eventually(lambda: "default" in cluster.kubectl("get", "sa"), "the default ServiceAccount exists")
     cluster.kubectl("create", "--validate=false", "--filename=-", stdin=manifests())
+    write = [str(BIN / "kubectl"), "exec", "web", "--", "sh", "-c", f"echo {NOTE} > /volume/{NOTE_FILE}"]
+    eventually(lambda: cluster.run(write).returncode == 0, "the pod writes to its volume", interval=1)
