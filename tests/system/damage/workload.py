@@ -36,7 +36,7 @@ class WrongData(AssertionError):
 
 
 def manifests() -> str:
-    """Return a pod with a ConfigMap, a Secret, a volume and a Service, and more ConfigMaps, as a JSON list."""
+    """Return a JSON list of a pod with its Secret, claim and Service, and several ConfigMaps."""
     secret = {"name": "login", "key": "password"}
     container = {
         "name": "web",
