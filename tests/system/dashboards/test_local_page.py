@@ -6,6 +6,7 @@ The API server is real, and the tests set the status of its Nodes directly.
 import asyncio
 import random
 import re
+import signal
 import subprocess
 import time
 
@@ -68,7 +69,10 @@ async def open_dashboard(api_server, served, options, background):
     local_servers = []
 
     async def start(*args):
+        # If a script runs the tests in the background, their child processes inherit an ignored SIGINT.
         command = (
+            "env",
+            "--default-signal=INT",
             BIN / "edgekube",
             "dashboard",
             "--no-browser",
@@ -84,7 +88,7 @@ async def open_dashboard(api_server, served, options, background):
 
     yield start
     for process in local_servers:
-        process.send_signal(2)
+        process.send_signal(signal.SIGINT)
         await process.communicate()
         assert process.returncode == 130
 
