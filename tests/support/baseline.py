@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "b7115ab9bc6b39ad8fd1e60928523d00606c0b15"
+BASELINE = "837397c55fd74ada952f170bae70389467263aa2"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
