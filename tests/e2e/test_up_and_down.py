@@ -163,7 +163,8 @@ def test_child_processes_do_not_inherit_api_server_listening_socket(cluster):
 
 
 IDLE_CONNECTIONS_SCRIPT = """
-import socket, sys
+import resource, socket, sys
+resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048))
 idle = []
 for number in range(1100):
     idle.append(socket.socket())
