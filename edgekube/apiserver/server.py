@@ -69,6 +69,7 @@ from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import Collector, MetricFamily, Sample, build_info
+from edgekube.lib.tasks import TaskGroup
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.store.base import Store, StoreError
 from edgekube.transport.base import StreamGateway
@@ -259,7 +260,7 @@ class ApiServer:
 
         Then keep the watch caches up to date and run the API server's built-in controllers until canceled.
         """
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self.caches.run(), name="caches")
             if self.config.auditor is not None:
                 group.create_task(self.config.auditor.sink.run(), name="audit")
@@ -297,7 +298,7 @@ class ApiServer:
         """Serve HTTP on listening sockets until canceled. TLS is used unless `context` is None."""
         await self.ready.wait()
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 reauthorize = partial(self.http.reauthorizer.run, self.caches)
                 group.create_task(keep_running(reauthorize, "reauthorization"))
                 group.create_task(keep_running(self.http.budget.run, "memory check"))

@@ -1,6 +1,5 @@
 """Routes proxied requests to extension API servers, pods, Services, nodes and pod streams."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -27,6 +26,7 @@ from edgekube.apiserver.serving.responses import Hold
 from edgekube.apiserver.serving.upgrade import requested_protocol
 from edgekube.lib.aio import abort
 from edgekube.lib.net.metered_server import observing_response
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import StreamGateway
 
 SummarySource = Callable[[str], bytes | Awaitable[bytes | None] | None]
@@ -155,7 +155,7 @@ async def _relay(
         in_flight.response_started(Response(code=response.status))
 
     try:
-        async with asyncio.timeout(None if in_flight.is_long_running else REQUEST_TIMEOUT_SECONDS):
+        async with time_limit(None if in_flight.is_long_running else REQUEST_TIMEOUT_SECONDS):
             with observing_response(raw, started):
                 response = await serve()
                 await response.prepare(raw)

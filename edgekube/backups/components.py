@@ -1,7 +1,5 @@
 """Assembles the parts that a server needs only if backups are configured."""
 
-import asyncio
-
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.resource import Key, key_of
 from edgekube.backups.administration import Administration
@@ -16,6 +14,7 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.lib.aio import keep_running, race
 from edgekube.lib.problems import Problems
+from edgekube.lib.tasks import TaskGroup
 from edgekube.snapshots.archive import Snapshots
 
 
@@ -57,7 +56,7 @@ class Components:
         controller = Controller[Key]("volume-backups", schedule, workers=3)
         controller.watch(volumes, lambda volume: [key_of(volume)])
         settings = self._settings
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(controller.run(), name=controller.name)
             while True:
                 for volume in volumes:

@@ -4,7 +4,6 @@ A node can read a repository only while it takes or restores a backup. It can wr
 volume is requested, and it can never change or delete a file of an earlier backup.
 """
 
-import asyncio
 import hashlib
 import re
 from collections.abc import AsyncIterator
@@ -34,6 +33,7 @@ from edgekube.control.object_cache import Lister
 from edgekube.control.writer import ObjectWriter
 from edgekube.lib.aio import Signal, race
 from edgekube.lib.net.metered_server import renew_allowance
+from edgekube.lib.tasks import time_limit
 
 READABLE = re.compile(rf"config|(?:{'|'.join(FOLDERS)})(?:/{FILE_NAME.pattern})?")
 WRITABLE = re.compile(rf"(data|index|snapshots|locks)/{FILE_NAME.pattern}")
@@ -228,7 +228,7 @@ class BackupGateway:
 async def _receive(raw: web.BaseRequest) -> bytes:
     """Return the next chunk of a request's body, or b"" at its end."""
     try:
-        async with asyncio.timeout(CHUNK_TIMEOUT_SECONDS):
+        async with time_limit(CHUNK_TIMEOUT_SECONDS):
             chunk = await raw.content.readany()
     except TimeoutError as error:
         raise Timeout("the request body did not arrive in time") from error

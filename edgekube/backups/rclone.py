@@ -29,6 +29,7 @@ from edgekube.lib.aio import Signal, cancel_and_wait
 from edgekube.lib.process.children import end_process
 from edgekube.lib.process.helper_users import BACKUP_USER, HelperUser
 from edgekube.lib.process.programs import run_program
+from edgekube.lib.tasks import time_limit
 
 ARGUMENTS = (
     "--addr=127.0.0.1:0",
@@ -153,7 +154,7 @@ class Rclone:
     async def wait_until_listening(self) -> None:
         """Wait until rclone has connected to the destination and accepts requests."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(START_TIMEOUT_SECONDS):
+            async with time_limit(START_TIMEOUT_SECONDS):
                 while await self._read_message():
                     if self._address:
                         self._last_message = ""
@@ -181,7 +182,7 @@ class Rclone:
     async def _request_failure(self, fallback: str, *, earlier_messages: int) -> BackupError:
         """Return the error of a request. rclone's message can arrive after its response."""
         try:
-            async with asyncio.timeout(LOG_WAIT_SECONDS):
+            async with time_limit(LOG_WAIT_SECONDS):
                 await self._logged.until(lambda: self._message_count > earlier_messages)
         except TimeoutError:
             self._last_message = ""

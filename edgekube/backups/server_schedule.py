@@ -13,6 +13,7 @@ from edgekube.backups.settings import Settings
 from edgekube.backups.volume_schedule import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import time_limit
 from edgekube.snapshots.archive import Snapshots
 
 FAILED = "ServerBackupFailed"
@@ -80,7 +81,7 @@ class ServerSchedule:
 
     async def _sleep(self, seconds: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
+            async with time_limit(seconds):
                 await self._wake.wait()
 
     async def _back_up(self, repositories: Repositories, configuration: BackupConfiguration) -> int:

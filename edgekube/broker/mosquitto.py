@@ -36,6 +36,7 @@ from edgekube.lib.process.helper_users import (
     port_capabilities,
 )
 from edgekube.lib.process.machine_memory import machine_memory_bytes
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.netlink.messages import NetlinkError
 from edgekube.network.nftables import connection_limit
 
@@ -397,16 +398,13 @@ class Broker:
         process = await self._spawn(log_file)
         self.pid = process.pid
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 watcher = group.create_task(self._watch(), name="broker-accepts")
                 limiter = group.create_task(limit_log(log_file), name="broker-log")
                 repeater = group.create_task(self._repeat_reloads(), name="broker-reloads")
                 restarter = group.create_task(self._restart_for(missing), name="broker-addresses")
                 code = await process.wait()
-                restarter.cancel()
-                repeater.cancel()
-                limiter.cancel()
-                watcher.cancel()
+                group.cancel(restarter, repeater, limiter, watcher)
             log.error("mosquitto exited with code %d; see %s", code, log_file)
         finally:
             self.up.clear()

@@ -23,6 +23,7 @@ from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.problems import expected_if
 from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
+from edgekube.lib.tasks import TaskGroup
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -132,7 +133,7 @@ class EventBroadcaster:
             while not self._pending:
                 self._wake.clear()
                 await self._wake.wait()
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 for event, (message, times) in self._take().items():
                     group.create_task(self._try_write(event, message, times))
 

@@ -33,6 +33,7 @@ from edgekube.control.object_errors import REASON, ObjectErrors
 from edgekube.control.shared_parts import share_parts
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import expected_if
+from edgekube.lib.tasks import TaskGroup
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -279,7 +280,7 @@ class Informers:
         self._informers: dict[tuple[str, ...], Informer[Any]] = {}
         self._indexes: dict[tuple[int, Callable[[Any], Iterable[Any]]], Index[Any, Any]] = {}
         self._subsets: dict[tuple[int, Callable[[Any], bool]], Subset[Any]] = {}
-        self._group: asyncio.TaskGroup | None = None
+        self._group: TaskGroup | None = None
         self._start_budget = TimeBudget()
         self._events = EventBroadcaster(client, time.time)
         self.errors = ObjectErrors()
@@ -340,7 +341,7 @@ class Informers:
 
     async def run(self) -> None:
         """Run all informers until canceled, including those that are created later."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             self._group = group
             try:
                 for informer in self:

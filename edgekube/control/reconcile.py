@@ -31,6 +31,7 @@ from edgekube.control.queue import WorkQueue
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError, release_frames
 from edgekube.lib.problems import EXPECTED, expected_if
+from edgekube.lib.tasks import TaskGroup
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -137,7 +138,7 @@ class Controller(Generic[K]):
         stopped = asyncio.Event()
         # The workers share a budget, because a reconciler may finish without ever suspending.
         budget = TimeBudget()
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for number in range(self.workers):
                 group.create_task(self._work(stopped, budget), name=f"{self.name}-{number}")
             try:

@@ -12,6 +12,7 @@ from edgekube.api.resource import AnyResource
 from edgekube.control.informer import Informer
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.partial_object import PartialObject
+from edgekube.lib.tasks import TaskGroup
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,7 @@ class MetadataInformers:
 
     async def run(self) -> None:
         """Start and stop informers until canceled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             with self._context.options.scheme.listening(self.refresh):
                 while True:
                     self._outdated.clear()
@@ -73,7 +74,7 @@ class MetadataInformers:
                     self.started.set()
                     await self._outdated.wait()
 
-    def _update(self, group: asyncio.TaskGroup) -> None:
+    def _update(self, group: TaskGroup) -> None:
         needed = self._needed()
         resources: dict[str, AnyResource] = {}
         for resource in self._context.options.scheme:
@@ -82,7 +83,7 @@ class MetadataInformers:
         for name, running in tuple(self._running.items()):
             if name not in resources or _identity(resources[name]) != _identity(running.informer.resource):
                 del self._running[name]
-                running.task.cancel()
+                group.cancel(running.task)
                 running.informer.replace(())
                 self._on_change(name)
         for name, resource in resources.items():
@@ -97,7 +98,7 @@ class MetadataInformers:
                 self._running[name] = _Running(informer, task)
 
     async def _run_informer(self, informer: Informer[PartialObject]) -> None:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(informer.run())
             await informer.synced.wait()
             self._on_change(informer.resource.group_resource)

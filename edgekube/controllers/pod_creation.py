@@ -4,7 +4,6 @@ Any user can set `replicas`, `parallelism` or `completions` as high as 2,147,483
 keeps one workload from using up the control plane's memory and CPU time.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
@@ -14,6 +13,7 @@ from edgekube.api.resource import Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.object_cache import Lister
 from edgekube.controllers.pods import is_active
+from edgekube.lib.tasks import TaskGroup
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ async def create_in_batches(
     start = 0
     size = 1
     while start < len(items) and _is_alive(owner, owners):
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for item in items[start : start + size]:
                 group.create_task(create(item))
         start = start + size

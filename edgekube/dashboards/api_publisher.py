@@ -14,6 +14,7 @@ from edgekube.api.resource import Key, Object, key_of
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.queue import WorkQueue
 from edgekube.control.reconcile import Controller
+from edgekube.lib.tasks import TaskGroup
 from edgekube.store.base import StoreError
 
 T = TypeVar("T", bound=Object)
@@ -75,7 +76,7 @@ class ApiPublisher(Generic[T]):
         # Also reconcile the objects that remain from this server's previous term as the leader.
         for key in await self._sink.keys():
             self._urgent.queue.add(key)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._urgent.run(), name=self.name)
             while True:
                 key = await self._waiting.get()

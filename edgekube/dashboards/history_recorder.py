@@ -19,6 +19,7 @@ from edgekube.dashboards.history import STEP_SECONDS, UsageHistory
 from edgekube.dashboards.history_file import MAX_INTERRUPTIONS, HistoryFile, HistoryRecord
 from edgekube.lib.clock import Clock
 from edgekube.lib.rate_limit import TokenBucket
+from edgekube.lib.tasks import TaskGroup, time_limit, time_limit_at
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ class HistoryRecorder:
         try:
             while True:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout_at(due):
+                    async with time_limit_at(due):
                         await self._has_changes.wait()
                         await asyncio.sleep(BATCH_SECONDS if self._early_saves.take(now()) else SAVE_SECONDS)
                 if now() >= due - 1:
@@ -73,7 +74,7 @@ class HistoryRecorder:
                 await self._save(is_final=False)
         finally:
             with suppress(TimeoutError):
-                async with asyncio.timeout(FINAL_SAVE_TIMEOUT_SECONDS):
+                async with time_limit(FINAL_SAVE_TIMEOUT_SECONDS):
                     await self._save(is_final=True)
 
     async def _save(self, *, is_final: bool) -> None:
@@ -119,7 +120,7 @@ async def record_on_follower(file: HistoryFile, client: Client) -> None:
     boards = informers.of(BOARDS)
     usage = UsageHistory(boards)
     recorder = HistoryRecorder(file, usage, boards=boards, interruptions=informers.of(INTERRUPTIONS))
-    async with file.recording, asyncio.TaskGroup() as group:
+    async with file.recording, TaskGroup() as group:
         group.create_task(informers.run())
         await boards.synced.wait()
         group.create_task(usage.run())

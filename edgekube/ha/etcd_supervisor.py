@@ -25,6 +25,7 @@ from edgekube.ha.state import MemberState, Phase
 from edgekube.lib.aio import race
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import time_limit
 from edgekube.store.etcd import members
 
 log = logging.getLogger(__name__)
@@ -141,7 +142,8 @@ class EtcdSupervisor:
         """Wait until a majority has confirmed this member's data, but at most VERIFICATION_SECONDS."""
         if self._membership().phase is Phase.MEMBER:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._verified.wait(), VERIFICATION_SECONDS)
+                async with time_limit(VERIFICATION_SECONDS):
+                    await self._verified.wait()
 
     async def run(self) -> None:
         """Run etcd until the task is canceled. etcd has stopped when this method raises an error.

@@ -14,6 +14,7 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.ha.state import peer_tls
 from edgekube.lib.net import tcp_keepalive
+from edgekube.lib.tasks import TaskGroup
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd.election import Election, ServerIdentity
 from edgekube.store.peers import CONNECT_TIMEOUT_SECONDS, PeerConnection, PeerMethods, call_peer
@@ -80,7 +81,7 @@ class PeerService:
             listener.setsockopt(*option)
         loaded_mtime: int | None = None
         with listener:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 while True:
                     try:
                         accepted, peer = await loop.sock_accept(listener)

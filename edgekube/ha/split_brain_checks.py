@@ -15,6 +15,7 @@ from edgekube.ha.joining import is_superseded
 from edgekube.ha.state import MembershipError, MemberState, Phase, save_state
 from edgekube.joining import trust
 from edgekube.lib.net.hosts import url_host
+from edgekube.lib.tasks import time_limit
 from edgekube.security.join_tokens import InvalidToken, JoinToken
 
 log = logging.getLogger(__name__)
@@ -25,7 +26,7 @@ PROBE_SECONDS = 1.0
 async def check_virtual_ip(options: ServerOptions) -> None:
     """Raise MembershipError if a server already responds at the new cluster's virtual IP."""
     try:
-        async with asyncio.timeout(PROBE_SECONDS):
+        async with time_limit(PROBE_SECONDS):
             _, writer = await asyncio.open_connection(options.virtual_ip, options.port)
     except OSError:
         return

@@ -1,8 +1,9 @@
 """Lets the synchronous handlers of node messages start background tasks in a task group."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+
+from edgekube.lib.tasks import TaskGroup
 
 
 class BackgroundTasks:
@@ -12,16 +13,16 @@ class BackgroundTasks:
     """
 
     def __init__(self) -> None:
-        self.group: asyncio.TaskGroup | None = None
+        self.group: TaskGroup | None = None
         """The group while it accepts new tasks, and otherwise None."""
 
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[asyncio.TaskGroup]:
+    async def open(self) -> AsyncIterator[TaskGroup]:
         """Create the task group for background tasks.
 
         The group accepts new tasks until the body of the `async with` statement exits.
         """
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             self.group = group
             try:
                 yield group

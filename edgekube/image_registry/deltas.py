@@ -28,6 +28,7 @@ from edgekube.image_registry.storage import ImageStorage, MissingContent
 from edgekube.lib.aio import Signal, open_in_thread
 from edgekube.lib.filesystem.files import private_folder
 from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.tasks import time_limit
 from edgekube.runtime.registry.deltas import (
     MAX_BASE_IMAGES,
     Delta,
@@ -167,7 +168,7 @@ class DeltaCache:
         self._queue = plan_queue(self._queue, [key for key in keys if key not in self._results])
         self._changed.notify()
         with suppress(TimeoutError):
-            async with asyncio.timeout(RESPONSE_SECONDS):
+            async with time_limit(RESPONSE_SECONDS):
                 await self._changed.until(lambda: all(key in self._results for key in keys))
         results = [self._results[key] for key in keys if key in self._results]
         deltas = tuple(result.delta for result in results if result.delta)
@@ -196,7 +197,7 @@ class DeltaCache:
         await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(RETRY_SECONDS if self._results else None):
+                async with time_limit(RETRY_SECONDS if self._results else None):
                     await self._changed.until(lambda: bool(self._queue))
             if self._queue:
                 namespace, pair = self._queue[0]
@@ -236,7 +237,7 @@ class DeltaCache:
         started_at = clock()
         path = self._folder / hashlib.sha256(repr((namespace, pair)).encode()).hexdigest()
         try:
-            async with asyncio.timeout(TIME_LIMIT_SECONDS):
+            async with time_limit(TIME_LIMIT_SECONDS):
                 delta = await self._create(namespace, pair, path=path)
         except TimeoutError:
             log.warning("the server is too busy to create a delta for image layer %s", pair.layer.digest)

@@ -43,6 +43,7 @@ from edgekube.image_registry.process import RegistryProcess
 from edgekube.image_registry.storage import ImageStorage, MissingContent, references_of
 from edgekube.lib.aio import open_in_thread
 from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.tasks import time_limit
 from edgekube.runtime.registry.manifests import INDEX_TYPE, MANIFEST_TYPE
 
 DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
@@ -146,7 +147,7 @@ class RegistryGateway:
                 response.headers["Content-Range"] = f"bytes {start}-{size - 1}/{size}"
             await response.prepare(raw)
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
-                async with asyncio.timeout(CHUNK_TIMEOUT_SECONDS):
+                async with time_limit(CHUNK_TIMEOUT_SECONDS):
                     await response.write(chunk)
             return response
 

@@ -21,6 +21,7 @@ from edgekube.image_registry.replication import CopyReconciler, ImageCopier, pee
 from edgekube.image_registry.storage import ImageStorage
 from edgekube.lib.aio import keep_running
 from edgekube.lib.problems import Problems
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.security.rotation_service import OtherServers
 
 log = logging.getLogger(__name__)
@@ -88,7 +89,7 @@ class ImageRegistry:
     async def run(self) -> None:
         """Run the registry on demand, copy missing images and delete unneeded data, until canceled."""
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 group.create_task(keep_running(self._registry.run, "image-registry"), name="image-registry")
                 group.create_task(keep_running(self._deltas.run, "image-deltas"), name="image-deltas")
                 group.create_task(self._copies.run(), name="image-copies")
@@ -124,5 +125,5 @@ class ImageRegistry:
                 except OSError as error:
                     log.warning("cannot delete the unused layers of pushed images: %s", error)
             with suppress(TimeoutError):
-                async with asyncio.timeout(COLLECTION_PERIOD_SECONDS):
+                async with time_limit(COLLECTION_PERIOD_SECONDS):
                     await self._spec_changed.wait()

@@ -48,6 +48,7 @@ from edgekube.ingress.plan import (
 from edgekube.ingress.rejected import RefusedIngresses
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import TaskGroup
 
 log = logging.getLogger(__name__)
 
@@ -171,7 +172,7 @@ class IngressController:
         controller.queue.add(_KEY)
         self._status.watch(self.ingresses, lambda found: [key_of(found)])
         self._status.watch(self.classes, lambda _: [key_of(found) for found in self.ingresses])
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._broadcaster.run(), name="events")
             group.create_task(controller.run(), name="ingress")
             group.create_task(self._status.run(), name="ingress-status")

@@ -14,6 +14,7 @@ from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import time_limit
 
 LOOKUP_TIMEOUT_SECONDS = 3.0
 """The time limit for resolving all names."""
@@ -56,7 +57,7 @@ class ExternalNames:
         if self._resolve is None or not names:
             return {}
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
+            async with time_limit(LOOKUP_TIMEOUT_SECONDS):
                 for name in sorted(names, key=queried_at.__getitem__):
                     queried_at[name] = asyncio.get_running_loop().time()
                     with contextlib.suppress(EdgekubeError):

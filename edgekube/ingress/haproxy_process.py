@@ -28,6 +28,7 @@ from edgekube.lib.filesystem.files import private_folder
 from edgekube.lib.process.children import die_with_parent
 from edgekube.lib.process.helper_users import INGRESS_USER, helper_environment, port_capabilities
 from edgekube.lib.process.programs import run_program
+from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
@@ -154,7 +155,7 @@ class HaProxy:
         self._configured.set()
         self._draining.clear()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RELOAD_TIMEOUT_SECONDS):
+            async with time_limit(RELOAD_TIMEOUT_SECONDS):
                 while self._process is None or self._process.returncode is None:
                     if (
                         f"description: {self._options.generation}"
@@ -171,7 +172,7 @@ class HaProxy:
     async def _admin_command(self, command: str) -> str:
         """Run an admin socket command (management.txt, 9.3), and return the response or the error."""
         try:
-            async with asyncio.timeout(RELOAD_TIMEOUT_SECONDS):
+            async with time_limit(RELOAD_TIMEOUT_SECONDS):
                 reader, writer = await asyncio.open_unix_connection(
                     str(self._options.directory / ADMIN_SOCKET)
                 )

@@ -12,6 +12,8 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any, Generic, Protocol, TypeVar
 
+from edgekube.lib.tasks import time_limit
+
 log = logging.getLogger(__name__)
 
 RESTART_DELAY_SECONDS = 5.0
@@ -123,7 +125,7 @@ class DaemonThreads:
 
         threading.Thread(target=call, args=(done,), name=f"call {key}", daemon=True).start()
         try:
-            async with asyncio.timeout(timeout_seconds):
+            async with time_limit(timeout_seconds):
                 return await asyncio.wrap_future(done)
         finally:
             if not done.done():

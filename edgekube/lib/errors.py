@@ -19,6 +19,10 @@ class EdgekubeError(Exception):
             self.problem_reason = problem_reason
 
 
+class FatalError(EdgekubeError):
+    """An error that restarting one loop cannot fix. The supervisor passes it up to the top of the process."""
+
+
 def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
     """Yield the individual exceptions in a possibly nested exception group."""
     if isinstance(error, BaseExceptionGroup):

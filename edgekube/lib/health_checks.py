@@ -3,6 +3,7 @@
 import asyncio
 
 from edgekube.lib.problems import HealthCheck, Problem, Problems
+from edgekube.lib.tasks import time_limit
 
 TIMEOUT_SECONDS = 20.0
 """The time after which a check that has not returned counts as failed."""
@@ -46,7 +47,7 @@ async def check_periodically(problems: Problems) -> None:
 
 async def _run(check: HealthCheck) -> Problem | None:
     try:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
+        async with time_limit(TIMEOUT_SECONDS):
             cause = await check.run()
     except Exception as error:  # noqa: BLE001 - any error means that the function does not work
         cause = str(error) or ("the check timed out" if isinstance(error, TimeoutError) else repr(error))

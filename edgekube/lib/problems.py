@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from edgekube.lib.aio import Signal
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import FatalError
 from edgekube.lib.troubleshooting import with_pointer
 
 log = logging.getLogger(__name__)
@@ -100,7 +100,7 @@ class Repair:
     message: str
 
 
-class ProblemError(EdgekubeError):
+class ProblemError(FatalError):
     """The process cannot start or continue until the owner applies the remedy of `problem`."""
 
     def __init__(self, problem: Problem) -> None:

@@ -103,6 +103,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     ),
     "server.md#a-ca-rotation-is-stalled": ("CertificateRotationStalled",),
     "logs.md#an-error-keeps-repeating": ("RepeatedError",),
+    "logs.md#a-background-task-was-restarted": ("LoopFailed",),
 }
 """The Node conditions and the problems of nodes, servers and machines that each section explains."""
 

@@ -22,6 +22,7 @@ SYMPTOMS = frozenset(
         NOT_RESPONDING,
         CRASH_LOOP,
         "RepeatedError",
+        "LoopFailed",
         "StoreNotWritable",
         "BrokerNotDelivering",
         "NotConnected",

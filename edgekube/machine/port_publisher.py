@@ -25,6 +25,7 @@ from edgekube.client.typed import Client
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.lib.process import open_files
+from edgekube.lib.tasks import TaskGroup
 from edgekube.machine.host_network import SANDBOX_NAMESPACE
 from edgekube.machine.up import Api, wait_for
 from edgekube.network import netns
@@ -37,7 +38,7 @@ def _sandbox_socket(family: int, kind: int) -> socket.socket:
 
 async def _serve(file: Path, address: str, *, server_address: str) -> None:
     load = partial(kubeconfig.load, (file,))
-    async with HttpsTransport(load(), reload=load) as transport, asyncio.TaskGroup() as group:
+    async with HttpsTransport(load(), reload=load) as transport, TaskGroup() as group:
         client = Client(transport)
         informers = Informers(client)
         events = EventBroadcaster(client, time.time)

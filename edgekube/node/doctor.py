@@ -10,6 +10,7 @@ import msgspec
 
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.lib.process.programs import run_program
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import STDERR, STDOUT, Stream
 
 COMMAND = (sys.executable, "-m", "edgekube.cli.main", "board", "check", "-o", "json")
@@ -26,7 +27,7 @@ async def send_checks(stream: Stream, lock: asyncio.Lock) -> None:
         ServiceUnavailable: The checks could not run or timed out.
     """
     try:
-        async with asyncio.timeout(TIMEOUT_SECONDS), lock:
+        async with time_limit(TIMEOUT_SECONDS), lock:
             _, output, errors = await run_program(*COMMAND)
     except OSError as error:
         raise ServiceUnavailable(

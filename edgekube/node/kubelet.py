@@ -27,6 +27,7 @@ from edgekube.control.recorded_times import RecordedTimes
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import TaskGroup
 from edgekube.node import shutdown
 from edgekube.node.admission.admitter import PodAdmission
 from edgekube.node.common.config import KubeletConfig
@@ -161,7 +162,7 @@ class Kubelet:
         self._clock = clock
         self._facts = board.facts()
         self._workers: dict[str, PodWorker] = {}
-        self._group: asyncio.TaskGroup | None = None
+        self._group: TaskGroup | None = None
         self._updates: PodUpdates | None = None
         self._local_volumes: LocalVolumes | None = None
         self._hardware = HardwareStatus()
@@ -428,7 +429,7 @@ class Kubelet:
             errors=self._cache.errors,
         )
 
-    def _start_updates(self, group: asyncio.TaskGroup) -> "PodUpdates":
+    def _start_updates(self, group: TaskGroup) -> "PodUpdates":
         from edgekube.node.updates.manager import PodUpdates  # noqa: PLC0415 - imported on first use
 
         updates = PodUpdates(
@@ -664,7 +665,7 @@ class Kubelet:
     async def run(self) -> None:
         """Run the kubelet until the task is canceled."""
         self.freezer.thaw_all(self._config.cgroup_root)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._prober.run(), name="prober")
             group.create_task(self._bring_up_network(), name="network")
             for name, loop in self._loops().items():

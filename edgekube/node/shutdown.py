@@ -24,6 +24,7 @@ from typing import Generic, TypeVar
 from edgekube.api.edge.node_conditions import SHUTTING_DOWN
 from edgekube.api.types import core_v1
 from edgekube.lib.process.programs import run_program
+from edgekube.lib.tasks import time_limit
 from edgekube.node.common.pod_priority import is_critical
 from edgekube.node.common.pod_spec import grace_of
 from edgekube.node.eviction.manager import EvictablePod
@@ -82,7 +83,7 @@ async def wait_for_workers(workers_created: asyncio.Event, *, grace: float) -> f
     now = asyncio.get_running_loop().time
     deadline = now() + grace
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(grace / 2):
+        async with time_limit(grace / 2):
             await workers_created.wait()
     return max(deadline - now(), 0.0)
 
@@ -145,7 +146,7 @@ async def is_machine_shutting_down(
     if await asyncio.to_thread((run_dir / MARKER).exists):
         return True
     try:
-        async with asyncio.timeout(SYSTEMD_TIMEOUT_SECONDS):
+        async with time_limit(SYSTEMD_TIMEOUT_SECONDS):
             result = await run_program(*command)
     except (OSError, TimeoutError):
         return False

@@ -20,6 +20,7 @@ from edgekube.control.informer import Informers
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.problems import expected_if
 from edgekube.lib.rate_limit import FloodGate
+from edgekube.lib.tasks import TaskGroup
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.devices.allocator import AllocationError
@@ -84,7 +85,7 @@ class Scheduler:
     async def run(self) -> None:
         """Schedule pods until the task is canceled."""
         await self._event_handlers.start()
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._sink.run(), name="scheduler-events")
             while True:
                 pod = await self.queue.get()
@@ -97,7 +98,7 @@ class Scheduler:
             pod, self.cache.snapshot(), plugins, start=self._start, cache=self._equivalence_cache
         )
 
-    async def _schedule(self, pod: PodInfo, group: asyncio.TaskGroup) -> None:
+    async def _schedule(self, pod: PodInfo, group: TaskGroup) -> None:
         try:
             await self._budget.checkpoint()
             if claims := pod_resource_claims(pod.pod):

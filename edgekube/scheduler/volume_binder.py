@@ -15,6 +15,7 @@ from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
 from edgekube.control.writer import metadata_patch
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import time_limit
 from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.node_info import PodInfo
 from edgekube.scheduler.queue import SchedulingQueue
@@ -58,7 +59,7 @@ class VolumeBinder:
         except (Conflict, NotFound) as error:
             raise VolumeBindingError(f"binding volumes: {error}") from error
         try:
-            async with asyncio.timeout(BIND_TIMEOUT_SECONDS):
+            async with time_limit(BIND_TIMEOUT_SECONDS):
                 while not are_claims_bound(pod, self._cache.storage):
                     self._check(pod, node, bindings)
                     self._storage_changed.clear()

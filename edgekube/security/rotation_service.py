@@ -33,6 +33,7 @@ from edgekube.lib import pki
 from edgekube.lib.aio import race
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import time_limit
 from edgekube.security import ca_rotation, server_files
 from edgekube.security.ca_rotation import Phase, Rotation
 from edgekube.store.peers import PeerMethods
@@ -309,7 +310,7 @@ class RotationService:
 
         async def request(name: str) -> ServerStatus:
             with suppress(EdgekubeError, OSError):
-                async with asyncio.timeout(STATUS_TIMEOUT_SECONDS):
+                async with time_limit(STATUS_TIMEOUT_SECONDS):
                     return await others.call(name, "certificate-status", argument=None, returns=ServerStatus)
             return ServerStatus(name=name)
 

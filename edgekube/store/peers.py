@@ -16,6 +16,7 @@ import msgspec
 
 from edgekube.lib.aio import abort, race
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -52,7 +53,7 @@ class PeerConnection:
     async def open(cls, endpoint: tuple[str, int], context: ssl.SSLContext) -> "PeerConnection":
         """Connect to another server. Raise StoreUnavailable if the connection cannot be opened."""
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            async with time_limit(CONNECT_TIMEOUT_SECONDS):
                 return cls(*await asyncio.open_connection(*endpoint, ssl=context))
         except OSError as error:
             raise StoreUnavailable(
@@ -104,7 +105,7 @@ class PeerConnection:
 
         Calls that are still running at that point are allowed to finish.
         """
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             try:
                 while frame := await self._receive():
                     if not frame.method:
@@ -185,7 +186,7 @@ async def call_peer(
         raise StoreUnavailable(f"server {endpoint[0]} closed the connection")
 
     try:
-        async with asyncio.timeout(seconds):
+        async with time_limit(seconds):
             connection = await PeerConnection.open(endpoint, context)
             return await race(connection.call(method, argument, returns=returns), receive())
     except TimeoutError as error:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from edgekube.api.resource import Durability
 from edgekube.lib.aio import Signal, race
+from edgekube.lib.tasks import time_limit
 from edgekube.store.base import (
     KeyExists,
     Record,
@@ -194,11 +195,11 @@ class ReplicatedStore:
                 self._set_leader(None)
 
     async def _subscribe(self, connection: PeerConnection, name: str) -> None:
-        async with asyncio.timeout(LEADER_TIMEOUT_SECONDS):
+        async with time_limit(LEADER_TIMEOUT_SECONDS):
             await connection.call("follow", name, returns=object)
         while self._leader is connection:
             await asyncio.sleep(PING_INTERVAL_SECONDS)
-            async with asyncio.timeout(PING_TIMEOUT_SECONDS):
+            async with time_limit(PING_TIMEOUT_SECONDS):
                 await connection.call("revision", None, returns=int)
 
     async def _write(self, write: VolatileWrite) -> Record:
@@ -243,7 +244,7 @@ class ReplicatedStore:
 async def _leader_timeout() -> AsyncIterator[None]:
     """Raise StoreUnavailable if the `with` block takes longer than LEADER_TIMEOUT_SECONDS."""
     try:
-        async with asyncio.timeout(LEADER_TIMEOUT_SECONDS):
+        async with time_limit(LEADER_TIMEOUT_SECONDS):
             yield
     except TimeoutError as error:
         raise StoreUnavailable(

@@ -13,6 +13,7 @@ from pathlib import Path
 from edgekube.api.resource import Durability
 from edgekube.lib.aio import DaemonThreads, SharedCall
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import time_limit
 from edgekube.store.base import Record, RecordPage, Store, StoreError, StoreEvent, StoreUnavailable
 
 HANGING_SECONDS = 15.0
@@ -59,7 +60,7 @@ class WriteMonitor:
     async def probe(self) -> str:
         """Write a value to the disk and delete it. Return the reason if that fails, and "" otherwise."""
         try:
-            async with asyncio.timeout(HANGING_SECONDS):
+            async with time_limit(HANGING_SECONDS):
                 await self._shared_probe()
         except (StoreError, TimeoutError) as error:
             self._error = str(error) or HANGING
@@ -75,7 +76,7 @@ class WriteMonitor:
         try:
             while True:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(0 if self._error else POLL_SECONDS):
+                    async with time_limit(0 if self._error else POLL_SECONDS):
                         await self._write_failed.wait()
                 if self.failure:
                     await self.probe()

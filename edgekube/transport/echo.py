@@ -4,6 +4,7 @@ import asyncio
 import secrets
 from contextlib import suppress
 
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import Disconnected, Message, QoS, Transport
 from edgekube.transport.topics import Topics
 
@@ -29,13 +30,14 @@ class BrokerEcho:
         self._received.clear()
         cause = "the server cannot connect to it"
         with suppress(TimeoutError):
-            async with asyncio.timeout(TIMEOUT_SECONDS):
+            async with time_limit(TIMEOUT_SECONDS):
                 while True:
                     with suppress(Disconnected, TimeoutError):
                         if self._transport is not None:
                             await self._transport.publish(Message(self._topic, b""), qos=QoS.AT_MOST_ONCE)
                             cause = f"a test message did not arrive within {TIMEOUT_SECONDS:.0f} s"
-                            await asyncio.wait_for(self._received.wait(), TIMEOUT_SECONDS / 2)
+                            async with time_limit(TIMEOUT_SECONDS / 2):
+                                await self._received.wait()
                             return ""
                     await asyncio.sleep(RETRY_SECONDS)
         return cause

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from edgekube.lib.aio import cancel_and_wait, race
+from edgekube.lib.tasks import time_limit
 
 Address = tuple[str, str, int]
 """The scheme, host and port of a broker."""
@@ -77,7 +78,7 @@ async def _compare(current: Address, others: Sequence[Address]) -> Address:
         current_probe = asyncio.create_task(_probe(current))
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(PROBE_TIMEOUT_SECONDS):
+                async with time_limit(PROBE_TIMEOUT_SECONDS):
                     other = await race(*map(_probe, others))
                 await asyncio.wait((current_probe,), timeout=RESPONSE_TIMEOUT_SECONDS + now() - started)
                 if not current_probe.done():

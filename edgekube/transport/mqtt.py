@@ -25,6 +25,7 @@ from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.net.tls import ignore_dates, verifying_context
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import (
     ConnectionState,
     Disconnected,
@@ -131,7 +132,7 @@ class MqttTransport:
             if attempt % len(self._addresses) == 0 or loop.time() - started >= STABLE_SECONDS:
                 delay = self._backoff.next("connect")
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(delay * (0.5 + self._jitter())):
+                    async with time_limit(delay * (0.5 + self._jitter())):
                         await self._reconnect_requested.wait()
             addresses = self._addresses
             address = addresses[
@@ -157,7 +158,7 @@ class MqttTransport:
         if len(self._addresses) > 1 and not self._is_metered:
             self._watch.record_sent()
         try:
-            async with asyncio.timeout(TIMEOUT_SECONDS) as publish_timeout:
+            async with time_limit(TIMEOUT_SECONDS) as publish_timeout:
                 self._publish_timeouts.add(publish_timeout)
                 try:
                     await client.publish(

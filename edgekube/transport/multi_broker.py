@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from edgekube.lib.aio import Signal
+from edgekube.lib.tasks import TaskGroup
 from edgekube.transport.base import ConnectionState, Disconnected, Message, QoS, Transport
 from edgekube.transport.topics import Topics, node_of
 
@@ -56,7 +57,7 @@ class MultiBrokerTransport:
         self._filters: list[tuple[str, Handler]] = []
         self._state_handlers: list[Callable[[ConnectionState], None]] = []
         self._loss_handlers: list[Callable[[str], None]] = []
-        self._group: asyncio.TaskGroup | None = None
+        self._group: TaskGroup | None = None
 
     def set_brokers(self, urls: Collection[str], *, alive: Collection[str]) -> None:
         """Set the URLs of the MQTT brokers. Each server runs one broker.
@@ -70,7 +71,7 @@ class MultiBrokerTransport:
     async def run(self) -> None:
         """Maintain a connection to each broker until canceled."""
         previous: dict[str, bool] = {}
-        async with asyncio.TaskGroup() as self._group:
+        async with TaskGroup() as self._group:
             try:
                 while True:
                     for url, was_alive in previous.items():
@@ -128,7 +129,7 @@ class MultiBrokerTransport:
         for transport, _task in self._transports.values():
             transport.reconnect()
 
-    def _dial(self, url: str, group: asyncio.TaskGroup) -> None:
+    def _dial(self, url: str, group: TaskGroup) -> None:
         transport = self._connect(url)
         for topic_filter, handler in self._filters:
             transport.subscribe(topic_filter, partial(self._receive, url, handler))
@@ -139,7 +140,8 @@ class MultiBrokerTransport:
         transport, task = self._transports[url]
         self._connection_changed(url, transport, ConnectionState.DISCONNECTED)
         del self._transports[url]
-        task.cancel()
+        assert self._group is not None
+        self._group.cancel(task)
 
     def _connection_changed(self, url: str, transport: Transport, state: ConnectionState) -> None:
         if url not in self._transports or self._transports[url][0] is not transport:

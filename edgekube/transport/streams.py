@@ -12,6 +12,7 @@ import msgspec
 from edgekube.api.errors import ServiceUnavailable, Timeout
 from edgekube.lib.errors import release_frames
 from edgekube.lib.formats.decoding import decode_msgpack
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.transport.base import (
     ConnectionState,
     Disconnected,
@@ -52,7 +53,7 @@ class _StreamMultiplexer:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._streams: dict[tuple[str, str], FramedStream] = {}
-        self._group: asyncio.TaskGroup | None = None
+        self._group: TaskGroup | None = None
         self._resets: set[str] = set()
         """The topics on which a reset for an unknown stream is being sent."""
         transport.on_connection_change(self._connection_changed)
@@ -62,7 +63,7 @@ class _StreamMultiplexer:
 
     async def run(self) -> None:
         """Run the task group that holds the tasks of all log, exec and other streams until canceled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             self._group = group
             try:
                 await asyncio.Event().wait()
@@ -158,7 +159,7 @@ class NodeStreamGateway(_StreamMultiplexer):
         framed_stream = self._add_stream((node, stream_id), topic)
         try:
             await framed_stream.send_frame(FrameType.OPEN, data=(raw := msgspec.msgpack.encode(request)))
-            async with asyncio.timeout(self._open_timeout):
+            async with time_limit(self._open_timeout):
                 # The node may be switching brokers. Only a log request is repeated, because a command could
                 # run twice.
                 while (

@@ -3,7 +3,6 @@
 A WebhookClientConfig (admissionregistration/v1) locates the webhook by URL or by Service.
 """
 
-import asyncio
 import base64
 import binascii
 import ssl
@@ -23,6 +22,7 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.tls import verifying_context
+from edgekube.lib.tasks import time_limit
 
 if TYPE_CHECKING:
     import aiohttp
@@ -75,7 +75,7 @@ class WebhookClient:
         """
         url = _url(config, seconds)
         try:
-            async with asyncio.timeout(seconds), AsyncExitStack() as stack:
+            async with time_limit(seconds), AsyncExitStack() as stack:
                 address = await self._address(config, url, stack)
                 return await _post(address, url.hostname or "", body, config.get("caBundle", ""), seconds)
         except TimeoutError as error:

@@ -25,6 +25,7 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.net.hosts import url_host
+from edgekube.lib.tasks import time_limit
 
 if TYPE_CHECKING:
     import aiohttp
@@ -126,7 +127,7 @@ class AvailabilityProber:
 
     async def _probe_endpoint(self, remote: ExtensionServer, endpoint: Endpoint) -> Availability:
         try:
-            async with asyncio.timeout(PROBE_TIMEOUT_SECONDS), AsyncExitStack() as stack:
+            async with time_limit(PROBE_TIMEOUT_SECONDS), AsyncExitStack() as stack:
                 host, port = await stack.enter_async_context(self._dialer.endpoint(endpoint))
                 return await self._check_discovery(remote, host, port)
         except (TimeoutError, OSError) as error:
@@ -154,7 +155,7 @@ class AvailabilityProber:
         try:
             context = tls_context(remote.bundle, self._proxy, insecure=remote.insecure)
             async with (
-                asyncio.timeout(PROBE_TIMEOUT_SECONDS),
+                time_limit(PROBE_TIMEOUT_SECONDS),
                 self._dialer.endpoint(endpoint) as (host, port),
                 _new_session() as session,
                 session.get(

@@ -25,6 +25,7 @@ from edgekube.control.object_errors import ObjectErrors
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
+from edgekube.lib.tasks import TaskGroup
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -73,6 +74,7 @@ class ApiServiceController:
         self._documents = OpenApiDownloader(prober)
         self._deleted = deleted
         self._extensions: dict[tuple[str, str], TrackedExtension] = {}
+        self._group = TaskGroup()
         self._probing: dict[str, asyncio.Task[None]] = {}
         self.generation = 0
         """A counter that increases whenever the set of aggregated APIs changes."""
@@ -143,12 +145,12 @@ class ApiServiceController:
 
     async def run(self) -> None:
         """Watch the APIServices and probe their servers until cancelled."""
-        async with asyncio.TaskGroup() as group:
+        async with self._group:
             while True:
                 with suppress(Expired, Timeout):
-                    await self._watch(group)
+                    await self._watch()
 
-    async def _watch(self, group: asyncio.TaskGroup) -> None:
+    async def _watch(self) -> None:
         cache = await self._caches.fresh(API_SERVICES)
         with cache.watch(None) as watcher:
             for key, extension in tuple(self._extensions.items()):
@@ -162,16 +164,18 @@ class ApiServiceController:
                         self._forget(api_service)
                         self._deleted()
                     else:
-                        await self._reconcile(api_service, group)
+                        await self._reconcile(api_service)
 
-    async def _reconcile(self, api_service: JsonObject, group: asyncio.TaskGroup) -> None:
+    async def _reconcile(self, api_service: JsonObject) -> None:
         if not self._track(api_service):
             await self._mark_local_available(api_service)
             return
         name = api_service["metadata"]["name"]
         task = self._probing.get(name)
         if task is None or task.done():
-            self._probing[name] = group.create_task(self._probe_periodically(name), name=f"probe-{name}")
+            self._probing[name] = self._group.create_task(
+                self._probe_periodically(name), name=f"probe-{name}"
+            )
 
     def _track(self, api_service: JsonObject) -> bool:
         """Record the extension API server that an APIService points to, and return whether there is one."""
@@ -203,7 +207,7 @@ class ApiServiceController:
 
     def _stop_probing(self, name: str) -> None:
         if task := self._probing.pop(name, None):
-            task.cancel()
+            self._group.cancel(task)
 
     async def _probe_periodically(self, name: str) -> None:
         """Probe an extension API server periodically until its APIService is deleted."""

@@ -42,6 +42,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.problems import expected_if
+from edgekube.lib.tasks import TaskGroup
 from edgekube.lib.workers import WorkerThreads
 from edgekube.store.base import StoreUnavailable
 
@@ -127,7 +128,7 @@ class CrdController:
 
     async def run(self) -> None:
         """Watch and reconcile the CustomResourceDefinitions until cancelled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             while True:
                 try:
                     await self._watch(group)
@@ -139,7 +140,7 @@ class CrdController:
                     )
                     await asyncio.sleep(RETRY_SECONDS)
 
-    async def _watch(self, group: asyncio.TaskGroup) -> None:
+    async def _watch(self, group: TaskGroup) -> None:
         cache = await self._caches.fresh(DEFINITIONS)
         with cache.watch(None) as watcher:
             for name in [name for name in self._served if cache.get("", name) is None]:
@@ -162,7 +163,7 @@ class CrdController:
                         extra=expected_if(is_rejection(error)),
                     )
 
-    async def _reconcile(self, definition: JsonObject, group: asyncio.TaskGroup) -> None:
+    async def _reconcile(self, definition: JsonObject, group: TaskGroup) -> None:
         meta = definition["metadata"]
         if "deletionTimestamp" in meta:
             if crd_status.FINALIZER in (meta.get("finalizers") or ()) and meta["name"] not in self._cleaning:

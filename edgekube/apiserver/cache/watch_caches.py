@@ -20,6 +20,7 @@ from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.lib.aio import Signal
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.store.base import Record, Store
 
 Path = tuple[str, str]
@@ -29,7 +30,7 @@ FRESH_TIMEOUT_SECONDS = 10.0
 
 async def _wait_with_timeout(wait: Awaitable[object]) -> None:
     try:
-        async with asyncio.timeout(FRESH_TIMEOUT_SECONDS):
+        async with time_limit(FRESH_TIMEOUT_SECONDS):
             await wait
     except TimeoutError as error:
         raise Timeout(
@@ -113,7 +114,7 @@ class WatchCaches:
         self.quarantine_changed = Signal()
         self._caches: dict[Path, WatchCache] = {}
         self._last_written: dict[Path, int] = {}
-        self._group: asyncio.TaskGroup | None = None
+        self._group: TaskGroup | None = None
         self._tasks: dict[Path, asyncio.Task[None]] = {}
         self._decoders: dict[Path, _EntryDecoders] = {}
         for resource in resources:
@@ -153,15 +154,15 @@ class WatchCaches:
     def drop(self, resource: AnyResource) -> None:
         """Remove the cache of a resource and close its watches."""
         path = (resource.group, resource.plural)
-        if task := self._tasks.pop(path, None):
-            task.cancel()
+        if (task := self._tasks.pop(path, None)) and self._group is not None:
+            self._group.cancel(task)
         cache = self._caches.pop(path, None)
         if cache is not None:
             cache.close()
             self._collect_quarantined()
         self._decoders.pop(path, None)
 
-    def _start(self, path: Path, cache: WatchCache, group: asyncio.TaskGroup) -> None:
+    def _start(self, path: Path, cache: WatchCache, group: TaskGroup) -> None:
         self._tasks[path] = group.create_task(cache.run(), name=f"cache-{path[1]}.{path[0]}")
 
     def __iter__(self) -> Iterator[tuple[str, WatchCache]]:
@@ -245,7 +246,7 @@ class WatchCaches:
 
     async def run(self) -> None:
         """Keep all caches synchronized with the store until canceled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             self._group = group
             for path, cache in tuple(self._caches.items()):
                 self._start(path, cache, group)

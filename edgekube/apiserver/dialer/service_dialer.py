@@ -25,6 +25,7 @@ from edgekube.apiserver.dialer.allowed_address import resolve_allowed
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import STDIN, STDOUT, Stream, StreamClosed, StreamGateway, StreamRequest
 
 CONNECT_TIMEOUT_SECONDS = 0.5
@@ -203,7 +204,7 @@ def _ready(endpoint_slice: JsonObject, port_name: str, namespace: str) -> Iterat
 
 async def _accepts_connections(address: str, port: int) -> bool:
     try:
-        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+        async with time_limit(CONNECT_TIMEOUT_SECONDS):
             _, writer = await asyncio.open_connection(address, port)
     except (OSError, TimeoutError):
         return False

@@ -15,6 +15,7 @@ from edgekube.apiserver.base.request import Response
 from edgekube.apiserver.cache.lists import list_of
 from edgekube.apiserver.endpoints.list_watch import selection_of
 from edgekube.apiserver.endpoints.request_context import RequestContext
+from edgekube.lib.tasks import time_limit
 
 Component = Callable[[], Awaitable[str]]
 """A health check. It returns a description of the problem, or "" if the component is healthy."""
@@ -54,7 +55,7 @@ async def list_(context: RequestContext) -> Response:
 
 async def _status(name: str, component: Component) -> bytes:
     try:
-        async with asyncio.timeout(CHECK_TIMEOUT_SECONDS):
+        async with time_limit(CHECK_TIMEOUT_SECONDS):
             problem = await component()
     except TimeoutError:
         problem = f"the health check timed out after {CHECK_TIMEOUT_SECONDS:.0f} s"

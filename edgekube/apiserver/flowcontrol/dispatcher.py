@@ -27,6 +27,7 @@ from edgekube.apiserver.flowcontrol.flow_schemas import (
 from edgekube.apiserver.flowcontrol.queueset import QueueSet
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
+from edgekube.lib.tasks import time_limit
 
 TOTAL_SEATS = 300
 """The maximum number of concurrent requests across all limited priority levels."""
@@ -144,7 +145,7 @@ class FlowDispatcher:
             ] += 1
             raise _refused()
         try:
-            async with asyncio.timeout(self._queue_timeout_seconds):
+            async with time_limit(self._queue_timeout_seconds):
                 await waiter
         except BaseException as error:
             self._abandon_wait(level, waiter)

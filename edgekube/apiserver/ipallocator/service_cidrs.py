@@ -26,6 +26,7 @@ from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.control.object_errors import ObjectErrors
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import TaskGroup
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -109,7 +110,7 @@ class ServiceCidrController:
 
     async def run(self) -> None:
         """Watch and reconcile the ServiceCIDRs until cancelled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             while True:
                 try:
                     await self._watch(group)
@@ -120,7 +121,7 @@ class ServiceCidrController:
                     log.warning("cannot reconcile ServiceCIDRs: %s; retrying in %g s", error, RETRY_SECONDS)
                     await asyncio.sleep(RETRY_SECONDS)
 
-    async def _watch(self, group: asyncio.TaskGroup) -> None:
+    async def _watch(self, group: TaskGroup) -> None:
         cache = await self._caches.fresh(SERVICE_CIDRS)
         with cache.watch(None) as watcher:
             for name in self._allocator.cidrs():
@@ -159,7 +160,7 @@ class ServiceCidrController:
         else:
             self._allocator.add_cidr(meta["name"], networks_of(cidr))
 
-    async def _reconcile(self, cidr: JsonObject, group: asyncio.TaskGroup) -> None:
+    async def _reconcile(self, cidr: JsonObject, group: TaskGroup) -> None:
         meta = cidr["metadata"]
         name = meta["name"]
         has_finalizer = FINALIZER in (meta.get("finalizers") or ())

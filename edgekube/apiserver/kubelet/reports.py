@@ -1,6 +1,5 @@
 """Requests a node's detailed statistics through a stream, and renders the kubelet's pages from them."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -11,6 +10,7 @@ from edgekube.apiserver.streams.node_data import status_error
 from edgekube.lib.formats.decoding import MalformedData, decode_json, has_more_values, inflate
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import CONTENT_TYPE, exposition
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import ERROR, NODE_METRICS, Stream, StreamClosed, StreamRequest
 
 SUMMARY_PAGE = "stats/summary"
@@ -31,7 +31,7 @@ async def request_report(open_stream: OpenStream, node: str, *, page: str) -> Js
         StatusError: The node is offline, reported an error, or sent no valid report in time.
     """
     try:
-        async with asyncio.timeout(REPORT_TIMEOUT_SECONDS):
+        async with time_limit(REPORT_TIMEOUT_SECONDS):
             stream = await open_stream(node, StreamRequest(kind=NODE_METRICS, url=page))
             try:
                 return _decode(await _read(stream))

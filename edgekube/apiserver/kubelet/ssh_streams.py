@@ -5,7 +5,6 @@ standard error and holds the node's public host keys. Standard input and output 
 which the server cannot decrypt.
 """
 
-import asyncio
 import logging
 
 from aiohttp import web
@@ -22,6 +21,7 @@ from edgekube.apiserver.serving.websocket import accept_websocket, is_websocket,
 from edgekube.apiserver.streams import websocket_channels
 from edgekube.apiserver.streams.node_data import status_error
 from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import (
     ERROR,
     NODE_SSH,
@@ -93,7 +93,7 @@ def _port_of(request: Request) -> int:
 async def _receive_host_keys(stream: Stream, node: str) -> bytes:
     """Return the first frame of a stream, which the agent sends once it has connected to the SSH server."""
     try:
-        async with asyncio.timeout(HOST_KEY_TIMEOUT_SECONDS):
+        async with time_limit(HOST_KEY_TIMEOUT_SECONDS):
             channel, data = await stream.receive() or (None, b"")
     except StreamClosed as error:
         raise ServiceUnavailable(_quoted(node, error.reason)) from error

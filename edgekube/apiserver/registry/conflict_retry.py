@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.registry import errors
+from edgekube.lib.tasks import time_limit
 from edgekube.store.base import RevisionMismatch
 
 T = TypeVar("T")
@@ -47,7 +48,7 @@ class ConflictRetry:
             lock = self._locks[name] = asyncio.Lock()
         async with AsyncExitStack() as stack:
             try:
-                async with asyncio.timeout(LOCK_TIMEOUT_SECONDS):
+                async with time_limit(LOCK_TIMEOUT_SECONDS):
                     await stack.enter_async_context(lock)
             except TimeoutError:
                 pass

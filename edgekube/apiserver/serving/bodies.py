@@ -1,6 +1,5 @@
 """Reads request bodies, with limits on their size, their duration and the number of large uploads."""
 
-import asyncio
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -13,6 +12,7 @@ from edgekube.apiserver.base.user import ANONYMOUS, MASTERS, User
 from edgekube.apiserver.endpoints.request_filters import REQUEST_TIMEOUT_SECONDS
 from edgekube.apiserver.serving.connection_budget import GIB
 from edgekube.lib.net.metered_server import is_bulky, renew_allowance
+from edgekube.lib.tasks import time_limit
 
 MAX_BODY_BYTES = 3 * 1024 * 1024
 """The same limit as kube-apiserver's MaxRequestBodyBytes."""
@@ -61,7 +61,7 @@ class BodyReader:
             # curl waits for this response before it sends a large body (RFC 9110, section 10.1.1).
             raw.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
+            async with time_limit(REQUEST_TIMEOUT_SECONDS):
                 return await self._read_chunks(raw, user)
         except TimeoutError as error:
             raise Timeout("Timeout: the request body did not arrive in time") from error

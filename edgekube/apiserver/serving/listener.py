@@ -20,6 +20,7 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
+from edgekube.lib.tasks import TaskGroup, time_limit
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ class Listener:
     async def run(self, sockets: Sequence[socket.socket], context: ssl.SSLContext | None) -> None:
         """Accept connections until canceled, then close `sockets`. TLS is used unless `context` is None."""
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 for sock in sockets:
                     sock.settimeout(0)
                     group.create_task(self._accept_all(sock, context, group=group))
@@ -62,7 +63,7 @@ class Listener:
                 sock.close()
 
     async def _accept_all(
-        self, listening: socket.socket, context: ssl.SSLContext | None, *, group: asyncio.TaskGroup
+        self, listening: socket.socket, context: ssl.SSLContext | None, *, group: TaskGroup
     ) -> None:
         while True:
             # If the CPU cannot keep up, a burst waits in the kernel's backlog instead of exceeding `limits`.
@@ -98,7 +99,7 @@ class Listener:
             await self._connect(sock, None)
             return
         try:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS) as waiting:
+            async with time_limit(HANDSHAKE_TIMEOUT_SECONDS) as waiting:
                 await _wait_for_client_hello(sock)
                 async with self._slots.setdefault(owner, asyncio.Semaphore(HANDSHAKES_PER_ADDRESS)):
                     # This raises an error if the connection was reset or `limits` has shut it down.

@@ -34,6 +34,7 @@ from edgekube.apiserver.endpoints.request_filters import LONG_RUNNING, access_of
 from edgekube.apiserver.serving.parsing import RequestHead
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import TaskGroup
 from edgekube.lib.time_budget import TimeBudget
 
 REVIEW_SECONDS = 15.0
@@ -138,7 +139,7 @@ class Reauthorizer:
     async def run(self, caches: WatchCaches) -> None:
         """Close each long-running API request whose user has lost access, until canceled."""
         changed = asyncio.Event()
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._review_periodically())
             for resource in _GRANTING:
                 group.create_task(_report_changes(caches.of(resource), changed))

@@ -17,6 +17,7 @@ from edgekube.apiserver.base.request import Events, Response
 from edgekube.apiserver.cache.watch_stream import WatchStream
 from edgekube.lib.aio import abort
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import time_limit
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -133,7 +134,7 @@ class _EventWriter:
         """Write a batch of any size, and wait until the client has read most of it."""
         self._hold(sum(map(len, frames)))
         try:
-            async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
+            async with time_limit(DRAIN_TIMEOUT_SECONDS):
                 for piece in pieces_of(frames):
                     if self._transport.is_closing():
                         break

@@ -1,6 +1,5 @@
 """Limits and relays the long transfers of subresources that a helper program serves."""
 
-import asyncio
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,6 +8,7 @@ from aiohttp import StreamReader, web
 
 from edgekube.api.errors import TooManyRequests
 from edgekube.apiserver.base.user import User
+from edgekube.lib.tasks import time_limit
 
 CHUNK_BYTES = 1 << 16
 CHUNK_TIMEOUT_SECONDS = 300.0
@@ -50,5 +50,5 @@ async def send_stream(raw: web.BaseRequest, response: web.StreamResponse, *, bod
     response.headers["Server"] = "edgekube"
     await response.prepare(raw)
     async for chunk in body.iter_chunked(CHUNK_BYTES):
-        async with asyncio.timeout(CHUNK_TIMEOUT_SECONDS):
+        async with time_limit(CHUNK_TIMEOUT_SECONDS):
             await response.write(chunk)

@@ -21,6 +21,7 @@ from edgekube.apiserver.serving.responses import DRAIN_TIMEOUT_SECONDS, WRITE_BY
 from edgekube.apiserver.serving.upgrade import requested_protocol
 from edgekube.lib.aio import abort
 from edgekube.lib.net.metered_server import limit_after_upgrade, renew_allowance
+from edgekube.lib.tasks import time_limit
 
 BINARY = "binary.k8s.io"
 BASE64 = "base64.binary.k8s.io"
@@ -175,7 +176,7 @@ async def send_events(
 async def _drain_timeout(request: web.BaseRequest) -> AsyncIterator[None]:
     """Close the connection if the client does not read the output of the `with` block in time."""
     try:
-        async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
+        async with time_limit(DRAIN_TIMEOUT_SECONDS):
             yield
     except TimeoutError:
         if request.transport is not None:

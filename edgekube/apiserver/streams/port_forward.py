@@ -23,6 +23,7 @@ from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import TaskGroup
 from edgekube.transport.base import STDIN, Stream, StreamClosed
 
 log = logging.getLogger(__name__)
@@ -66,7 +67,7 @@ def parse_port(text: str) -> int:
 async def forward_spdy(transport: SpdyTransport, connect: Connect) -> None:
     """Forward ports over SPDY/3.1 until the client disconnects."""
     try:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             # The tunnel ends when the client disconnects, which cancels all open connections.
             await _Tunnel(transport, connect, group).run()
     except* (_ClientDisconnected, ConnectionResetError):
@@ -83,7 +84,7 @@ class _ClientDisconnected(EdgekubeError):
 
 
 class _Tunnel:
-    def __init__(self, transport: SpdyTransport, connect: Connect, group: asyncio.TaskGroup) -> None:
+    def __init__(self, transport: SpdyTransport, connect: Connect, group: TaskGroup) -> None:
         self._transport = transport
         self._connect = connect
         self._group = group
@@ -196,7 +197,7 @@ async def forward_channels(socket: web.WebSocketResponse, ports: list[int], conn
     """
     queues = {index: asyncio.Queue[bytes](MAX_QUEUED_CHUNKS) for index in range(len(ports))}
     try:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for index, port in enumerate(ports):
                 for channel in (2 * index, 2 * index + 1):
                     await socket.send_bytes(bytes((channel,)) + struct.pack("<H", port))

@@ -16,6 +16,7 @@ from edgekube.apiserver.streams import spdy
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport, handle_events
 from edgekube.apiserver.streams.websocket_channels import SUCCESS, failure_text
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Stream, StreamClosed, StreamRequest
 
 log = logging.getLogger(__name__)
@@ -98,7 +99,8 @@ class RemoteCommand:
             ConnectionResetError: The client disconnected.
         """
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._opened.wait(), OPEN_TIMEOUT_SECONDS)
+            async with time_limit(OPEN_TIMEOUT_SECONDS):
+                await self._opened.wait()
         if self._missing:
             log.info(
                 "closing an exec or attach request because the client did not open all SPDY streams in time"

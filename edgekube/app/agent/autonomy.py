@@ -1,6 +1,5 @@
 """Assemble the agent's features for metered connections and offline operation."""
 
-import asyncio
 from functools import partial
 
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION
@@ -10,6 +9,7 @@ from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.lib.process import single_heap
+from edgekube.lib.tasks import TaskGroup
 from edgekube.node.kubelet import Kubelet
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.autonomy import Autonomy
@@ -60,7 +60,7 @@ def connect(
     )
 
     async def run() -> None:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(autonomy.run(kubelet.workers, kubelet.budget), name="offline")
             group.create_task(keep_running(local_api, "local-api"), name="local-api")
             group.create_task(single_heap.keep_trimmed(), name="heap")

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import READ_LOG, HealthCheck, Problem, Problems, disk_remedy
+from edgekube.lib.tasks import time_limit
 from edgekube.node.kubelet import Kubelet
 from edgekube.node.link.link import NodeLink
 from edgekube.runtime.base import ContainerNotFound, ContainerRuntime
@@ -94,7 +95,7 @@ def online_check(link: NodeLink, transport: MqttTransport) -> HealthCheck:
 async def _request_server_time(link: NodeLink, transport: MqttTransport) -> str:
     """Send a request to the server. Return "" if it responds, and otherwise the cause of the failure."""
     try:
-        async with asyncio.timeout(WAIT_SECONDS):
+        async with time_limit(WAIT_SECONDS):
             await link.wait_connected()
             await link.requests.server_time()
     except TimeoutError:
@@ -134,7 +135,7 @@ def dns_check(address: str, domain: str, *, port: int = 53) -> HealthCheck:
                 client.setblocking(False)  # noqa: FBT003 - the argument is positional only
                 await loop.sock_connect(client, (address, port))
                 await loop.sock_sendall(client, query)
-                async with asyncio.timeout(CONNECT_SECONDS):
+                async with time_limit(CONNECT_SECONDS):
                     await loop.sock_recv(client, 512)
                 return ""
             await asyncio.sleep(DNS_RETRY_SECONDS)
@@ -146,7 +147,7 @@ def dns_check(address: str, domain: str, *, port: int = 53) -> HealthCheck:
 async def _accepts_connections(url: str) -> bool:
     parts = urlsplit(url)
     try:
-        async with asyncio.timeout(CONNECT_SECONDS):
+        async with time_limit(CONNECT_SECONDS):
             _, writer = await asyncio.open_connection(parts.hostname, parts.port)
     except OSError:
         return False

@@ -18,6 +18,7 @@ from edgekube.ingress.controller import IngressController, IngressFailed, Proxy
 from edgekube.ingress.haproxy import ProxyOptions
 from edgekube.ingress.haproxy_process import NOT_INSTALLED, PROGRAM, HaProxy
 from edgekube.lib import pki
+from edgekube.lib.tasks import TaskGroup
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +51,7 @@ async def serve(options: IngressOptions) -> None:
     proxy = HaProxy(options.proxy)
     async with (
         HttpsTransport(options.load_access(), reload=options.load_access) as transport,
-        asyncio.TaskGroup() as group,
+        TaskGroup() as group,
     ):
         group.create_task(proxy.run(), name="haproxy")
         await control_proxy(
@@ -92,6 +93,6 @@ async def control_proxy(
         cluster_cidrs=cluster_cidrs,
         default_certificate=pair.certificate + pair.key,
     )
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         group.create_task(informers.run(), name="informers")
         group.create_task(controller.run(), name="controller")

@@ -49,6 +49,7 @@ from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.neighbors.announce import AddressAnnouncer
 from edgekube.network.neighbors.packet_socket import dual_stack_socket
 from edgekube.network.nftables.policy_rules import NftablesPolicyRules
@@ -266,7 +267,7 @@ async def serve(
         for part in (proxy, policies, network, firewall):
             part.rules_changed()
 
-    async with RulesetMonitor(rules_changed), asyncio.TaskGroup() as group:
+    async with RulesetMonitor(rules_changed), TaskGroup() as group:
         group.create_task(
             _shut_down_on_request(options, stop_requested, kubelet, link, agent_task), name="farewell"
         )
@@ -346,7 +347,7 @@ async def _run_kubelet(
         with contextlib.suppress(RuntimeUnavailable):
             await podman.ready(timeout_seconds=MAX_RUNTIME_OUTAGE_SECONDS)
     started.set()
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         group.create_task(kubelet.run(), name="kubelet")
         group.create_task(kubelet.image_commands.serve(options.data_dir), name="image-commands")
 
@@ -443,7 +444,7 @@ async def _keep_credentials(
     repair = CredentialRepair(
         AgentPaths(options.data_dir), member.node_name, request=search.refresh, problems=problems
     )
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         group.create_task(search.run(), name="server-search")
         group.create_task(repair.run(), name="credential-repair")
 

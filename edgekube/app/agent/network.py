@@ -15,6 +15,7 @@ from edgekube.app.agent.sites import AgentParts, SiteRoutes
 from edgekube.config.membership import ClusterFacts
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network import vxlan
 from edgekube.network.base import NetworkError, NodeAddress
 from edgekube.network.config import NodeNetworkConfig
@@ -213,7 +214,7 @@ class NodeNetwork:
     async def follow_nodes(self, kubelet: Kubelet, parts: AgentParts) -> None:
         """Keep the routes to pods on other nodes up to date until canceled."""
         network = await self.open()
-        async with LinuxHostAddresses() as host, asyncio.TaskGroup() as group:
+        async with LinuxHostAddresses() as host, TaskGroup() as group:
             if self._probes:
                 self._sites = SiteRoutes(
                     network, parts, name=self._name, probe_key=self._options.probe_key, resync=self._resync

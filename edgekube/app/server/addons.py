@@ -4,7 +4,6 @@ The add-ons serve Ingresses, apply the files in the `manifests` directory, and s
 labels on the server's own Node.
 """
 
-import asyncio
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -31,6 +30,7 @@ from edgekube.ingress.haproxy import ProxyOptions
 from edgekube.lib import pki
 from edgekube.lib.aio import Signal, keep_running, race
 from edgekube.lib.problems import Problems
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.sysctl import has_ipv6
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ class Addons:
 
         `address` is a function that returns this server's current IP address.
         """
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._events.run(), name="addon-events")
             group.create_task(self._roles.run(), name="node-role")
             group.create_task(keep_running(self._manifests.run, "manifests"), name="manifests")

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from edgekube.api.errors import StatusError
 from edgekube.client.base import Unreachable
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.base import HostAddresses
 from edgekube.node.status.address import AddressPreference, NodeAddressLoop
 
@@ -34,7 +35,7 @@ class ServerAddressFollower:
         follow = NodeAddressLoop(
             host, AddressPreference(), self._on_address_change, initial=(self._address, ""), ipv6=ipv6
         )
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(follow.run(), name="own-address")
             group.create_task(self._apply_changes(), name="moving")
 

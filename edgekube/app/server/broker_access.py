@@ -28,6 +28,7 @@ from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.lib import pki
 from edgekube.lib.clock import parse_time
+from edgekube.lib.tasks import time_limit
 from edgekube.security.revocations import (
     TOKEN_FIELDS,
     USER_FIELDS,
@@ -185,7 +186,7 @@ class BoardAccess:
 
         Raise TimeoutError if that takes too long.
         """
-        async with asyncio.timeout(ADMISSION_TIMEOUT_SECONDS):
+        async with time_limit(ADMISSION_TIMEOUT_SECONDS):
             while True:
                 changed = self._changed
                 node = self._nodes.get(Key("", name))
@@ -223,7 +224,7 @@ class BoardAccess:
             )
             running = asyncio.create_task(transport.run(), name="end-session")
             try:
-                async with asyncio.timeout(END_SESSION_TIMEOUT_SECONDS):
+                async with time_limit(END_SESSION_TIMEOUT_SECONDS):
                     await up.wait()
             except TimeoutError:
                 # The session's subscriptions may have used up the memory needed for a new connection.

@@ -1,6 +1,5 @@
 """Assemble the components that every server runs: the API server, its extra routes and an MQTT broker."""
 
-import asyncio
 import logging
 import socket
 from collections.abc import Callable, Sequence
@@ -67,6 +66,7 @@ from edgekube.joining.server.handler import JoinHandler
 from edgekube.lib.aio import keep_running
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.security import authority_history, credentials
 from edgekube.security.certificate_renewal import CertificateRenewal, load_server_certificate
@@ -306,7 +306,7 @@ class ControlPlane:
         """Create the objects that every cluster has. The API server must be ready."""
         await _create_default_objects(self.manager, self.options, self.secret)
 
-    async def start(self, group: asyncio.TaskGroup, echo: BrokerEcho) -> None:
+    async def start(self, group: TaskGroup, echo: BrokerEcho) -> None:
         """Start the HTTP server and this server's background work as tasks in `group`.
 
         The API server must already be ready.
@@ -364,7 +364,7 @@ class ControlPlane:
         Call this object's `start` method first.
         """
         if not self.options.broker:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 group.create_task(self.broker.run(), name="broker")
                 group.create_task(limit_connections(self.options.broker_port), name="broker-connections")
 

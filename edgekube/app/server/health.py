@@ -1,6 +1,5 @@
 """Check the functions of a server, and publish its problems and repairs through the API."""
 
-import asyncio
 import shlex
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -15,6 +14,7 @@ from edgekube.control.events import EventBroadcaster
 from edgekube.dashboards.servers import plan_server_problems
 from edgekube.lib.aio import SharedCall
 from edgekube.lib.problems import READ_LOG, HealthCheck, Problem, Problems, disk_remedy
+from edgekube.lib.tasks import TaskGroup
 from edgekube.store.base import Store
 from edgekube.store.write_monitor import WriteMonitor
 
@@ -93,7 +93,7 @@ class ServerHealthMonitor:
         recorder = events.recorder("edgekube-server")
         # A server is not an API object, so its events refer to the namespace of the system components.
         about = core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="kube-system"))
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self.store.run(self._problems, self._not_writable), name="write-monitor")
             group.create_task(events.run(), name="repair-events")
             while True:

@@ -24,6 +24,7 @@ from edgekube.ingress.controller import Proxy, ensure_class, withdraw_address
 from edgekube.ingress.plan import CONTROLLER, is_for_this_controller
 from edgekube.ingress.port_users import pod_needs_ports, service_needs_ports, service_needs_ports_at
 from edgekube.lib.aio import race
+from edgekube.lib.tasks import time_limit
 from edgekube.network.pods.interfaces import GATEWAY_INTERFACE
 
 NOT_A_NODE_MESSAGE = (
@@ -117,7 +118,7 @@ class IngressSupervisor:
     async def _wait_until(self, address: Callable[[], str], *, should_serve: bool) -> None:
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_SECONDS if self._warnings else None):
+                async with time_limit(POLL_SECONDS if self._warnings else None):
                     await self._changed.wait()
             await asyncio.sleep(DEBOUNCE_SECONDS)
             if await self._should_serve(address()) == should_serve:

@@ -4,7 +4,6 @@ These are the controllers, the scheduler and the hub. The hub is the server comp
 agents over MQTT.
 """
 
-import asyncio
 import secrets
 import time
 from collections.abc import Iterable
@@ -32,6 +31,7 @@ from edgekube.hub.hub import Hub
 from edgekube.hub.requests.authority import AuthorityHandler
 from edgekube.lib import pki
 from edgekube.lib.metrics import MetricFamily
+from edgekube.lib.tasks import TaskGroup
 from edgekube.scheduler import metrics as scheduler_metrics
 from edgekube.scheduler.scheduler import Scheduler
 from edgekube.security.credentials import Credentials
@@ -148,7 +148,7 @@ class Leader:
     async def run(self) -> None:
         """Run the controllers, the scheduler and the other leader-only components until canceled."""
         self._health.begin()
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for part in self.parts:
                 group.create_task(part.run(), name=part.name)
 

@@ -19,6 +19,7 @@ from edgekube.config.paths import ServerPaths, create_private_directories
 from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
+from edgekube.lib.tasks import TaskGroup
 from edgekube.provision import upgrade_status
 from edgekube.provision.health_socket import HealthFiles, HealthPublisher
 from edgekube.provision.service_notify import ServiceNotifier, is_listening
@@ -149,7 +150,7 @@ async def _run_standalone(
         options, secret, encryption=encryption, gateway=gateway, problems=problems, ingress=ingress
     )
     leader = plane.build_leader(plane.informers, transport=transport, downward=downward)
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         group.create_task(plane.api.run(), name="api")
         group.create_task(encryption.run(), name="secrets-encryption")
         await plane.api.ready.wait()

@@ -12,6 +12,7 @@ from contextlib import suppress
 from edgekube.lib.aio import RESTART_DELAY_SECONDS, Signal, keep_running, race
 from edgekube.lib.process.children import end_process
 from edgekube.lib.process.helper_users import helper_environment
+from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +82,6 @@ class RelayProcess:
                     "".join(f"{each.hex()} {sent.get(each, b'').hex()}\n" for each in changed).encode()
                 )
                 await commands.drain()
-                async with asyncio.timeout(None if sent else 60):
+                async with time_limit(None if sent else 60):
                     await self._changed.until_changed(lambda: self._keys, sent)
         return 0

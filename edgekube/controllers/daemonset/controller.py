@@ -1,6 +1,5 @@
 """Runs one pod of each DaemonSet on every eligible node, like Kubernetes' pkg/controller/daemon."""
 
-import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
@@ -32,6 +31,7 @@ from edgekube.controllers.pod_creation import create_in_batches, reporting_refus
 from edgekube.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
 from edgekube.controllers.rollouts.workload import policy_name, without_successors
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.tasks import TaskGroup
 
 KIND = "DaemonSet"
 WORKERS = 2
@@ -136,7 +136,7 @@ class DaemonSetReconciler:
         """
         failed, backoff_delay = self._failed_pods_to_replace(owner, planned.failed)
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 for pod in (*planned.delete, *failed)[:BURST]:
                     group.create_task(self._delete(owner, pod))
             await create_in_batches(

@@ -4,7 +4,6 @@ The garbage collector reuses the informers of other controllers where they exist
 starts informers that keep only metadata.
 """
 
-import asyncio
 import logging
 from dataclasses import replace
 from typing import Any
@@ -28,6 +27,7 @@ from edgekube.controllers.garbage_collector.graph import (
 )
 from edgekube.controllers.metadata_informers import MetadataInformers
 from edgekube.controllers.partial_object import PartialObject
+from edgekube.lib.tasks import TaskGroup, time_limit
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class GarbageCollector:
             if informer is not None and resource.group_resource not in self._shared:
                 self._shared[resource.group_resource] = informer
                 self._subscribe(informer)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._informers.run(), name="garbage-collector-informers")
             await self._informers.started.wait()
             await _wait_for_sync([*self._shared.values(), *self._informers])
@@ -241,7 +241,7 @@ class GarbageCollector:
 
 async def _wait_for_sync(informers: list[Informer[Any]]) -> None:
     try:
-        async with asyncio.timeout(SYNC_TIMEOUT_SECONDS):
+        async with time_limit(SYNC_TIMEOUT_SECONDS):
             for informer in informers:
                 await informer.synced.wait()
     except TimeoutError:

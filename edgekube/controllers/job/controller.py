@@ -1,6 +1,5 @@
 """Runs the pods of each Job to completion, like Kubernetes' pkg/controller/job."""
 
-import asyncio
 from collections.abc import Iterable
 from functools import partial
 
@@ -29,6 +28,7 @@ from edgekube.controllers.job.outcome import COMPLETE, FAILED
 from edgekube.controllers.job.plan import Plan, PodToCreate, plan
 from edgekube.controllers.job.pods import TRACKING_FINALIZER, is_tracked, new_pod, untracking_patch
 from edgekube.controllers.pod_creation import create_in_batches
+from edgekube.lib.tasks import TaskGroup
 
 KIND = "Job"
 WORKERS = 4
@@ -95,7 +95,7 @@ class JobReconciler:
 
     async def _apply_plan(self, job: batch_v1.Job, planned: Plan) -> None:
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 for pod in planned.delete_uncounted:
                     group.create_task(self._delete_uncounted(job, pod))
                 for pod in planned.delete_as_failed:

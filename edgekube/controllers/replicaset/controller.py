@@ -4,7 +4,6 @@ It follows Kubernetes' pkg/controller/replicaset. A ReplicationController is a R
 plain map, so `ReplicaSetAdapter` converts it and the same code handles both.
 """
 
-import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -41,6 +40,7 @@ from edgekube.controllers.replicaset.plan import (
     without_replica_failure,
 )
 from edgekube.controllers.rollouts.workload import policy_name
+from edgekube.lib.tasks import TaskGroup
 
 WORKERS = 4
 
@@ -138,7 +138,7 @@ class ReplicaSetReconciler(Generic[T]):
 
     async def _apply_plan(self, owner: apps_v1.ReplicaSet, planned: Plan) -> None:
         await create_in_batches([owner] * planned.create, self._create, owner=owner, owners=self.sets)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for pod in planned.delete:
                 group.create_task(self._delete(owner, pod))
 

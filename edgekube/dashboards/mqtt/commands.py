@@ -51,6 +51,7 @@ from edgekube.dashboards.mqtt.topics import (
 )
 from edgekube.dashboards.pod_failures import MAX_MESSAGE, printable
 from edgekube.lib.clock import Clock, format_time
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.transport.base import Disconnected, Message, Transport
 
 log = logging.getLogger(__name__)
@@ -123,7 +124,7 @@ class CommandHandler:
         """Run the commands that arrive from dashboards over MQTT until canceled."""
         interrupted = tuple(self._interrupted())
         self._unfinished = self._waiting.qsize() + len(interrupted)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._publish_results())
             for each in interrupted:
                 group.create_task(self._follow(each, delay_seconds=RESUME_DELAY_SECONDS))
@@ -171,7 +172,7 @@ class CommandHandler:
         subject, command = split_topic(message.topic)
         running = None
         try:
-            async with asyncio.timeout(WRITE_TIMEOUT_SECONDS):
+            async with time_limit(WRITE_TIMEOUT_SECONDS):
                 patched = await self._patch(resource, subject, message=message)
         except (Refused, StatusError, TimeoutError) as error:
             outcome = _outcome_of(error)

@@ -22,6 +22,7 @@ from edgekube.dashboards.mqtt.topics import (
     TopicSubject,
     split_topic,
 )
+from edgekube.lib.tasks import TaskGroup
 from edgekube.transport.base import ConnectionState, Disconnected, Message, Transport
 
 REPEAT_SECONDS = EXPIRE_SECONDS / 3
@@ -97,7 +98,7 @@ class RetainedPublisher:
 
     async def run(self) -> None:
         """Publish changes of nodes and workloads to the MQTT broker until canceled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._controller.run())
             while True:
                 await asyncio.sleep(REPEAT_SECONDS)

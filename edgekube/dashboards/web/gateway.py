@@ -31,6 +31,7 @@ from edgekube.dashboards.web.upstream import (
 )
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.net.metered_server import UNLIMITED, MeteredServer, end_backpressure, renew_allowance
+from edgekube.lib.tasks import time_limit
 
 KEY_HEADER = "X-Edgekube-Key"
 CODE_HEADER = "X-Edgekube-Code"
@@ -164,7 +165,7 @@ class PageGateway:
                 return self._refuse(
                     request, user, error=Forbidden("this request is not allowed through the dashboard")
                 )
-            async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
+            async with time_limit(RESPONSE_TIMEOUT_SECONDS):
                 body = await request.read()
             if is_action:
                 return await self._act(request, user, body=body)

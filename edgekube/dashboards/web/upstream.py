@@ -17,6 +17,7 @@ from edgekube.dashboards.web.actions import ApiRequest
 from edgekube.dashboards.web.files import SECURITY_HEADERS
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.formats.decoding import decode_json
+from edgekube.lib.tasks import time_limit
 
 _NAME = r"[a-z0-9][a-z0-9.-]*"
 _SCOPE = rf"(/namespaces/{_NAME})?"
@@ -150,7 +151,7 @@ class ApiUpstream:
         async def beat() -> None:
             while True:
                 async with (
-                    asyncio.timeout(RESPONSE_TIMEOUT_SECONDS),
+                    time_limit(RESPONSE_TIMEOUT_SECONDS),
                     self._open(request, user, target="/livez") as api_response,
                 ):
                     api_response.raise_for_status()

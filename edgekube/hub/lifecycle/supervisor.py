@@ -12,6 +12,7 @@ from edgekube.hub.lifecycle.presence import NodePresence
 from edgekube.hub.sessions.leases import NodeLeases
 from edgekube.hub.sessions.registry import NodeConnectivity, NodeSession, NodeSessions
 from edgekube.hub.sessions.resync_state import is_ack_overdue
+from edgekube.lib.tasks import TaskGroup
 from edgekube.transport.base import Disconnected
 
 log = logging.getLogger(__name__)
@@ -72,7 +73,7 @@ class SessionSupervisor:
 
     async def _maintain_sessions(self, now: float) -> None:
         connected = self._connected_sessions()
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._leases.renew_some(list(connected)), name="hub-leases")
             for node, session in connected.items():
                 if is_ack_overdue(session.sync, now):

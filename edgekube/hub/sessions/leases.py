@@ -17,6 +17,7 @@ from edgekube.control.informer import Informers
 from edgekube.hub.node_clients import NodeClients
 from edgekube.lib.clock import Clock, format_micro_time
 from edgekube.lib.rate_limit import TokenBucket
+from edgekube.lib.tasks import TaskGroup
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +68,7 @@ class NodeLeases:
         """
         self._round = self._round + 1
         self._rounds = math.ceil(len(self._nodes) / RENEWED_PER_ROUND) or 1
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for name in connected:
                 if (hash(name) + self._round) % self._rounds == 0:
                     group.create_task(self.renew(name), name=f"hub-lease-{name}")

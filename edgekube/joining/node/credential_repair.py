@@ -17,6 +17,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.checked_mirror import repair_checked_mirror
 from edgekube.lib.problems import Problem, Problems, disk_remedy
+from edgekube.lib.tasks import TaskGroup
 
 CHECK_SECONDS = 60.0
 """The interval between checks of the files while none is lost."""
@@ -124,7 +125,7 @@ class CredentialRepair:
 
     async def run(self) -> None:
         """Check the files periodically, and request the lost ones, until canceled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             # A request can wait for approval for days. The checks meanwhile report its verification code.
             group.create_task(self._keep_requesting(), name="credential-requests")
             while True:

@@ -17,6 +17,7 @@ from edgekube.joining.server.handler import JoinHandler
 from edgekube.lib import pki
 from edgekube.lib.aio import keep_running
 from edgekube.lib.net.hosts import is_loopback, url_host
+from edgekube.lib.tasks import TaskGroup
 
 SCAN_SECONDS = 30.0
 """The interval between scans for new network interfaces."""
@@ -67,7 +68,7 @@ async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions], *
         ),
         partial(handle_coap_request, api),
     )
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         group.create_task(responder.run(), name="coap")
         while True:
             served = {

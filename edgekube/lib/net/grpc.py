@@ -31,6 +31,7 @@ from grpclib.protocol import H2Protocol
 from edgekube.lib.aio import abort, race
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.protobuf import M, Message, decode, encode
+from edgekube.lib.tasks import time_limit
 
 __all__ = [
     "RpcError",
@@ -226,7 +227,7 @@ async def call(
         RpcError: The call failed or timed out.
     """
     try:
-        async with asyncio.timeout(seconds):
+        async with time_limit(seconds):
             with closing(await _connect(socket)) as channel:
                 return await channel.call(method, request, reply=reply)
     except TimeoutError as error:
@@ -302,7 +303,7 @@ async def stream_replies(
                 yield decode(data, reply)
             # The stream has ended, so any trailers have arrived. grpclib would wait forever for missing ones.
             try:
-                async with asyncio.timeout(0):
+                async with time_limit(0):
                     await stream.recv_trailing_metadata()
             except TimeoutError as error:
                 raise RpcError(Status.UNKNOWN, "the gRPC response stream ended without a status") from error
@@ -327,7 +328,7 @@ async def serve(
     protocol = grpc_server._protocol_factory()  # noqa: SLF001 - grpclib cannot adopt an accepted connection.
     connection = _LimitedConnection(reader, writer, protocol=protocol, max_bytes=_MAX_READ_BYTES)
     with closing(connection), suppress(RpcError, TimeoutError):
-        async with asyncio.timeout(CALL_SECONDS):
+        async with time_limit(CALL_SECONDS):
             await connection.receive()
 
 

@@ -8,6 +8,7 @@ from asyncio.subprocess import Process
 from collections.abc import Callable, Mapping, Sequence
 
 from edgekube.lib.libc import libc
+from edgekube.lib.tasks import time_limit
 
 PR_SET_PDEATHSIG = 1
 STOP_TIMEOUT_SECONDS = 5.0
@@ -56,7 +57,7 @@ async def end_process(process: Process) -> None:
         return
     process.terminate()
     try:
-        async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
+        async with time_limit(STOP_TIMEOUT_SECONDS):
             await process.wait()
     except TimeoutError:
         process.kill()

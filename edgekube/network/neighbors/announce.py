@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import time_limit
 from edgekube.network.neighbors.address_claims import AddressClaims, OutgoingPacket
 
 log = logging.getLogger(__name__)
@@ -80,7 +81,7 @@ class AddressAnnouncer:
                     self._socket.send(packet)
                 due_at = self._claims.next_due()
                 try:
-                    async with asyncio.timeout(None if due_at is None else max(due_at - _now(), 0)):
+                    async with time_limit(None if due_at is None else max(due_at - _now(), 0)):
                         await self._changed.wait()
                 except TimeoutError:
                     continue

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from edgekube.lib.aio import race
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.tasks import time_limit
 from edgekube.network.base import NetworkError
 from edgekube.network.wireguard.base import SocketAddress
 from edgekube.network.wireguard.relay_table import CONTROL_SIZE, PING, PONG, REGISTER, control_message
@@ -29,7 +30,7 @@ async def find_relay(hosts: Iterable[str], port: int, *, secret: bytes) -> Socke
     """
     hosts = sorted(hosts)
     try:
-        async with asyncio.timeout(FIND_TIMEOUT_SECONDS):
+        async with time_limit(FIND_TIMEOUT_SECONDS):
             families = (socket.AF_INET, socket.AF_INET6)
             return await race(*(_ping((host, port), family, secret) for host in hosts for family in families))
     except TimeoutError as error:
@@ -48,7 +49,7 @@ async def _ping(target: SocketAddress, family: int, secret: bytes) -> SocketAddr
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as udp:
             await loop.sock_connect(udp, target)
             udp.send(control_message(PING, secret, counter=0))
-            async with asyncio.timeout(seconds):
+            async with time_limit(seconds):
                 if await loop.sock_recv(udp, CONTROL_SIZE) == control_message(PONG, secret, counter=0):
                     return udp.getpeername()[0], target[1]
         await asyncio.sleep(due - loop.time())

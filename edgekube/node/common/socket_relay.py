@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.netns import connect_in
 from edgekube.transport.base import STDIN, STDOUT, Stream
 
@@ -21,13 +22,13 @@ async def connect_to_localhost(netns: str, port: int) -> tuple[asyncio.StreamRea
 
 async def relay_socket(stream: Stream, *, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Copy data in both directions until the socket's output ends. The caller closes the socket."""
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         incoming = group.create_task(_to_socket(stream, writer))
         while data := await reader.read(BLOCK_BYTES):
             await stream.send(STDOUT, data)
         await stream.send(STDOUT, b"")
         if not writer.is_closing():
-            incoming.cancel()
+            group.cancel(incoming)
 
 
 async def _to_socket(stream: Stream, writer: asyncio.StreamWriter) -> None:

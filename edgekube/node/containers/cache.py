@@ -13,6 +13,7 @@ from contextlib import contextmanager
 
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.metrics import Histogram
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.node.common import container_labels
 from edgekube.node.common.durations import BUCKETS, timed
 from edgekube.runtime.base import (
@@ -139,11 +140,11 @@ class ContainerCache:
 
     async def run(self) -> None:
         """List the containers and follow the runtime's events until the task is canceled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._follow(group), name="container-events")
             group.create_task(self._relist_periodically(), name="container-relist")
 
-    async def _follow(self, group: asyncio.TaskGroup) -> None:
+    async def _follow(self, group: TaskGroup) -> None:
         refreshes = asyncio.Semaphore(MAX_CONCURRENT_REFRESHES)
         backoff = Backoff[str](first=0.5, limit=15.0)
         while True:
@@ -189,7 +190,7 @@ class ContainerCache:
                 self._list_failure = self._list_failure or (asyncio.get_running_loop().time(), str(error))
                 delay = backoff.next("list")
             try:
-                async with asyncio.timeout(delay):
+                async with time_limit(delay):
                     await self._relist.wait()
             except TimeoutError:
                 pass

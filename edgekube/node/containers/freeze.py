@@ -11,6 +11,7 @@ from pathlib import Path
 
 from edgekube.lib.aio import Signal
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import time_limit
 from edgekube.node.containers.cgroup_cleanup import pod_cgroups
 from edgekube.runtime.cgroups import Cgroups
 
@@ -53,7 +54,7 @@ class Freezer:
         await self._thawed.until(lambda: self._frozen_uids.isdisjoint(files))
         self._frozen_uids.update(files)
         self._freeze_counts.update({uid: self._freeze_counts.get(uid, 0) + 1 for uid in files})
-        limit = asyncio.timeout(limit_seconds if files else None)
+        limit = time_limit(limit_seconds if files else None)
         try:
             async with self._guarded(files.values(), limit_seconds + GUARD_MARGIN_SECONDS), limit:
                 for file in files.values():

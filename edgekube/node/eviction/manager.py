@@ -13,6 +13,7 @@ from edgekube.board.base import Board
 from edgekube.control.object_errors import ObjectErrors
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import time_limit
 from edgekube.node.admission.checks import rejection
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.eviction_settings import DISK, MEMORY, EvictionSettings, Threshold
@@ -142,7 +143,7 @@ class EvictionManager:
         limits = [t.amount.of(self._total_memory) for t in self._thresholds if t.resource == "memory"]
         distance = self._free_memory - max(limits, default=0)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
+            async with time_limit(seconds):
                 await asyncio.sleep(MIN_CHECK_INTERVAL_SECONDS if distance > 0 else seconds)
                 await self._board.wait_for_memory_growth(distance)
 

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import Disconnected, Message, Transport
 from edgekube.transport.sequence import SequenceSender
 from edgekube.transport.wire import MessageKind
@@ -44,7 +45,7 @@ class HubConnection:
             return
         payload = self.sequence.encode(MessageKind.DISCONNECT)
         try:
-            async with asyncio.timeout(DISCONNECT_TIMEOUT_SECONDS):
+            async with time_limit(DISCONNECT_TIMEOUT_SECONDS):
                 await self._transport.publish(Message(self._topic, payload))
         except (Disconnected, TimeoutError):
             log.info("the MQTT broker is not reachable, so the agent stops without notifying the server")

@@ -12,6 +12,7 @@ from pathlib import Path
 from edgekube.api.resource import Key
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import TaskGroup
 from edgekube.node.link.connection import HubConnection
 from edgekube.node.link.desired_state import DesiredState
 from edgekube.node.link.desired_state_file import DesiredStateFile
@@ -176,7 +177,7 @@ class NodeLink:
         # The transport runs outside the group, because it must send DISCONNECT after the group exits.
         transport_task = asyncio.create_task(self._transport.run(), name="transport")
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 group.create_task(_propagate_failure(transport_task), name="link-transport")
                 group.create_task(self._writer.run(), name="link-disk")
                 group.create_task(self._sender.run(), name="link-reports")

@@ -11,6 +11,7 @@ from contextlib import suppress
 import msgspec
 
 from edgekube.lib.clock import Clock
+from edgekube.lib.tasks import time_limit_at
 from edgekube.node.link.connection import HubConnection
 from edgekube.node.link.outbox import Outbox
 from edgekube.transport.base import Disconnected
@@ -59,7 +60,7 @@ class ReportSender:
                 await self._connection.publish(*self._encode(slots))
                 continue
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(self._outbox.next_due()):
+                async with time_limit_at(self._outbox.next_due()):
                     await self._wakeup.wait()
 
     def wake(self) -> None:

@@ -8,6 +8,7 @@ from typing import TypeVar
 import msgspec
 
 from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.base import Disconnected
 from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelGrant, TunnelRequest
 from edgekube.transport.wire import (
@@ -53,7 +54,7 @@ class Requests:
         self._pending[number] = answer
         try:
             self._send(Request(number, subject, body))
-            async with asyncio.timeout(TIMEOUT_SECONDS):
+            async with time_limit(TIMEOUT_SECONDS):
                 reply = await answer
         except TimeoutError as error:
             raise Disconnected(

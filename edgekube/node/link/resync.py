@@ -6,6 +6,7 @@ machine.
 
 import asyncio
 
+from edgekube.lib.tasks import time_limit
 from edgekube.node.link.connection import HubConnection
 from edgekube.node.link.desired_state import DesiredState
 from edgekube.node.link.hub_sequences import HubSequences
@@ -66,7 +67,7 @@ class ResyncLoop:
             await self._send_request()
             await asyncio.sleep(MIN_INTERVAL_SECONDS)
             try:
-                async with asyncio.timeout(timeout_seconds):
+                async with time_limit(timeout_seconds):
                     await self._wakeup.wait()
             except TimeoutError:
                 self.handle(ResyncEvent.TIMED_OUT)

@@ -11,6 +11,7 @@ from edgekube.api.resource import Key
 from edgekube.control.object_cache import Lister
 from edgekube.lib.aio import Signal, keep_running
 from edgekube.lib.filesystem.files import has_content, write_unsynced
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.local_volumes.base import VolumeFeatures
 from edgekube.node.local_volumes.handle import NodeVolume
@@ -58,7 +59,7 @@ class LocalVolumes:
     async def run(self) -> None:
         """Run the workers until the task is canceled."""
         self._volumes.subscribe(self._volume_changed)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._await_synchronization(), name="volumes-synchronization")
             while True:
                 await self._changed.until(lambda: bool(self._unserved()))
@@ -78,7 +79,7 @@ class LocalVolumes:
         if primary is None or primary.node != self._node or volume.spec.handover:
             return
         with suppress(TimeoutError):
-            async with asyncio.timeout(CHECK_TIMEOUT_SECONDS):
+            async with time_limit(CHECK_TIMEOUT_SECONDS):
                 await self._changed.until(lambda: name in self._workers)
                 await self._workers[name].check()
 

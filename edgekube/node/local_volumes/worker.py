@@ -8,10 +8,11 @@ from functools import partial
 from pathlib import Path
 
 from edgekube.api.edge.local_volumes import LocalVolume, placement_of
-from edgekube.lib.aio import DaemonThreads, Loop, Signal, cancel_and_wait, keep_running, run_until_event
+from edgekube.lib.aio import DaemonThreads, Loop, Signal, keep_running, run_until_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.disk_usage import disk_usage
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.node.local_volumes.base import VolumeFeatures
 from edgekube.node.local_volumes.disk import DiskState
 from edgekube.node.local_volumes.handle import NodeVolume
@@ -99,7 +100,7 @@ class VolumeWorker:
 
     async def run(self) -> None:
         """Reconcile the volume until the node's role or the epoch changes."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             while not self._superseded.is_set():
                 self.handle.needs_check.clear()
                 self._interrupted.clear()
@@ -111,16 +112,16 @@ class VolumeWorker:
                     self._last_refusal = current
                     self._users.retry(self.handle.volume)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(delay):
+                    async with time_limit(delay):
                         await self.handle.needs_check.wait()
             self._checked.notify()
-            await cancel_and_wait(*self._tasks.values())
+            await group.stop(*self._tasks.values())
 
     def _may_be_replaced(self) -> bool:
         has_standby = any(each.role == "Standby" for each in self.handle.volume.spec.placements)
         return has_standby and self.handle.placement.role == "Primary" and not self._has_synchronized()
 
-    async def _reconcile_with_backoff(self, group: asyncio.TaskGroup) -> float:
+    async def _reconcile_with_backoff(self, group: TaskGroup) -> float:
         """Reconcile the volume once, and return the seconds until the next check."""
         try:
             await self._reconcile(group)
@@ -135,7 +136,7 @@ class VolumeWorker:
         is_waiting = self._outcome.message and not self._outcome.is_active
         return RECOVERY_CHECK_SECONDS if is_waiting else CHECK_SECONDS
 
-    async def _reconcile(self, group: asyncio.TaskGroup) -> None:
+    async def _reconcile(self, group: TaskGroup) -> None:
         handle = self.handle
         for _ in range(MAX_CONSECUTIVE_STEPS):
             state = await handle.inspect()
@@ -256,7 +257,7 @@ class VolumeWorker:
         self._outcome = outcome
         handle.report(**fields)
 
-    async def _update_tasks(self, group: asyncio.TaskGroup) -> None:
+    async def _update_tasks(self, group: TaskGroup) -> None:
         handle = self.handle
         needed: dict[str, Loop] = {}
         if self._outcome.is_active and not self._may_be_replaced():
@@ -265,7 +266,7 @@ class VolumeWorker:
                     needed[task.name] = partial(task.run, handle)
             if handle.placement.role == "Primary":
                 needed["volume-size"] = self._measure_size
-        await cancel_and_wait(*(self._tasks.pop(name) for name in self._tasks.keys() - needed.keys()))
+        await group.stop(*(self._tasks.pop(name) for name in self._tasks.keys() - needed.keys()))
         for name in needed.keys() - self._tasks.keys():
             self._tasks[name] = group.create_task(keep_running(needed[name], name), name=name)
 

@@ -19,6 +19,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from edgekube.lib.aio import open_in_thread
 from edgekube.lib.filesystem.beneath import open_beneath, open_regular
+from edgekube.lib.tasks import time_limit
 from edgekube.node.log.node_log_query import InvalidLogQuery, LogQuery, parse_query
 
 ROOT = Path("/var/log")
@@ -155,7 +156,7 @@ async def _journal(arguments: Sequence[str]) -> AsyncIterator[bytes]:
         return
     assert process.stdout is not None
     try:
-        async with asyncio.timeout(JOURNAL_TIMEOUT_SECONDS):
+        async with time_limit(JOURNAL_TIMEOUT_SECONDS):
             while chunk := await process.stdout.read(BLOCK_BYTES):
                 yield chunk
     except TimeoutError:

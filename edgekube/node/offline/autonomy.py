@@ -13,6 +13,7 @@ from edgekube.board.base import BoardFacts
 from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.tasks import TaskGroup
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
@@ -59,7 +60,7 @@ class Autonomy:
             workers: A live view of the kubelet's pod workers, keyed by pod UID.
             budget: Tracks the node's daily limits for network data and SD card writes.
         """
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(keep_running(partial(self.backlog.run, budget), "backlog"), name="backlog")
             if self._runs is None:
                 has_cron_pods = asyncio.Event()

@@ -10,6 +10,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
+from edgekube.lib.tasks import time_limit_at
 from edgekube.node.common.container_labels import BOOT_ID
 from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.pod.worker import PodWorker
@@ -53,7 +54,7 @@ async def _resume(groups: Sequence[Sequence[PodWorker]], services: asyncio.Event
     deadline = now() + TOTAL_SECONDS
     for previous, group in pairwise([(), *groups]):
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(min(deadline, now() + GROUP_SECONDS)):
+            async with time_limit_at(min(deadline, now() + GROUP_SECONDS)):
                 if services is not None and not previous:
                     await services.wait()
                 while any(map(_is_starting, previous)):  # noqa: ASYNC110 - runs only during a boot

@@ -18,6 +18,7 @@ from edgekube.api.edge.offline_policy import STOP, WHEN_OFFLINE
 from edgekube.control.object_errors import ObjectErrors
 from edgekube.lib.aio import race
 from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.tasks import time_limit
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import grace_of
 from edgekube.node.containers.cache import ContainerCache
@@ -186,5 +187,5 @@ def _deadline(worker: PodWorker, requested_at: float) -> float:
 
 async def _wait(event: asyncio.Event, timeouts: Iterable[float]) -> None:
     with suppress(TimeoutError):
-        async with asyncio.timeout(min(timeouts, default=None)):
+        async with time_limit(min(timeouts, default=None)):
             await event.wait()

@@ -14,6 +14,7 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.mounts import is_shared, make_rshared
 from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.lib.problems import retry_in
+from edgekube.lib.tasks import TaskGroup
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.devices.manager import DeviceError, DeviceManager
 from edgekube.node.plugins.dra_manager import DraManager
@@ -45,7 +46,7 @@ class PluginManager:
         """
         self.dra = DraManager(config.data_dir / "dra-claims.json", changed)
         self._followers: dict[str, asyncio.Task[None]] = {}
-        self._group = asyncio.TaskGroup()
+        self._group = TaskGroup()
 
     def labels(self) -> dict[str, str]:
         """Return the topology labels that the CSI drivers add to the Node."""
@@ -80,7 +81,7 @@ class PluginManager:
         if self._root is None:
             return
         _prepare(self._root)
-        async with asyncio.TaskGroup() as self._group:
+        async with TaskGroup() as self._group:
             server = await asyncio.start_unix_server(
                 self._connected, self._root / DEVICE_PLUGINS / "kubelet.sock"
             )
@@ -92,7 +93,7 @@ class PluginManager:
         while True:
             sockets = _sockets(folder)
             for gone in seen.keys() - sockets:
-                seen.pop(gone).cancel()
+                self._group.cancel(seen.pop(gone))
             for name, driver in self.drivers.items():
                 if driver.endpoint and Path(driver.socket) not in dict(sockets):
                     self._set_driver(name, msgspec.structs.replace(driver, endpoint=""))
@@ -129,7 +130,7 @@ class PluginManager:
 
         assert self._root is not None
         if former := self._followers.pop(resource, None):
-            former.cancel()
+            self._group.cancel(former)
         if len(self._followers) >= MAX_PLUGINS:
             raise DeviceError(f"device plugins can register at most {MAX_PLUGINS} resources on a node")
         log.info("device plugin %s registered", resource)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import run_until_event
+from edgekube.lib.tasks import time_limit, time_limit_at
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import container_named
 from edgekube.node.containers.cache import ContainerCache
@@ -89,7 +90,7 @@ class ContainerStopper:
         ):
             await self._pre_stop(pod, container, target, lifecycle.pre_stop)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(started_at + target.grace):
+            async with time_limit_at(started_at + target.grace):
                 for event in before:
                     await event.wait()
         remaining = target.grace - (loop.time() - started_at)
@@ -109,7 +110,7 @@ class ContainerStopper:
         hook: core_v1.LifecycleHandler,
     ) -> None:
         try:
-            async with asyncio.timeout(target.grace):
+            async with time_limit(target.grace):
                 result = await self.run_hook(pod, hook, container=container, container_id=target.id)
         except TimeoutError:
             return

@@ -12,6 +12,7 @@ from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import time_limit
 from edgekube.network.base import UNLIMITED, Attachment, NetworkError, PodNetwork
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.event_recorder import EventRecorder
@@ -212,7 +213,7 @@ class SandboxNetwork:
 
     async def _when_idle(self, attach: Callable[[], Awaitable[Attachment]]) -> Attachment:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(HEAD_START_SECONDS):
+            async with time_limit(HEAD_START_SECONDS):
                 await self.may_attach.wait()
         return await attach()
 

@@ -12,6 +12,7 @@ from edgekube.api.types import core_v1
 from edgekube.lib.aio import abort
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.http1 import ClientConnection, HttpError
+from edgekube.lib.tasks import time_limit
 from edgekube.node.common.pod_spec import port_number
 from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable, SessionManager
 
@@ -78,7 +79,7 @@ async def check(probe: core_v1.Probe, target: ProbeTarget, sessions: SessionMana
     """
     seconds = float(probe.timeout_seconds or 1)
     try:
-        async with asyncio.timeout(seconds):
+        async with time_limit(seconds):
             if probe.grpc is not None:
                 return await _grpc(probe.grpc, target)
             return await run_handler(probe, target, sessions)

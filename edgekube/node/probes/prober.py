@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import Clock
+from edgekube.lib.tasks import TaskGroup
 from edgekube.node.probes.check import Checker, ProbeResult, ProbeTarget
 from edgekube.node.probes.state import ProbeHistory, ProbeKind, advance
 
@@ -66,12 +67,12 @@ class Prober:
         self._checker = checker
         self._clock = clock
         self._watches: dict[str, dict[ProbeKey, _Watch]] = {}
-        self._group: asyncio.TaskGroup | None = None
+        self._group: TaskGroup | None = None
 
     async def run(self) -> None:
         """Run the task group in which probes execute, until this task is canceled."""
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 self._group = group
                 try:
                     await asyncio.Event().wait()
@@ -92,7 +93,7 @@ class Prober:
         """
         watches = self._watches.setdefault(uid, {})
         for key in watches.keys() - specs.keys():
-            _stop(watches.pop(key))
+            _stop(watches.pop(key), self._group)
         for key, spec in specs.items():
             if key in watches:
                 watches[key].spec = spec
@@ -139,11 +140,11 @@ class Prober:
         watch.verdict(key, result, changed)
 
 
-def _stop(watch: _Watch) -> None:
+def _stop(watch: _Watch, group: TaskGroup | None) -> None:
     if watch.timer is not None:
         watch.timer.cancel()
-    if watch.task is not None and not watch.task.done():
-        watch.task.cancel()
+    if watch.task is not None and group is not None:
+        group.cancel(watch.task)
 
 
 def _ignore(_key: ProbeKey, _result: ProbeResult, _verdict: bool | None) -> None:  # noqa: FBT001 - a handler

@@ -21,6 +21,7 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.user_files import read_undamaged
 from edgekube.lib.problems import EXPECTED, Problem, Problems
+from edgekube.lib.tasks import time_limit
 from edgekube.node.static_pods.manifest import MAX_MANIFEST_BYTES, InvalidManifest, read_manifest
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.node_state.reporter import NodeEvent, Reporter
@@ -122,7 +123,7 @@ class StaticPods:
             self._sync_mirrors()
             self._wake.clear()
             try:
-                async with asyncio.timeout(SCAN_INTERVAL_SECONDS):
+                async with time_limit(SCAN_INTERVAL_SECONDS):
                     await self._wake.wait()
             except TimeoutError:
                 pass

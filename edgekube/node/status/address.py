@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 
+from edgekube.lib.tasks import time_limit
 from edgekube.network.base import HostAddresses, NetworkError, NodeAddress
 
 log = logging.getLogger(__name__)
@@ -136,7 +137,7 @@ class NodeAddressLoop:
         while self._dual or not self._preference.address:
             await self._check()
             try:
-                async with asyncio.timeout(_POLL_SECONDS):
+                async with time_limit(_POLL_SECONDS):
                     await self._host_addresses.changed()
             except TimeoutError:
                 continue

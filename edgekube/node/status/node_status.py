@@ -22,6 +22,7 @@ from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.lib.problems import Problem
+from edgekube.lib.tasks import time_limit
 from edgekube.lib.troubleshooting import with_pointer
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.event_recorder import EventRecorder
@@ -408,7 +409,7 @@ class NodeStatusLoop:
         while True:
             await self._report_if_needed()
             try:
-                async with asyncio.timeout(POLL_SECONDS):
+                async with time_limit(POLL_SECONDS):
                     await self._changed.wait()
             except TimeoutError:
                 continue
@@ -419,7 +420,7 @@ class NodeStatusLoop:
     async def _wait_for_network(self) -> None:
         """Wait briefly for the pod network, so that an agent restart does not make running pods unready."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(NETWORK_WAIT_SECONDS):
+            async with time_limit(NETWORK_WAIT_SECONDS):
                 while self._node_conditions.is_waiting_for_network:
                     await self._changed.wait()
                     self._changed.clear()

@@ -16,6 +16,7 @@ from edgekube.api.edge.pod_updates import (
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.control.object_cache import ObjectCache
+from edgekube.lib.tasks import time_limit
 from edgekube.node.common.pod_spec import all_containers
 from edgekube.node.images.manager import ImageUnavailable, NodeImages, logins_for, pull_policy
 from edgekube.node.volumes.image import images_of
@@ -149,7 +150,7 @@ class ImageDownload:
                 self._set_progress(progress)
             was_refused = is_refused
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay):
+                async with time_limit(delay):
                     await self._retry.wait()
         if reported is not None and len(self.image_ids) < len(self.request.images):
             self._set_progress(DownloadProgress(DOWNLOADING, "The node is downloading the remaining images."))

@@ -36,6 +36,7 @@ from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import Clock
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.node.admission.admitter import PodAdmission
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import grace_of
@@ -98,7 +99,7 @@ class PodUpdates:
     def __init__(  # noqa: PLR0913 - each argument is a separate dependency
         self,
         *,
-        group: asyncio.TaskGroup,
+        group: TaskGroup,
         file: Path,
         cache: ClusterCache,
         workers: Mapping[str, PodWorker],
@@ -157,7 +158,7 @@ class PodUpdates:
         """Cancel unfinished downloads and resume them, so that a changed download limit applies to them."""
         for key, (download, task) in tuple(self._downloads.items()):
             if not download.is_complete:
-                task.cancel()
+                self._group.cancel(task)
                 del self._downloads[key]
         self.wake()
 
@@ -181,7 +182,7 @@ class PodUpdates:
             if self._records.write_error:
                 timeout = min(self.sync() or IDLE_CHECK_SECONDS, IDLE_CHECK_SECONDS)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout):
+                async with time_limit(timeout):
                     await self._wake.wait()
 
     def sync(self) -> float | None:
@@ -198,7 +199,7 @@ class PodUpdates:
             if entry.worker.finished or is_unused:
                 del self._pods[uid]
         for key in self._downloads.keys() - demands.downloads:
-            self._downloads.pop(key)[1].cancel()
+            self._group.cancel(self._downloads.pop(key)[1])
         self._apply_holds(demands.held)
         return demands.next_check
 

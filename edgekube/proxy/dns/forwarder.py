@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.tasks import time_limit
 from edgekube.proxy.dns.message import MalformedMessage, Name, ResponseCode, Type, read_name, read_records
 
 ServerAddress = tuple[str, int]
@@ -171,7 +172,7 @@ class Forwarder:
         # A random ID, a new source port and random letter case make the response hard to spoof.
         try:
             sent = secrets.token_bytes(2) + randomize_case(query[2:], secrets.randbits(256))
-            async with asyncio.timeout(timeout_seconds):
+            async with time_limit(timeout_seconds):
                 if not tcp:
                     answer = await _query_udp(sent, server)
                     if answer is not None:

@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from edgekube.api.edge.dns import DNS_CONFIG
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.dns.client_slots import ClientSlots
@@ -90,7 +91,7 @@ class DnsServer:
         self._subscribed = False
         self._waiting = ClientSlots(_MAX_PENDING_QUERIES)
         self._connections = ClientSlots(_MAX_CONNECTIONS)
-        self._group: asyncio.TaskGroup | None = None
+        self._group: TaskGroup | None = None
 
     async def run(self) -> None:
         """Serve DNS queries until canceled.
@@ -110,7 +111,7 @@ class DnsServer:
         with ExitStack() as stack:
             # Open the sockets outside the task group, which would wrap an error in an ExceptionGroup.
             listeners = [self._open(stack, address) for address in self._addresses]
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 self._group = group
                 for datagrams, stream in listeners:
                     server = await asyncio.start_server(self._connected, sock=stream)
@@ -271,7 +272,7 @@ class DnsServer:
         """Respond to the DNS queries on one TCP connection in order (RFC 7766)."""
         try:
             while True:
-                async with asyncio.timeout(_IDLE_TIMEOUT_SECONDS):
+                async with time_limit(_IDLE_TIMEOUT_SECONDS):
                     (size,) = struct.unpack(">H", await reader.readexactly(2))
                     data = await reader.readexactly(size)
                 query = parse_query(data)
@@ -281,7 +282,7 @@ class DnsServer:
                 else:
                     packed = await self._resolve_remotely(data, query, answer, tcp=True)
                 writer.write(struct.pack(">H", len(packed)) + packed)
-                async with asyncio.timeout(_IDLE_TIMEOUT_SECONDS):
+                async with time_limit(_IDLE_TIMEOUT_SECONDS):
                     await writer.drain()
                 # Yield to other tasks, because thousands of queries may have arrived at once.
                 await self._tcp_budget.checkpoint()

@@ -7,8 +7,8 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, KeysView
 from typing import Any, Generic, TypeVar
 
-from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ class PortRelays(Generic[K]):
         self._connect = connect
         self._max_clients = max_clients
         self._relays: dict[K, tuple[socket.socket, asyncio.Task[None]]] = {}
-        self._group = asyncio.TaskGroup()
+        self._group = TaskGroup()
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -65,7 +65,7 @@ class PortRelays(Generic[K]):
         if port in self._relays:
             listener, task = self._relays.pop(port)
             with listener:
-                await cancel_and_wait(task)
+                await self._group.stop(task)
 
 
 async def connect_socket(
@@ -82,7 +82,7 @@ async def connect_socket(
     with contextlib.ExitStack() as cleanup:
         cleanup.enter_context(upstream)
         upstream.setblocking(False)  # noqa: FBT003 - the parameter is positional-only
-        async with asyncio.timeout(timeout_seconds):
+        async with time_limit(timeout_seconds):
             await asyncio.get_running_loop().sock_connect(upstream, address)
         cleanup.pop_all()
     return upstream
@@ -103,7 +103,7 @@ async def relay_tcp(listener: socket.socket, connect: Connect, *, max_clients: i
     async def serve(client: socket.socket) -> None:
         try:
             with client, await connect() as upstream:
-                async with asyncio.TaskGroup() as directions:
+                async with TaskGroup() as directions:
                     directions.create_task(_copy(client, upstream))
                     directions.create_task(_copy(upstream, client))
         except* OSError as errors:
@@ -111,7 +111,7 @@ async def relay_tcp(listener: socket.socket, connect: Connect, *, max_clients: i
         finally:
             free_slots.release()
 
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         while True:
             await free_slots.acquire()
             try:
@@ -151,7 +151,7 @@ async def relay_udp(listener: socket.socket, connect: Connect, *, max_clients: i
         try:
             with contextlib.suppress(OSError):
                 while True:
-                    async with asyncio.timeout(UDP_IDLE_SECONDS):
+                    async with time_limit(UDP_IDLE_SECONDS):
                         reply = await loop.sock_recv(upstream, MAX_DATAGRAM_BYTES)
                     listener.sendto(reply, client)
         finally:
@@ -162,13 +162,13 @@ async def relay_udp(listener: socket.socket, connect: Connect, *, max_clients: i
         upstream = await connect()
         if len(clients) >= max_clients:
             _, oldest = clients.pop(next(iter(clients)))
-            oldest.cancel()
+            group.cancel(oldest)
         task = group.create_task(return_replies(client, upstream))
         task.add_done_callback(lambda _: upstream.close())
         return upstream, task
 
     budget = TimeBudget()
-    async with asyncio.TaskGroup() as group:
+    async with TaskGroup() as group:
         while True:
             # A datagram that cannot be delivered is dropped, as a router would drop it.
             with contextlib.suppress(OSError):

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from edgekube.lib.problems import READ_LOG, Problem, Problems
+from edgekube.lib.tasks import time_limit
 from edgekube.network.base import NetworkError
 from edgekube.network.foreign_rules import (
     ACCEPT_ARGUMENTS,
@@ -140,7 +141,7 @@ class FirewallKeeper:
             self._changed.clear()
             await self.check_once()
             with suppress(TimeoutError):
-                async with asyncio.timeout(_CHECK_SECONDS):
+                async with time_limit(_CHECK_SECONDS):
                     await self._changed.wait()
             await asyncio.sleep(_SETTLE_SECONDS)
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from edgekube.control.reconcile import Controller
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.base import HostAddresses, NetworkError, PeerRoutes
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.routing.peers import CidrConflict, PeerTable, plan_peers
@@ -68,7 +69,7 @@ class NodeRoutes:
         Node changes and kernel notifications trigger the updates.
         """
         self._controller.watch(self._cache.nodes, lambda _node: [_KEY])
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._controller.run(), name="node-routes")
             if self._host is not None:
                 group.create_task(self._watch_addresses(self._host), name="host-addresses")

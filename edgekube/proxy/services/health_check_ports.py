@@ -19,6 +19,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import time_limit
 from edgekube.network.base import ANY_IPV4, ANY_IPV6
 from edgekube.network.sysctl import has_ipv6
 from edgekube.proxy.services.endpoints import Slices, is_ready
@@ -159,7 +160,7 @@ class HealthCheckServer:
                 self._changed.clear()
                 wait = None if await self._listen() else _RETRY_SECONDS
                 try:
-                    async with asyncio.timeout(wait):
+                    async with time_limit(wait):
                         await self._changed.wait()
                 except TimeoutError:
                     continue
@@ -198,7 +199,7 @@ class HealthCheckServer:
         machine = network_of((writer.get_extra_info("peername") or ("",))[0])
         self._clients.add(machine, writer, writer.get_extra_info("socket"))
         try:
-            async with asyncio.timeout(_REQUEST_TIMEOUT_SECONDS):
+            async with time_limit(_REQUEST_TIMEOUT_SECONDS):
                 head = await reader.readuntil(b"\r\n\r\n")
                 method, _, rest = head.decode("latin-1").partition(" ")
                 writer.write(self._respond(port, method, re.split(r"[ ?]", rest, maxsplit=1)[0]))

@@ -13,6 +13,7 @@ from edgekube.api.helpers.endpoint_slices import is_proxied, service_key
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.control.reconcile import Controller
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.base import ForwardingRule, Frontend, NetworkError, PodNetwork, ServiceRules
 from edgekube.network.sysctl import has_ipv6
 from edgekube.node_state.cluster_cache import ClusterCache
@@ -112,7 +113,7 @@ class ServiceProxy:
         self._cache.nodes.subscribe(self._node_changed)
         self._cache.pods.subscribe(self._pod_changed)
         self._cache.standby_pods.subscribe(self._pod_changed)
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self.health.run(), name="health-checks")
             group.create_task(self._sync_rules(), name="service-rules")
             if self._usage is not None:

@@ -24,6 +24,7 @@ from edgekube.api.types import core_v1
 from edgekube.control.reconcile import Controller
 from edgekube.lib.aio import Signal
 from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.tasks import time_limit
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.services.plan import Rules
 
@@ -139,7 +140,7 @@ class ServiceUsage:
         The wait ends after at most `WAIT_SECONDS` plus half a second.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(WAIT_SECONDS + 0.5):
+            async with time_limit(WAIT_SECONDS + 0.5):
                 await self._written.until(lambda: self.is_ready(key))
         self._unwritten.discard(key)
 

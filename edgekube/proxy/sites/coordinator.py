@@ -14,6 +14,7 @@ from ipaddress import ip_network
 
 from edgekube.api.resource import Key
 from edgekube.lib.aio import keep_running
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.base import NetworkError, Peer
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.proxy.services.reachability import Reachability
@@ -75,7 +76,7 @@ class Sites:
 
         This also reports Service endpoints that are unreachable.
         """
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._prober.run(), name="neighbors")
             group.create_task(keep_running(self.tunnel.run, "tunnel"), name="tunnel")
             group.create_task(self._report_unreachable(), name="unreachable-endpoints")

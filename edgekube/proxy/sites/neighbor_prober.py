@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from edgekube.api.edge.reserved_ports import NEIGHBORS
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.tasks import time_limit_at
 from edgekube.network.base import NetworkError
 from edgekube.proxy.sites.neighbors import SIZE, NeighborTable
 
@@ -78,7 +79,7 @@ class NeighborProber:
                 await asyncio.sleep(_PAUSE_SECONDS)
                 due = self._table.next_due
                 with suppress(TimeoutError):
-                    async with asyncio.timeout_at(None if due == math.inf else max(due, 0)):
+                    async with time_limit_at(None if due == math.inf else max(due, 0)):
                         await self._wake.wait()
         finally:
             self.bind("")

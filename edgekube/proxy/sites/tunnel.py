@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from edgekube.lib.rate_limit import TokenBucket
+from edgekube.lib.tasks import time_limit
 from edgekube.network.base import NetworkError, Peer
 from edgekube.network.wireguard.base import Tunnel, TunnelPeer
 from edgekube.proxy.sites.tunnel_state import TunnelState
@@ -206,7 +207,7 @@ class TunnelLoop:
 
     async def _wait(self, seconds: float | None) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
+            async with time_limit(seconds):
                 await self._wake.wait()
         self._wake.clear()
 

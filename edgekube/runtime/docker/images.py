@@ -12,6 +12,7 @@ import msgspec
 
 from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.lib.filesystem.files import sync_file_system, sync_folder, write_atomic, write_changed
+from edgekube.lib.tasks import time_limit
 from edgekube.runtime.base import (
     ContainerRuntimeError,
     ImageInfo,
@@ -148,7 +149,7 @@ class DockerImages:
             async with (
                 self._adding((name,)),
                 aclosing(json_lines(response)) as reports,
-                asyncio.timeout(STALL_TIMEOUT_SECONDS) as stall,
+                time_limit(STALL_TIMEOUT_SECONDS) as stall,
             ):
                 async for _ in reports:
                     stall.reschedule(asyncio.get_running_loop().time() + STALL_TIMEOUT_SECONDS)

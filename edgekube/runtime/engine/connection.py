@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from edgekube.lib.net.http1 import ClientConnection, HttpError
+from edgekube.lib.tasks import time_limit
 from edgekube.runtime.base import (
     ContainerRuntimeError,
     ImagePullError,
@@ -149,7 +150,7 @@ class EngineSocket:
     async def _request_guard(self) -> AsyncIterator[None]:
         """Apply the request timeout, and convert connection errors to RuntimeUnavailable."""
         try:
-            async with asyncio.timeout(self._timeout):
+            async with time_limit(self._timeout):
                 yield
         except TimeoutError as error:
             raise RuntimeUnavailable(f"{self.name} did not respond within {self._timeout:g} s") from error

@@ -25,6 +25,7 @@ from urllib.parse import urlencode
 from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import time_limit
 from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.podman.conmon import conmon_paths
 from edgekube.runtime.podman.connection import PodmanSocket
@@ -331,7 +332,7 @@ class PodmanService:
                     return
                 self.paths.socket.stat()
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(self._check_interval):
+                    async with time_limit(self._check_interval):
                         await connected.wait()
         finally:
             self._is_idle = False
@@ -448,7 +449,7 @@ def _last_error(output: Path) -> str:
 
 async def _reap(process: asyncio.subprocess.Process) -> None:
     try:
-        async with asyncio.timeout(5.0):
+        async with time_limit(5.0):
             await process.wait()
     except TimeoutError:
         with contextlib.suppress(ProcessLookupError):

@@ -22,6 +22,7 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.net.http1 import ClientConnection, HttpError
 from edgekube.lib.net.tls import verifying_context
+from edgekube.lib.tasks import time_limit
 from edgekube.runtime.base import RegistryCredentials
 from edgekube.runtime.registry.configuration import RegistryEndpoint
 from edgekube.runtime.registry.http_proxy import HttpProxy, ProxySettings
@@ -88,7 +89,7 @@ class RegistryResponse:
         body = aiter(self.connection.body())
         while True:
             try:
-                async with asyncio.timeout(STALL_TIMEOUT_SECONDS):
+                async with time_limit(STALL_TIMEOUT_SECONDS):
                     chunk = await anext(body)
             except StopAsyncIteration:
                 return
@@ -182,7 +183,7 @@ class RegistryClient:
         """Return the exception for an error response, and start the pause that the response requests."""
         message = f"{summary} HTTP {reply.status}"
         with suppress(RegistryConnectionError, RegistryRefusal, TimeoutError):
-            async with asyncio.timeout(ERROR_TIMEOUT_SECONDS):
+            async with time_limit(ERROR_TIMEOUT_SECONDS):
                 if detail := error_message(await reply.read(MAX_ERROR_BYTES), reply.status):
                     message += f": {detail}"
         if reply.status < 500 and reply.status != 429:
@@ -272,7 +273,7 @@ class RegistryClient:
         host = parts.hostname or ""
         is_registry_host = parts.netloc == self._netloc
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            async with time_limit(CONNECT_TIMEOUT_SECONDS):
                 context = await asyncio.to_thread(self._tls, parts.netloc) if secure else None
                 port = parts.port or (443 if secure else 80)
                 try:
@@ -407,7 +408,7 @@ async def _request(
         target = f"http://{parts.netloc}{target}"
         fields |= proxy.headers
     try:
-        async with asyncio.timeout(STALL_TIMEOUT_SECONDS):
+        async with time_limit(STALL_TIMEOUT_SECONDS):
             response = await connection.request(method, target, fields, body=body)
     except (OSError, HttpError, TimeoutError) as error:
         raise RegistryConnectionError(f"{parts.netloc}: {_describe_error(error)}") from error

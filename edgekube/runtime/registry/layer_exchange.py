@@ -25,6 +25,7 @@ from edgekube.lib.aio import abort, open_in_thread
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import time_limit, time_limit_at
 from edgekube.runtime.registry.lan import Lan
 from edgekube.runtime.registry.layer_server import (
     CHUNK_BYTES,
@@ -169,10 +170,10 @@ class LayerExchange:
 
     @asynccontextmanager
     async def _request(self, address: str, ticket: BlobTicket) -> AsyncIterator[asyncio.StreamReader]:
-        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+        async with time_limit(CONNECT_TIMEOUT_SECONDS):
             reader, writer = await asyncio.open_connection(sock=await self._connect(address))
         try:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
+            async with time_limit(HANDSHAKE_TIMEOUT_SECONDS):
                 writer.write(ticket.name)
                 await reader.readexactly(len(ON_OFFER))
                 await writer.start_tls(self._tls)
@@ -225,7 +226,7 @@ class LayerExchange:
                 file.flush()
 
             while remaining_bytes > 0:
-                async with asyncio.timeout_at(deadline):
+                async with time_limit_at(deadline):
                     chunk = await reader.readexactly(min(remaining_bytes, CHUNK_BYTES))
                 await asyncio.to_thread(add, chunk)
                 remaining_bytes -= len(chunk)

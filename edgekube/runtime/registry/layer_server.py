@@ -23,6 +23,7 @@ from pathlib import Path
 
 from edgekube.lib.aio import Signal, abort
 from edgekube.lib.net.tls import certificate_der
+from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
@@ -183,7 +184,7 @@ class LayerServer:
             abort(writer.transport)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: str) -> None:
-        async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
+        async with time_limit(HANDSHAKE_TIMEOUT_SECONDS):
             offer = self._offers.get(await reader.readexactly(MAC_SIZE))
             if offer is None:
                 return
@@ -203,7 +204,7 @@ class LayerServer:
         if offer.descriptor is not None:
             writer.write(offer.ticket.proof(b"have", self._certificate))
             if await _send(offer, os.dup(offer.descriptor), writer):
-                async with asyncio.timeout(STALL_TIMEOUT_SECONDS):
+                async with time_limit(STALL_TIMEOUT_SECONDS):
                     await reader.read(1)
 
 
@@ -221,7 +222,7 @@ async def _send(offer: Offer, descriptor: int, writer: asyncio.StreamWriter) -> 
                 return False
             writer.write(chunk)
             sent += len(chunk)
-            async with asyncio.timeout(STALL_TIMEOUT_SECONDS):
+            async with time_limit(STALL_TIMEOUT_SECONDS):
                 await (writer.drain() if chunk else asyncio.sleep(_GROWTH_POLL_SECONDS))
     finally:
         await asyncio.to_thread(os.close, descriptor)

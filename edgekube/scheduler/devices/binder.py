@@ -16,6 +16,7 @@ from edgekube.api.types import resource_v1
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.control.writer import ObjectWriter
+from edgekube.lib.tasks import time_limit
 from edgekube.scheduler.devices.allocation_result import allocation_result
 from edgekube.scheduler.devices.allocator import AllocationError, Allocator
 from edgekube.scheduler.devices.claim_filter import usable_claims
@@ -130,7 +131,7 @@ class ClaimBinder:
             AllocationError: A device failed or timed out. The reservations have been released.
         """
         try:
-            async with asyncio.timeout(BINDING_TIMEOUT_SECONDS):
+            async with time_limit(BINDING_TIMEOUT_SECONDS):
                 while not all(map(is_ready, self._claims_of(pod))):  # noqa: ASYNC110 - rare, and reads only memory
                     await asyncio.sleep(0.5)
         except (TimeoutError, AllocationError) as error:

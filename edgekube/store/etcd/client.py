@@ -11,6 +11,7 @@ from edgekube.lib.aio import race
 from edgekube.lib.formats.protobuf import M, Message
 from edgekube.lib.net import grpc
 from edgekube.lib.net.tls import verifying_context
+from edgekube.lib.tasks import time_limit, time_limit_at
 from edgekube.store.base import StoreUnavailable
 
 Endpoint = tuple[str, int]
@@ -100,7 +101,7 @@ class EtcdClient:
         """
         channel = self._open()
         try:
-            async with asyncio.timeout(self.timeout):
+            async with time_limit(self.timeout):
                 await channel.__connect__()
             responses = grpc.stream_replies(
                 channel,
@@ -130,7 +131,7 @@ class EtcdClient:
             channel = self._open()
             is_sent = False
             try:
-                async with asyncio.timeout_at(min(deadline, now() + attempt_timeout)) as limit:
+                async with time_limit_at(min(deadline, now() + attempt_timeout)) as limit:
                     await channel.__connect__()
                     if not is_idempotent:
                         limit.reschedule(deadline)

@@ -20,6 +20,7 @@ import msgspec
 
 from edgekube.lib.aio import Signal, race
 from edgekube.lib.formats.protobuf import Message
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.store.base import Compacted, KeyExists, Record, RevisionMismatch, StoreError, StoreUnavailable
 from edgekube.store.etcd.messages import LeaseGrantRequest, LeaseRequest, LeaseResponse
 from edgekube.store.etcd.store import SERVERS_PREFIX, EtcdStore
@@ -167,7 +168,7 @@ class Election:
             self.changed.notify()
             # Revoke the lease so that the next leader does not have to wait for it to expire.
             with suppress(StoreUnavailable, TimeoutError):
-                async with asyncio.timeout(REVOKE_SECONDS):
+                async with time_limit(REVOKE_SECONDS):
                     await self._store.client.call("Lease/LeaseRevoke", LeaseRequest(lease.id), reply=Message)
 
     async def _renew(self, lease: _Lease) -> None:
@@ -177,7 +178,7 @@ class Election:
         """
         # Each attempt runs in its own task. A request to a dying etcd leader gets no response and must not
         # delay the next one.
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             while (remaining := lease.valid_until - time.monotonic()) > 0:
                 group.create_task(self._keep_alive(lease))
                 await asyncio.sleep(min(RENEW_SECONDS, remaining))

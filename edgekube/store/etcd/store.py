@@ -18,6 +18,7 @@ from pathlib import Path
 
 from edgekube.api.resource import Durability
 from edgekube.lib.aio import SharedCall, Signal, cancel_and_wait, keep_running, race
+from edgekube.lib.tasks import time_limit
 from edgekube.store.base import (
     Compacted,
     KeyExists,
@@ -307,7 +308,7 @@ class EtcdStore:
         if self._history.revision >= revision:
             return
         try:
-            async with asyncio.timeout(self.client.timeout):
+            async with time_limit(self.client.timeout):
                 await self._advanced.until(lambda: self._history.revision >= revision)
         except TimeoutError as error:
             self.client.close()

@@ -18,6 +18,7 @@ from aiocoap.numbers import ContentFormat
 
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
+from edgekube.lib.tasks import TaskGroup
 from edgekube.transport.coap import protocol
 
 log = logging.getLogger(__name__)
@@ -77,7 +78,7 @@ class JoinResponder:
     async def run(self) -> None:
         """Handle nodes' requests to join the cluster until canceled, then close the CoAP sockets."""
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 for _ in range(WORKERS):
                     group.create_task(self._work(), name="coap-applications")
         finally:

@@ -24,6 +24,7 @@ from edgekube.dashboards.mqtt.settings import (
 from edgekube.dashboards.mqtt.topics import ANSWERED_COMMANDS
 from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.process.helper_users import DASHBOARD_BROKER_USER
+from edgekube.lib.tasks import TaskGroup
 from edgekube.security.certificate_renewal import CHECK_INTERVAL_SECONDS
 from edgekube.transport.topics import matches
 
@@ -127,7 +128,7 @@ class DashboardBroker(Broker):
 
     async def run(self) -> None:
         """Run Mosquitto until canceled, and reload it when its TLS certificate is renewed."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             if not (self.options.bind and all(map(is_loopback, self.options.bind))):
                 group.create_task(limit_connections(self.options.port, MAX_CONNECTIONS_PER_HOST))
             group.create_task(self._follow_certificate())

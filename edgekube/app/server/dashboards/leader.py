@@ -25,6 +25,7 @@ from edgekube.dashboards.volumes import VolumeSummaryController
 from edgekube.dashboards.workloads import WorkloadController
 from edgekube.lib.aio import keep_running
 from edgekube.lib.metrics import MetricFamily
+from edgekube.lib.tasks import TaskGroup
 
 MQTT_USER = "system:edgekube-mqtt"
 
@@ -88,7 +89,7 @@ class Dashboards:
         self._api.collectors.append(self._metrics)
         self._api.services.histories[BOARDS] = self.history.encode
         try:
-            async with self._history_file.recording, asyncio.TaskGroup() as group:
+            async with self._history_file.recording, TaskGroup() as group:
                 saved = await asyncio.to_thread(self._history_file.load)
                 self.history.restore(saved.usage)
                 self._log.restore(saved, was_server_down=not self._history_file.was_written)

@@ -37,8 +37,9 @@ from edgekube.dashboards.mqtt.settings import (
     InvalidSettings,
 )
 from edgekube.dashboards.mqtt.topics import NODE, ROLLOUT, VOLUME, WORKLOADS, DashboardTopics
-from edgekube.lib.aio import Loop, cancel_and_wait, keep_running
+from edgekube.lib.aio import Loop, keep_running
 from edgekube.lib.clock import format_time
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
 
@@ -107,7 +108,7 @@ class MqttDashboards:
             for kind in (BROKER_TYPE, USER_TYPE)
         )
         self._bridges: dict[str, _Bridge] = {}
-        self._group = asyncio.TaskGroup()
+        self._group = TaskGroup()
         self._controller: Controller[str] = Controller(self.name, self)
         self._controller.watch(self._brokers, lambda secret: (secret.metadata.name,))
         self._controller.watch(self._users, lambda _: (BUILTIN_BROKER,))
@@ -121,7 +122,7 @@ class MqttDashboards:
         # Assistant.
         for cache in (self._nodes, *self._caches.values()):
             await cache.synced.wait()
-        async with asyncio.TaskGroup() as self._group:
+        async with TaskGroup() as self._group:
             await self._controller.run()
 
     async def reconcile(self, key: str) -> float | None:
@@ -134,13 +135,13 @@ class MqttDashboards:
         # A finalizer must not keep a deleted account or connection alive.
         sources = [secret for secret in stored if secret and not secret.metadata.deletion_timestamp]
         if old := self._bridges.pop(key, None):
-            await cancel_and_wait(old.commands)
+            await self._group.stop(old.commands)
             if not sources:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(WITHDRAW_TIMEOUT_SECONDS):
+                    async with time_limit(WITHDRAW_TIMEOUT_SECONDS):
                         await old.publisher.withdraw()
             for task in old.tasks:
-                await cancel_and_wait(task)
+                await self._group.stop(task)
         valid = [(secret, found) for secret in sources if (found := await self._parse(secret))]
         if valid and key == BUILTIN_BROKER:
             broker = DashboardBroker(self._own, [user for _, user in valid])

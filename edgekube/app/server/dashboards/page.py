@@ -42,6 +42,7 @@ from edgekube.lib import pki
 from edgekube.lib.aio import keep_running
 from edgekube.lib.net.hosts import socket_family, url_host
 from edgekube.lib.process.machine_memory import machine_memory_bytes
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.security.certificate_renewal import load_server_certificate
 from edgekube.security.credentials import Credentials
 
@@ -155,7 +156,7 @@ class DashboardPage:
         This runs until canceled.
         """
         if self._options.dashboard_port:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 group.create_task(self._sessions.informer.run())
                 await keep_running(self._serve_on_demand, self.name)
 
@@ -189,7 +190,7 @@ class DashboardPage:
         limits = ConnectionLimits()
         options = self._options
         load_server_certificate(context, self._paths)
-        async with ApiUpstream(self._access) as upstream, asyncio.TaskGroup() as group:
+        async with ApiUpstream(self._access) as upstream, TaskGroup() as group:
             gateway = PageGateway(
                 upstream,
                 self._sessions,
@@ -211,7 +212,7 @@ class DashboardPage:
                     load_server_certificate(context, self._paths)
             finally:
                 self._open.clear()
-                listener.cancel()
+                group.cancel(listener)
                 await gateway.protocols.shutdown(0.1)
 
     @contextmanager
@@ -240,6 +241,6 @@ class DashboardPage:
 
 async def _is_set_within(event: asyncio.Event, seconds: float) -> bool:
     with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
+        async with time_limit(seconds):
             await event.wait()
     return event.is_set()

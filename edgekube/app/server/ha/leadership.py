@@ -17,6 +17,7 @@ from edgekube.control.informer import Informers
 from edgekube.ha.health import can_any_write
 from edgekube.ha.member_manager import Roster
 from edgekube.lib.aio import keep_running
+from edgekube.lib.tasks import TaskGroup
 from edgekube.network.neighbors import virtual_ip
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd.election import Election, ServerIdentity, Term
@@ -60,7 +61,7 @@ class Leadership:
             # Load the allocated Service IPs before other servers start to forward Service writes here.
             await plane.api.load_service_addresses()
             # This order lets the server follow the next leader while its own tasks are still stopping.
-            async with asyncio.TaskGroup() as group, self._store.leading(term):
+            async with TaskGroup() as group, self._store.leading(term):
                 log.info(
                     "this server is now the leader of the control plane (election term %d)",
                     term.token.revision,

@@ -38,6 +38,7 @@ from edgekube.ha.shared_keys import SharedSecretsEncryption
 from edgekube.ha.state import MembershipError, MemberState, Phase, has_etcd_data, save_state
 from edgekube.lib.aio import Signal, keep_running, race
 from edgekube.lib.problems import Problems
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.security.credentials import Credentials, renew
 from edgekube.security.shared_revocations import read_records
 from edgekube.store.base import StoreUnavailable
@@ -148,7 +149,7 @@ class Replica:
         """
         plane = self._plane
         options = self._options
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self._peers.run(self._peer_methods), name="peers")
             group.create_task(self._check_generation(), name="generation")
             for port in () if options.store else (options.etcd_port, options.etcd_port + 1):
@@ -202,7 +203,7 @@ class Replica:
             else:
                 return
 
-    async def _start_plane(self, group: asyncio.TaskGroup) -> None:
+    async def _start_plane(self, group: TaskGroup) -> None:
         while True:
             try:
                 await self._plane.create_default_objects()
@@ -217,7 +218,7 @@ class Replica:
 
     async def _catch_up(self) -> int:
         try:
-            async with asyncio.timeout(ISOLATED_READ_SECONDS if self._is_isolated else None):
+            async with time_limit(ISOLATED_READ_SECONDS if self._is_isolated else None):
                 return await self._store.revision()
         except (StoreUnavailable, TimeoutError) as error:
             raise StoreUnavailable(f"{str(error) or 'etcd does not answer'}. {self._advice}") from error
@@ -331,5 +332,5 @@ async def _until_false(changed: Signal, condition: Callable[[], bool], *, second
     with suppress(TimeoutError):
         while True:
             await changed.until(lambda: not condition())
-            async with asyncio.timeout(seconds):
+            async with time_limit(seconds):
                 await changed.until(condition)

@@ -16,6 +16,7 @@ from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.http1 import ClientConnection, HttpError, Response
+from edgekube.lib.tasks import time_limit
 from edgekube.runtime.base import ClusterServers
 from edgekube.runtime.registry.cluster_servers import client_context
 
@@ -67,11 +68,11 @@ class Gateway:
         url = urlsplit(self.server)
         fields = {"Host": url.netloc, "Connection": "close", **(headers or {})}
         try:
-            async with asyncio.timeout(CONNECT_SECONDS):
+            async with time_limit(CONNECT_SECONDS):
                 streams = await asyncio.open_connection(url.hostname, url.port, ssl=self.tls)
             client = ClientConnection(*streams)
             try:
-                async with asyncio.timeout(REQUEST_SECONDS):
+                async with time_limit(REQUEST_SECONDS):
                     response = await client.request(
                         method, gateway_path(self.volume) + path, fields, body=body
                     )

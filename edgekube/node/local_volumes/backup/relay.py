@@ -14,6 +14,7 @@ from http import HTTPStatus
 import msgspec
 
 from edgekube.lib.net.http1 import HttpError, Request, ServerConnection
+from edgekube.lib.tasks import TaskGroup
 from edgekube.node.local_volumes.backup.gateway import (
     MAX_MESSAGE_BYTES,
     BackupError,
@@ -49,7 +50,7 @@ class Relay:
 
     async def serve(self, listener: socket.socket) -> None:
         """Accept connections until canceled."""
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             while True:
                 accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
                 group.create_task(self._serve_connection(accepted))

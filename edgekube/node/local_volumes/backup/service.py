@@ -12,6 +12,7 @@ from edgekube.api.edge.local_volumes import BackupAttempt
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import time_limit
 from edgekube.node.containers.freeze import Freezer
 from edgekube.node.local_volumes.backup import transfer
 from edgekube.node.local_volumes.backup.gateway import BackupError, Refused, Repository, ServerUnreachable
@@ -119,7 +120,7 @@ class BackupService:
     async def _interrupt(self) -> NoReturn:
         """Raise an error when a running backup must stop."""
         try:
-            async with asyncio.timeout(BACKUP_LIMIT_HOURS * 3600):
+            async with time_limit(BACKUP_LIMIT_HOURS * 3600):
                 await self._until_budget(allows=False)
         except TimeoutError as error:
             raise BackupError(f"the backup did not finish within {BACKUP_LIMIT_HOURS} hours") from error

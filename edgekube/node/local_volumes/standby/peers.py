@@ -24,6 +24,7 @@ from edgekube.api.types import core_v1
 from edgekube.lib.formats import der
 from edgekube.lib.net.tcp_keepalive import socket_options
 from edgekube.lib.net.tls import certificate_der, ignore_dates
+from edgekube.lib.tasks import time_limit
 from edgekube.node.local_volumes.standby.protocol import Channel, Disconnected
 
 HANDSHAKE_TIMEOUT_SECONDS = 15.0
@@ -54,7 +55,7 @@ class Peers:
         if not address:
             raise Disconnected(f"the address of node {name} is not known")
         try:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
+            async with time_limit(HANDSHAKE_TIMEOUT_SECONDS):
                 return await self._connect(address, self.key_of(name))
         except (OSError, ValueError) as error:
             reason = str(error) or "no response"

@@ -19,6 +19,7 @@ import msgspec
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
+from edgekube.lib.tasks import time_limit
 
 MAX_FILES = 1_000_000
 """The limit on the files and directories in a volume. It bounds the memory of both agents."""
@@ -120,7 +121,7 @@ class Channel:
     async def receive(self, *expected: type[M], max_bytes: int = MAX_MESSAGE_BYTES) -> M:
         """Return the next message. Raise CopyError if there is none of an expected type."""
         try:
-            async with asyncio.timeout(SILENCE_TIMEOUT_SECONDS):
+            async with time_limit(SILENCE_TIMEOUT_SECONDS):
                 size = int.from_bytes(await self._reader.readexactly(4))
                 if size > max_bytes:
                     raise CopyError(f"the other node sent a message of {size} bytes, which is too large")
@@ -138,7 +139,7 @@ class Channel:
     async def fail(self, error: Exception) -> None:
         """Send an error, and wait until the other node disconnects. Closing first could discard the error."""
         try:
-            async with asyncio.timeout(30):
+            async with time_limit(30):
                 await self.send(Failed(str(error)[:MAX_ERROR_LENGTH], isinstance(error, Disconnected)))
                 while await self._reader.read(1 << 16):
                     pass

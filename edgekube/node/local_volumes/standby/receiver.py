@@ -14,6 +14,7 @@ from edgekube.lib.aio import Signal, race
 from edgekube.lib.filesystem.disk_usage import disk_usage
 from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of
 from edgekube.lib.process.programs import run_program
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.node.local_volumes.base import VolumeHandle
 from edgekube.node.local_volumes.standby import rsync
 from edgekube.node.local_volumes.standby.peers import HANDSHAKE_TIMEOUT_SECONDS, Peers
@@ -82,7 +83,7 @@ class Receiver:
         limit = FairConnectionLimit(MAX_HANDSHAKES)
         with socket.create_server(("", self._peers.port), family=family, dualstack_ipv6=has_ipv6) as listener:
             listener.settimeout(0)
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 while True:
                     sock, address = await asyncio.get_running_loop().sock_accept(listener)
                     group.create_task(self._admit(sock, network_of(address[0]), limit=limit))
@@ -91,7 +92,7 @@ class Receiver:
     async def _admit(self, sock: socket.socket, client: str, *, limit: FairConnectionLimit) -> None:
         limit.add(client, sock, sock)
         try:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
+            async with time_limit(HANDSHAKE_TIMEOUT_SECONDS):
                 keys = {volume.primary_key() for volume in self._volumes.values()}
                 await self._dispatch(await self._peers.accept(sock, keys))
         except (OSError, ValueError, CopyError) as error:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.tasks import TaskGroup
 from edgekube.node.local_volumes.standby.protocol import MAX_ERROR_LENGTH, Channel, CopyError, Data, Exited
 
 PARTIAL_TRANSFER = 23
@@ -91,7 +92,7 @@ async def _run(channel: Channel, command: Sequence[str], *, directory: Path) -> 
     )
     assert process.stdin is not None
     try:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             errors = group.create_task(_read_errors(process))
             local = group.create_task(_relay_output(process, channel, errors=errors))
             remote = group.create_task(_relay_input(channel, process.stdin))

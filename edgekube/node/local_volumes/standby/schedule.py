@@ -11,9 +11,9 @@ from functools import partial
 from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import StandbyCopy
-from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.node.containers.freeze import FreezeError, Freezer
 from edgekube.node.local_volumes.base import VolumeHandle
 from edgekube.node.local_volumes.standby.peers import Peers
@@ -74,12 +74,12 @@ class CopyScheduler:
             handle.report_standbys(tuple(reports[node] for node in sorted(reports)))
 
         with handle.changes() as changes:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 while True:
                     changes.clear()
                     nodes = {each.node for each in handle.volume.spec.placements if each.role == "Standby"}
                     for node in tasks.keys() - nodes:
-                        await cancel_and_wait(tasks.pop(node))
+                        await group.stop(tasks.pop(node))
                         reports.pop(node, None)
                         report()
                     for node in nodes - tasks.keys():
@@ -148,7 +148,7 @@ def _settings(handle: VolumeHandle) -> tuple[int, str]:
 
 async def _wait(handle: VolumeHandle, seconds: float, *, settings: tuple[int, str]) -> None:
     with handle.changes() as changes, contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
+        async with time_limit(seconds):
             while _settings(handle) == settings:
                 await changes.wait()
                 changes.clear()

@@ -14,6 +14,7 @@ import msgspec
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.filesystem.mounts import is_mounted
+from edgekube.lib.tasks import time_limit
 from edgekube.node.env.environment import secret_data
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
@@ -121,7 +122,7 @@ async def run(*command: str, accept: Collection[int] = (0,), seconds: float = CO
         hint = f": apt install {PACKAGES[command[0]]}" if command[0] in PACKAGES else ""
         raise VolumeError(f"{command[0]} is not installed on the node{hint}") from error
     try:
-        async with asyncio.timeout(seconds):
+        async with time_limit(seconds):
             output = (await process.communicate())[0].decode(errors="replace").strip()
     except TimeoutError as error:
         raise VolumeError(

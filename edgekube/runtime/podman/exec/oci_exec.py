@@ -19,6 +19,7 @@ from typing import Any, cast
 import msgspec
 
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import time_limit
 from edgekube.runtime.base import (
     EXEC_OUTPUT_BYTES,
     ContainerNotFound,
@@ -111,7 +112,7 @@ class OciExecutor:
         try:
             await collector.exited.wait()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(DRAIN_SECONDS):
+                async with time_limit(DRAIN_SECONDS):
                     await collector.closed.wait()
             return ExecResult(transport.get_returncode() or 0, bytes(collector.output))
         finally:

@@ -17,6 +17,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.files import sync_file_system
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.process.programs import run_program
+from edgekube.lib.tasks import TaskGroup
 from edgekube.runtime.base import ContainerNotFound, ContainerRuntimeError, RuntimeUnavailable
 from edgekube.runtime.podman.storage.catalog import SavedLayer
 from edgekube.runtime.podman.storage.image_store import ImageStore, removal_message
@@ -136,7 +137,7 @@ class ImageKeeper:
             await asyncio.sleep(POLL_SECONDS / 10)
         self._stop = threading.Event()
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 group.create_task(self._verify_all_once(), name="verify-images")
                 while True:
                     if self._reserve.portions < PORTIONS:
