@@ -15,6 +15,7 @@ import zlib
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -25,6 +26,7 @@ from edgekube.lib.errors import EdgekubeError, leaf_exceptions
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.lib.problems import READ_LOG, Problem, ProblemError, Problems, disk_remedy
 from edgekube.lib.repeated_errors import RepeatedErrors
+from edgekube.lib.supervisor import Component, Restart, Supervisor, supervise
 
 log = logging.getLogger(__name__)
 
@@ -155,6 +157,7 @@ class HealthPublisher:
     """
 
     def __init__(self, files: HealthFiles, problems: Problems) -> None:
+        self.supervisor = Supervisor(problems)
         self._files = files
         self._problems = problems
         self._previous = files.last_exit()
@@ -182,19 +185,22 @@ class HealthPublisher:
                 listener.shutdown(socket.SHUT_RDWR)
 
     async def monitor(self, main: Awaitable[None]) -> None:
-        """Await the main coroutine of this process, and meanwhile run the process's health checks."""
+        """Await the main coroutine of this process, supervise its loops, and run its health checks."""
         self._loop = asyncio.get_running_loop()
-        # A TaskGroup would wrap the error that ends the process in another exception group.
-        tasks = [
-            asyncio.create_task(self._report_previous_exit(), name="previous-exit"),
-            asyncio.create_task(health_checks.check_periodically(self._problems), name="health-checks"),
-            asyncio.create_task(RepeatedErrors(self._problems).run(), name="repeated-errors"),
-        ]
-        try:
-            await main
-        finally:
-            self._loop = None
-            await cancel_and_wait(*tasks)
+        problems = self._problems
+        with self.supervisor.supervising():
+            monitors = supervise(
+                Component("previous-exit", self._report_previous_exit, restart=Restart.ON_FAILURE),
+                Component("health-checks", partial(health_checks.check_periodically, problems)),
+                Component("repeated-errors", RepeatedErrors(problems).run),
+            )
+            # A TaskGroup would wrap the error that ends the process in another exception group.
+            task = asyncio.create_task(monitors, name="health")
+            try:
+                await main
+            finally:
+                self._loop = None
+                await cancel_and_wait(task)
 
     def _listen(self) -> socket.socket | None:
         """Open the socket. Return None if that is impossible, or if another process already serves it."""
