@@ -170,7 +170,7 @@ class LoopGroup(TaskGroup):
 
     def __init__(self) -> None:
         super().__init__()
-        self._supervisor, self._prefix = _PARENT.get(None) or (Supervisor(Problems()), "")
+        self._supervisor, self._prefix = _PARENT.get((Supervisor(Problems()), ""))
 
     def start(self, runnable: Runnable) -> asyncio.Task[None]:
         """Start a supervised loop. To stop it, pass the returned task to `cancel`."""

@@ -169,6 +169,9 @@ class _TimeLimit:
         self._timeout = timeout
         self._earlier_cancellations = 0
 
+    def expired(self) -> bool:
+        return self._timeout.expired()
+
     async def __aenter__(self) -> asyncio.Timeout:
         self._earlier_cancellations = current_task().cancelling()
         return await self._timeout.__aenter__()
@@ -179,7 +182,7 @@ class _TimeLimit:
         await self._timeout.__aexit__(kind, error, traceback)
         if (
             kind is asyncio.CancelledError
-            and self._timeout.expired()
+            and self.expired()
             and current_task().cancelling() <= self._earlier_cancellations
         ):
             raise TimeoutError from error

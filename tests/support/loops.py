@@ -1,0 +1,62 @@
+"""Injects faults into the supervised loops of a running server or agent."""
+
+import asyncio
+from dataclasses import replace
+
+from edgekube.lib.problems import Problems
+from edgekube.lib.supervisor import SupervisedLoop, Supervisor
+from tests.support.waiting import until
+
+
+class InjectedCrash(Exception):
+    """The error with which `BreakableSupervisor.break_loop` ends a loop."""
+
+
+class BreakableSupervisor(Supervisor):
+    """A supervisor whose loops a test can cancel or crash."""
+
+    def __init__(self, problems: Problems) -> None:
+        super().__init__(problems)
+        self._crashing: set[asyncio.Task] = set()
+
+    async def keep_running(self, component, path, *, group) -> None:
+        async def run() -> None:
+            try:
+                await component.run()
+            except asyncio.CancelledError:
+                if asyncio.current_task() in self._crashing:
+                    raise InjectedCrash(path) from None
+                raise
+
+        await super().keep_running(replace(component, run=run), path, group=group)
+
+    def paths(self) -> list[str]:
+        """Return the paths of the loops that have started, with each parent after its children."""
+        return list(dict.fromkeys(each.path for each in reversed(self.loops) if each.starts))
+
+    def find(self, path: str) -> SupervisedLoop | None:
+        return next((each for each in self.loops if each.path == path and each.starts), None)
+
+    async def break_loop(self, path: str, *, crash: bool, seconds: float = 60.0) -> None:
+        """Cancel or crash a loop, and check that the failure is reported and that the loop starts again."""
+        await until(lambda: self.find(path), f"{path} runs", seconds=seconds)
+        # This skips the minute for which an earlier failure stays reported.
+        for each in self.loops:
+            self._forget_failure(each)
+        loop = self.find(path)
+        starts = loop.starts
+        if crash:
+            self._crashing.add(loop.task)
+        loop.task.cancel()
+
+        def is_reported() -> bool:
+            return any(
+                each.reason == "LoopFailed" and path in each.message for each in self._problems.current
+            )
+
+        def is_back() -> bool:
+            return loop.starts > starts or (loop.task.done() and self.find(path) is not None)
+
+        await until(is_reported, f"the failure of {path} is reported", seconds=seconds)
+        self._crashing.discard(loop.task)
+        await until(is_back, f"{path} runs again", seconds=seconds)
