@@ -25,7 +25,7 @@ from edgekube.client.typed import Client
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.lib.process import open_files
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup, Restart
 from edgekube.machine.host_network import SANDBOX_NAMESPACE
 from edgekube.machine.up import Api, wait_for
 from edgekube.network import netns
@@ -38,7 +38,7 @@ def _sandbox_socket(family: int, kind: int) -> socket.socket:
 
 async def _serve(file: Path, address: str, *, server_address: str) -> None:
     load = partial(kubeconfig.load, (file,))
-    async with HttpsTransport(load(), reload=load) as transport, TaskGroup() as group:
+    async with HttpsTransport(load(), reload=load) as transport, LoopGroup() as group:
         client = Client(transport)
         informers = Informers(client)
         events = EventBroadcaster(client, time.time)
@@ -54,9 +54,9 @@ async def _serve(file: Path, address: str, *, server_address: str) -> None:
                 for port in (DASHBOARD, DASHBOARD_BROKER)
             },
         )
-        group.create_task(informers.run(), name="informers")
-        group.create_task(events.run(), name="events")
-        group.create_task(publisher.run(), name="publisher")
+        group.start(Component("informers", informers.run, restart=Restart.WITH_PARENT))
+        group.start(Component("events", events.run, restart=Restart.WITH_PARENT))
+        group.start(Component("publisher", publisher.run, restart=Restart.WITH_PARENT))
 
 
 def _is_ready(file: Path) -> bool:

@@ -23,24 +23,38 @@ FIRST_RETRY_SECONDS = 1.0
 MAX_RETRY_SECONDS = 60.0
 
 
-async def follow(link: NodeLink, paths: AgentPaths, *, workers: Mapping[str, PodWorker]) -> None:
-    """Exchange CA hashes with the hub after each resync, until canceled.
+class AuthorityExchange:
+    """Exchanges CA hashes with the hub after each resync.
 
     Args:
         link: The node's connection to the hub.
         paths: The paths of the agent's files.
         workers: The kubelet's pod workers, which write new tokens to the volumes of running pods.
     """
-    signer = (await asyncio.to_thread(known_authority, paths)).encode()
-    while True:
-        await link.wait_resynced()
-        previous = signer
-        signer = await _exchange(link, paths)
-        if signer != previous:
-            log.info("the server has new keys, so the ServiceAccount tokens of all pods are renewed")
-            link.reporter.forget_tokens()
-            for worker in workers.values():
-                worker.sources_changed()
+
+    def __init__(self, link: NodeLink, paths: AgentPaths, *, workers: Mapping[str, PodWorker]) -> None:
+        self._link = link
+        self._paths = paths
+        self._workers = workers
+        self._signer: bytes | None = None
+        self._is_due = False
+
+    async def run(self) -> None:
+        """Run until canceled. An exchange that was interrupted is repeated first."""
+        if self._signer is None:
+            self._signer = (await asyncio.to_thread(known_authority, self._paths)).encode()
+        while True:
+            if not self._is_due:
+                await self._link.wait_resynced()
+                self._is_due = True
+            signer = await _exchange(self._link, self._paths)
+            if signer != self._signer:
+                log.info("the server has new keys, so the ServiceAccount tokens of all pods are renewed")
+                self._link.reporter.forget_tokens()
+                for worker in self._workers.values():
+                    worker.sources_changed()
+            self._signer = signer
+            self._is_due = False
 
 
 async def _exchange(link: NodeLink, paths: AgentPaths) -> bytes:

@@ -18,7 +18,7 @@ from edgekube.ingress.controller import IngressController, IngressFailed, Proxy
 from edgekube.ingress.haproxy import ProxyOptions
 from edgekube.ingress.haproxy_process import NOT_INSTALLED, PROGRAM, HaProxy
 from edgekube.lib import pki
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup, Restart
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,9 +51,9 @@ async def serve(options: IngressOptions) -> None:
     proxy = HaProxy(options.proxy)
     async with (
         HttpsTransport(options.load_access(), reload=options.load_access) as transport,
-        TaskGroup() as group,
+        LoopGroup() as group,
     ):
-        group.create_task(proxy.run(), name="haproxy")
+        group.start(Component("haproxy", proxy.run, restart=Restart.WITH_PARENT))
         await control_proxy(
             Client(transport),
             proxy,
@@ -93,6 +93,6 @@ async def control_proxy(
         cluster_cidrs=cluster_cidrs,
         default_certificate=pair.certificate + pair.key,
     )
-    async with TaskGroup() as group:
-        group.create_task(informers.run(), name="informers")
-        group.create_task(controller.run(), name="controller")
+    async with LoopGroup() as group:
+        group.start(Component("informers", informers.run, restart=Restart.WITH_PARENT))
+        group.start(Component("controller", controller.run, restart=Restart.WITH_PARENT))

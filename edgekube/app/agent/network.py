@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from edgekube.app.agent.sites import AgentParts, SiteRoutes
 from edgekube.config.membership import ClusterFacts
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.problems import Problem, Problems
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.network import vxlan
 from edgekube.network.base import NetworkError, NodeAddress
 from edgekube.network.config import NodeNetworkConfig
@@ -92,8 +93,10 @@ class NodeNetwork:
         self._routes: NodeRoutes | None = None
         self._sites: SiteRoutes | None = None
         self._probes = (options.mode or facts.network) == RoutingMode.AUTO
+        self.opened = asyncio.Event()
+        """Set once the pod network has been set up."""
         self.node_ips = node_ips
-        """The node's primary IP address when the agent started, and its address of the other IP family.
+        """The node's primary IP address, and its address of the other IP family.
 
         The second is "" unless the cluster is dual-stack.
         """
@@ -136,6 +139,7 @@ class NodeNetwork:
                     self._problems.report(_setup_problem(error))
                     raise NetworkError(str(error)) from error
                 self._problems.clear(_SETUP_FAILED)
+                self.opened.set()
             return self._network
 
     async def wait_until_open(self) -> None:
@@ -188,13 +192,12 @@ class NodeNetwork:
 
     async def follow_address(self, kubelet: Kubelet, transport: Transport) -> None:
         """Update the kubelet and reconnect whenever the node's IP address changes, until canceled."""
-        known = [self.node_ips[0]]
 
         def on_address_change(address: str, other: str) -> None:
-            if address != known[0]:
-                known[0] = address
+            if address != self.node_ips[0]:
                 transport.reconnect()
             kubelet.set_node_ip(address, other)
+            self.node_ips = (address, other)
 
         async with LinuxHostAddresses() as host:
             await NodeAddressLoop(
@@ -214,22 +217,20 @@ class NodeNetwork:
     async def follow_nodes(self, kubelet: Kubelet, parts: AgentParts) -> None:
         """Keep the routes to pods on other nodes up to date until canceled."""
         network = await self.open()
-        async with LinuxHostAddresses() as host, TaskGroup() as group:
-            if self._probes:
-                self._sites = SiteRoutes(
-                    network, parts, name=self._name, probe_key=self._options.probe_key, resync=self._resync
-                )
-                group.create_task(self._sites.run(), name="sites")
-            routes = NodeRoutes(
-                self._cache,
-                self._sites or network,
-                self._name,
-                host=host,
-                on_conflict=kubelet.set_network_problem,
+        if self._probes and self._sites is None:
+            self._sites = SiteRoutes(
+                network, parts, name=self._name, probe_key=self._options.probe_key, resync=self._resync
             )
-            self._routes = routes
-            group.create_task(routes.run(), name="routes")
-            group.create_task(self._follow_cidr(network), name="pod-cidr")
+        if self._routes is None:
+            self._routes = NodeRoutes(
+                self._cache, self._sites or network, self._name, on_conflict=kubelet.set_network_problem
+            )
+        async with LinuxHostAddresses() as host, LoopGroup() as group:
+            if self._sites is not None:
+                group.start(Component("sites", self._sites.run))
+            group.start(Component("nodes", self._routes.run))
+            group.start(Component("host-addresses", partial(self._routes.watch_addresses, host)))
+            group.start(Component("pod-cidr", partial(self._follow_cidr, network)))
 
     def _resync(self) -> None:
         if self._routes is not None:

@@ -77,20 +77,21 @@ class SiteRoutes:
         self.own = ""
         """The address at which other nodes reach this node."""
         self._trap = PacketTrap(self.sites.trapped)
+        self._resync = resync
+        parts.link.dispatcher.register(
+            MessageKind.TUNNEL_CHANGED, TunnelChanged, lambda _e, _body: self.sites.tunnel.refresh()
+        )
+        parts.transport.on_connection_change(
+            lambda state: self.sites.set_connected(is_connected=state is not ConnectionState.DISCONNECTED)
+        )
 
     async def run(self) -> None:
         """Run the WireGuard tunnel, and test which nodes are reachable without it, until canceled."""
-        link = self._parts.link
-        sites = self.sites
-        link.dispatcher.register(
-            MessageKind.TUNNEL_CHANGED, TunnelChanged, lambda _e, _body: sites.tunnel.refresh()
-        )
-        self._parts.transport.on_connection_change(
-            lambda state: sites.set_connected(is_connected=state is not ConnectionState.DISCONNECTED)
-        )
-        sites.set_connected(is_connected=link.connected)
+        self.sites.set_connected(is_connected=self._parts.link.connected)
+        # This leads to a call of `set_peers`, which opens the trap and the socket for probes.
+        self._resync()
         try:
-            await sites.run()
+            await self.sites.run()
         finally:
             self._trap.close()
 

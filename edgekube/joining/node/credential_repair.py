@@ -17,7 +17,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.checked_mirror import repair_checked_mirror
 from edgekube.lib.problems import Problem, Problems, disk_remedy
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, supervise
 
 CHECK_SECONDS = 60.0
 """The interval between checks of the files while none is lost."""
@@ -125,12 +125,15 @@ class CredentialRepair:
 
     async def run(self) -> None:
         """Check the files periodically, and request the lost ones, until canceled."""
-        async with TaskGroup() as group:
-            # A request can wait for approval for days. The checks meanwhile report its verification code.
-            group.create_task(self._keep_requesting(), name="credential-requests")
-            while True:
-                has_lost_files = await self._check()
-                await asyncio.sleep(LOST_CHECK_SECONDS if has_lost_files else CHECK_SECONDS)
+        # A request can wait for approval for days. The checks meanwhile report its verification code.
+        await supervise(
+            Component("checks", self._keep_checking), Component("requests", self._keep_requesting)
+        )
+
+    async def _keep_checking(self) -> None:
+        while True:
+            has_lost_files = await self._check()
+            await asyncio.sleep(LOST_CHECK_SECONDS if has_lost_files else CHECK_SECONDS)
 
     async def _check(self) -> bool:
         """Repair the files, and return whether any is lost."""

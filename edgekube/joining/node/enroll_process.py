@@ -24,6 +24,7 @@ from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.joining import token_erasure, trust
 from edgekube.lib.aio import race, run_until_event
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.errors import FatalError
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
 from edgekube.lib.net.hosts import is_loopback, url_host
@@ -141,9 +142,7 @@ async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> 
         log.warning("%s", failure.describe())
 
 
-async def stop_when_refused(
-    refused: asyncio.Event, paths: AgentPaths, *, agent: "asyncio.Task[None]"
-) -> None:
+async def stop_when_refused(refused: asyncio.Event, paths: AgentPaths, *, stop: Callable[[], object]) -> None:
     """Stop the agent when the server reports that another machine uses this node's private key.
 
     The key is also marked as copied on disk, so that the agent joins with a new key at its next start.
@@ -151,11 +150,17 @@ async def stop_when_refused(
     Args:
         refused: The event that is set when the server rejects this node.
         paths: The paths of the agent's files.
-        agent: The agent's main task, which is canceled.
+        stop: Stops the agent.
+
+    Raises:
+        FatalError: The key cannot be marked. The agent must still stop, because it disturbs the other one.
     """
     await refused.wait()
-    membership.mark_copied(paths)
-    agent.cancel()
+    try:
+        membership.mark_copied(paths)
+    except OSError as error:
+        raise FatalError(f"cannot record that another board uses this node's key: {error}") from error
+    stop()
 
 
 def leave_if_copied(options: AgentOptions, paths: AgentPaths) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 from pyroute2.iproute import AsyncIPRoute
 from pyroute2.netlink import rtnl
 from pyroute2.netlink.core import CoreDatagramProtocol
-from pyroute2.netlink.exceptions import NetlinkError as Refused
+from pyroute2.netlink.rtnl.marshal import MarshalRtnl
 
 from edgekube.network.netlink.socket_filter import Instruction, attach_filter
 
@@ -87,35 +87,36 @@ class RtnetlinkEvents:
         self._handle = handle
         self._socket = open_socket(groups)
         attach_filter(self._socket, _without_pod_links())
-        self._task: asyncio.Task[None] | None = None
+        self._marshal = MarshalRtnl()
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     def start(self) -> None:
         """Start delivering rtnetlink notifications to the callback.
 
         Notifications that arrived since this object was created are delivered too.
         """
-        if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._read(), name="rtnetlink-events")
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+            self._loop.add_reader(self._socket.fileno(), self._read)
 
     def close(self) -> None:
         """Stop delivering notifications and close the socket."""
-        if self._task is not None:
-            self._task.cancel()
+        if self._loop is not None:
+            self._loop.remove_reader(self._socket.fileno())
+            self._loop = None
         self._socket.close()
 
-    async def _read(self) -> None:
-        while True:
-            # pyroute2 closes its socket after an error, although the socket is still usable. Give it a copy.
-            connection = await connect(self._socket.dup())
-            try:
-                while True:
-                    async for message in connection.get():
-                        self._handle(message)
-            except (OSError, Refused) as error:
-                log.debug("rtnetlink notifications were lost: %s", error)
-                self._handle(None)
-            finally:
-                connection.close()
+    def _read(self) -> None:
+        try:
+            data = self._socket.recv(_READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError as error:
+            log.debug("rtnetlink notifications were lost: %s", error)
+            self._handle(None)
+        else:
+            for message in self._marshal.parse(data):
+                self._handle(None if message["header"].get("error") else message)
 
 
 class _Connection(AsyncIPRoute):  # type: ignore[misc]  # pyroute2 has no types
@@ -134,11 +135,10 @@ class _Connection(AsyncIPRoute):  # type: ignore[misc]  # pyroute2 has no types
         """Queue a received message, unless it is a reply that no request waits for.
 
         pyroute2 stops waiting before the acknowledgment of a `get` request arrives. It would add that message
-        to the queue of notifications, which is never read on a socket without subscriptions.
+        to the queue of notifications, which is never read.
         """
         (sequence,) = struct.unpack_from("=I", data, _SEQUENCE_OFFSET)
-        _, groups = self.socket.getsockname()
-        if groups or sequence in self.msg_queue.queues:
+        if sequence in self.msg_queue.queues:
             super().enqueue(data, address)
 
 

@@ -4,6 +4,7 @@ Each change is acknowledged to the server once it is stored.
 """
 
 import asyncio
+import threading
 from collections.abc import Callable
 
 from edgekube.lib.problems import Problems, disk_remedy
@@ -39,6 +40,7 @@ class DesiredStateWriter:
         problems: Problems,
     ) -> None:
         self._file = file
+        self._file_lock = threading.Lock()
         self._sequences = sequences
         self._is_complete = is_complete
         self._send_ack = send_ack
@@ -71,21 +73,35 @@ class DesiredStateWriter:
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()
-            # The ACK must not cover messages that arrive during the write.
-            ack = self._sequences.acknowledgment() if self._is_ack_due else None
-            self._is_ack_due = False
-            batch = _combine(self._unsaved) if self._unsaved else None
-            self._unsaved = []
-            if batch is not None and not await self._write(batch):
-                self._unsaved.insert(0, batch)
-                self.write_soon(acknowledge=ack is not None)
+            if not await self._save_and_acknowledge():
                 await asyncio.sleep(RETRY_SECONDS)
-            elif ack is not None:
-                self._send_ack(ack)
+
+    async def _save_and_acknowledge(self) -> bool:
+        """Write the queued changes, and return whether that succeeded. Otherwise, they stay queued."""
+        # The ACK must not cover messages that arrive during the write.
+        ack = self._sequences.acknowledgment() if self._is_ack_due else None
+        self._is_ack_due = False
+        is_saved = not self._unsaved
+        try:
+            if self._unsaved:
+                self._unsaved = [_combine(self._unsaved)]
+                if is_saved := await self._write(self._unsaved[0]):
+                    del self._unsaved[0]
+        finally:
+            if not is_saved:
+                self.write_soon(acknowledge=ack is not None)
+        if is_saved and ack is not None:
+            self._send_ack(ack)
+        return is_saved
+
+    def _append(self, record: Record) -> None:
+        # The thread of a canceled run may still be writing.
+        with self._file_lock:
+            self._file.append(record)
 
     async def _write(self, record: Record) -> bool:
         try:
-            await asyncio.to_thread(self._file.append, record)
+            await asyncio.to_thread(self._append, record)
         except OSError as error:
             message = (
                 f"The agent cannot save the desired state: {error.strerror}. "

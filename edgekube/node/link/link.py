@@ -12,7 +12,7 @@ from pathlib import Path
 from edgekube.api.resource import Key
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Problems
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup, Restart
 from edgekube.node.link.connection import HubConnection
 from edgekube.node.link.desired_state import DesiredState
 from edgekube.node.link.desired_state_file import DesiredStateFile
@@ -86,6 +86,7 @@ class NodeLink:
         self._topics = Topics(cluster)
         self._node = node
         self._problems = problems or Problems()
+        self._streams: StreamServer | None = None
         self.refused = asyncio.Event()
 
         file = DesiredStateFile(directory)
@@ -171,24 +172,21 @@ class NodeLink:
         Args:
             stream_handler: Serves logs, exec, attach and port-forward. If it is None, no streams are served.
         """
-        streams = None
-        if stream_handler is not None:
-            streams = StreamServer(self._transport, self._topics, self._node, stream_handler)
-        # The transport runs outside the group, because it must send DISCONNECT after the group exits.
-        transport_task = asyncio.create_task(self._transport.run(), name="transport")
-        try:
-            async with TaskGroup() as group:
-                group.create_task(_propagate_failure(transport_task), name="link-transport")
-                group.create_task(self._writer.run(), name="link-disk")
-                group.create_task(self._sender.run(), name="link-reports")
-                group.create_task(self._resync.run(), name="link-resync")
-                group.create_task(self._clear_loss_when_synced(), name="link-loss")
-                if streams is not None:
-                    group.create_task(streams.run(), name="link-streams")
-        finally:
-            await self._connection.announce_shutdown()
-            transport_task.cancel()
-            await asyncio.wait((transport_task,))
+        if stream_handler is not None and self._streams is None:
+            self._streams = StreamServer(self._transport, self._topics, self._node, stream_handler)
+        # The transport has its own group, because it must send DISCONNECT after the other loops have stopped.
+        async with LoopGroup() as connection:
+            connection.start(Component("transport", self._transport.run))
+            try:
+                async with LoopGroup() as group:
+                    group.start(Component("disk", self._writer.run))
+                    group.start(Component("reports", self._sender.run))
+                    group.start(Component("resync", self._resync.run))
+                    group.start(Component("loss", self._clear_loss_when_synced, restart=Restart.ON_FAILURE))
+                    if self._streams is not None:
+                        group.start(Component("streams", self._streams.run))
+            finally:
+                await self._connection.announce_shutdown()
 
     async def _clear_loss_when_synced(self) -> None:
         await self.cache.secrets.synced.wait()
@@ -238,8 +236,3 @@ def _loss_problem(directory: Path, *, complete: bool) -> Problem:
         message=f"Both copies of some objects in {directory} are damaged. {effect}",
         remedy="Make sure that this node can reach the server, which sends the objects again.",
     )
-
-
-async def _propagate_failure(task: "asyncio.Task[None]") -> None:
-    """Wait for `task` and raise its exception. Canceling this coroutine does not cancel `task`."""
-    await asyncio.shield(task)

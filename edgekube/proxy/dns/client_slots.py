@@ -3,6 +3,8 @@
 import asyncio
 from functools import partial
 
+from edgekube.lib.tasks import TaskGroup
+
 
 class ClientSlots:
     """A pool of `limit` slots for DNS query tasks, which is shared fairly between DNS clients.
@@ -14,11 +16,11 @@ class ClientSlots:
         self._free = limit
         self._tasks: dict[str, dict[asyncio.Task[None], None]] = {}
 
-    def make_room(self, client: str) -> bool:
+    def make_room(self, client: str, group: TaskGroup) -> bool:
         """Return whether the DNS client with this IP address may start another query task.
 
         If all task slots are taken and another client has more tasks, the oldest task of the busiest client
-        is canceled to free a slot.
+        is canceled to free a slot. `group` is the task group that runs the tasks.
         """
         if self._free:
             return True
@@ -26,7 +28,7 @@ class ClientSlots:
         if len(tasks) <= len(self._tasks.get(client, ())):
             return False
         oldest = next(iter(tasks))
-        oldest.cancel()
+        group.cancel(oldest)
         self._forget(busiest_client, oldest)
         return True
 

@@ -119,7 +119,10 @@ class DnsServer:
                     loop.add_reader(datagrams, self._readable, datagrams)
                     stack.callback(loop.remove_reader, datagrams)
                 log.info("serving cluster DNS on %s", ", ".join(self._addresses))
-                await loop.create_future()
+                try:
+                    await loop.create_future()
+                finally:
+                    self._group = None
 
     def set_upstreams(self, upstreams: Sequence[str]) -> None:
         """Replace the default upstream DNS servers, which apply if the DNS ConfigMap lists none."""
@@ -156,7 +159,7 @@ class DnsServer:
         cached = self._upstreams.forwarder_for(query.name).cached_response(data) if answer is None else None
         if cached is not None:
             _send(listener, self._or_node(query, cached, limit=query.size), client)
-        elif self._group is None or not self._waiting.make_room(client[0]):
+        elif self._group is None or not self._waiting.make_room(client[0], self._group):
             _send(listener, self._build(query, Answer(ResponseCode.SERVFAIL), limit=query.size), client)
         else:
             task = self._group.create_task(self._answer_later(data, query, answer, listener, client))
@@ -258,7 +261,7 @@ class DnsServer:
 
     def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         client = (writer.get_extra_info("peername") or ("",))[0]
-        if self._group is None or not self._connections.make_room(client):
+        if self._group is None or not self._connections.make_room(client, self._group):
             writer.close()
             return
         # Do not buffer data for a client that does not read. Otherwise, its connection would outlive its

@@ -71,6 +71,7 @@ class NetworkPolicyEnforcer:
         self._isolated: set[tuple[str, IsolatedPod]] = set()
         """The attached pods that a policy has isolated at any time, with their UIDs."""
         self._controller = Controller("policies", self)
+        self._is_subscribed = False
 
     async def run(self) -> None:
         """Program the packet filter rules of all NetworkPolicies, then apply changes until canceled.
@@ -78,9 +79,11 @@ class NetworkPolicyEnforcer:
         This first waits until the node's copy of the cluster state is synced.
         """
         cache = self._cache
-        for source in (cache.policies, cache.pods, cache.namespaces, cache.peer_slices):
-            source.subscribe(lambda _old, _new: self.schedule_sync())
-            await source.synced.wait()
+        if not self._is_subscribed:
+            self._is_subscribed = True
+            for source in (cache.policies, cache.pods, cache.namespaces, cache.peer_slices):
+                source.subscribe(lambda _old, _new: self.schedule_sync())
+                self._controller.wait_for(source)
         self._controller.queue.add(_KEY)
         await self._controller.run()
 

@@ -37,21 +37,22 @@ class LocalhostNodePorts:
     """
 
     def __init__(self, cache: ClusterCache) -> None:
-        self._cache = cache
         self._targets: dict[int, dict[str, tuple[str, int]]] = {}
         """The targets by node port and Service UID.
 
         The event for a port's new Service may arrive before the deletion of its old Service.
         """
         self._relays = PortRelays(self._connect, max_clients=CONNECTIONS_PER_PORT)
+        self._controller = Controller("localhost-node-ports", self)
+        cache.services.subscribe(self._service_changed)
+        self._controller.watch(cache.services, plan_localhost_ports)
 
     async def run(self) -> None:
         """Watch Services and relay connections to their node ports on 127.0.0.1 until canceled."""
-        controller = Controller("localhost-node-ports", self)
-        self._cache.services.subscribe(self._service_changed)
-        controller.watch(self._cache.services, plan_localhost_ports)
+        for port in self._targets:
+            self._controller.queue.add(port)
         async with self._relays.running():
-            await controller.run()
+            await self._controller.run()
 
     async def reconcile(self, port: int) -> float | None:
         """Open or close the listener for one node port on 127.0.0.1.

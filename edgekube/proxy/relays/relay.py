@@ -5,9 +5,11 @@ import contextlib
 import logging
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, KeysView
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.lib.time_budget import TimeBudget
 
@@ -37,17 +39,18 @@ class PortRelays(Generic[K]):
         self._connect = connect
         self._max_clients = max_clients
         self._relays: dict[K, tuple[socket.socket, asyncio.Task[None]]] = {}
-        self._group = TaskGroup()
+        self._group = LoopGroup()
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Allow relay tasks to run during the `async with` block, and close all listeners after it."""
         try:
-            async with self._group:
+            async with LoopGroup() as self._group:
                 yield
         finally:
             for listener, _ in self._relays.values():
                 listener.close()
+            self._relays.clear()
 
     @property
     def ports(self) -> KeysView[K]:
@@ -57,8 +60,11 @@ class PortRelays(Generic[K]):
     def start(self, port: K, listener: socket.socket) -> None:
         """Take ownership of a listening TCP socket or a bound UDP socket, and relay its clients."""
         relay = relay_tcp if listener.type == socket.SOCK_STREAM else relay_udp
-        work = relay(listener, lambda: self._connect(port), max_clients=self._max_clients)
-        self._relays[port] = (listener, self._group.create_task(work))
+        work = partial(relay, listener, lambda: self._connect(port), max_clients=self._max_clients)
+        self._relays[port] = (
+            listener,
+            self._group.start(Component(f"port-{listener.getsockname()[1]}", work)),
+        )
 
     async def stop(self, port: K) -> None:
         """Close a listening socket and its relayed connections. Do nothing if it is not open."""

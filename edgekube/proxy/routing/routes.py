@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from edgekube.control.reconcile import Controller
 from edgekube.lib.problems import EXPECTED
-from edgekube.lib.tasks import TaskGroup
 from edgekube.network.base import HostAddresses, NetworkError, PeerRoutes
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.routing.peers import CidrConflict, PeerTable, plan_peers
@@ -36,7 +35,6 @@ class NodeRoutes:
         routes: PeerRoutes,
         node_name: str,
         *,
-        host: HostAddresses | None = None,
         on_conflict: Callable[[str], None] = lambda _problem: None,
     ) -> None:
         """Create the controller.
@@ -45,14 +43,12 @@ class NodeRoutes:
             cache: The node's copy of the cluster state.
             routes: The backend that programs the routes.
             node_name: The name of this node.
-            host: The source of kernel notifications about address changes.
             on_conflict: Called with a message when this node's pod CIDR conflicts with an older node's, and
                 with "" when the conflict is resolved.
         """
         self._cache = cache
         self._routes = routes
         self._node_name = node_name
-        self._host = host
         self._on_conflict = on_conflict
         self._conflicts: tuple[CidrConflict, ...] = ()
         self._problem = ""
@@ -62,17 +58,12 @@ class NodeRoutes:
         """The programmed peers. None means that the kernel's routes are unknown or incomplete."""
         self._resync_at = 0.0
         self._controller = Controller("node-routes", self)
+        self._controller.watch(cache.nodes, lambda _node: [_KEY])
 
     async def run(self) -> None:
-        """Update the routes to other nodes' pods until canceled.
-
-        Node changes and kernel notifications trigger the updates.
-        """
-        self._controller.watch(self._cache.nodes, lambda _node: [_KEY])
-        async with TaskGroup() as group:
-            group.create_task(self._controller.run(), name="node-routes")
-            if self._host is not None:
-                group.create_task(self._watch_addresses(self._host), name="host-addresses")
+        """Update the routes to other nodes' pods whenever a Node changes, until canceled."""
+        self.resync()
+        await self._controller.run()
 
     def rules_changed(self) -> None:
         """Schedule the repair of the nftables rules for pod routing. Call this when nftables changes."""
@@ -83,11 +74,14 @@ class NodeRoutes:
         self._programmed = None
         self._controller.queue.add(_KEY)
 
-    async def _watch_addresses(self, host: HostAddresses) -> None:
+    async def watch_addresses(self, host: HostAddresses) -> None:
+        """Rewrite the routes whenever the kernel reports a change, until canceled."""
         while True:
             await host.changed()
-            await asyncio.sleep(_DEBOUNCE_SECONDS)
-            self.resync()
+            try:
+                await asyncio.sleep(_DEBOUNCE_SECONDS)
+            finally:
+                self.resync()
 
     async def reconcile(self, key: str) -> float:
         """Program all routes to other nodes' pods if the nodes or the kernel state have changed.

@@ -37,10 +37,10 @@ class ServiceAddressAnnouncer:
         self._node_name = node_name
         self._controller: Controller[str] = Controller("announcer", self)
         self._last: frozenset[str] | None = None
+        self._controller.watch(self._cache.services, self._keys)
 
     async def run(self) -> None:
         """Watch Services and announce their load balancer addresses by ARP and NDP, until canceled."""
-        self._controller.watch(self._cache.services, self._keys)
         self._controller.queue.add(_KEY)
         await self._controller.run()
 

@@ -13,7 +13,7 @@ from edgekube.api.helpers.endpoint_slices import is_proxied, service_key
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.control.reconcile import Controller
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.network.base import ForwardingRule, Frontend, NetworkError, PodNetwork, ServiceRules
 from edgekube.network.sysctl import has_ipv6
 from edgekube.node_state.cluster_cache import ClusterCache
@@ -102,22 +102,28 @@ class ServiceProxy:
         """The programmed rules. None means that they are unknown, so all rules must be rewritten."""
         self._last_sync_at = self._last_check_at = float("-inf")
         self._controller = Controller("service-proxy", self)
+        self._is_subscribed = False
+        self._is_watching_connections = False
 
     async def run(self) -> None:
         """Program all forwarding rules, then apply changes until canceled.
 
         This first waits until the node's copy of the cluster state is synced.
         """
-        self._cache.services.subscribe(self._service_changed)
-        self._cache.endpoint_slices.subscribe(self._slice_changed)
-        self._cache.nodes.subscribe(self._node_changed)
-        self._cache.pods.subscribe(self._pod_changed)
-        self._cache.standby_pods.subscribe(self._pod_changed)
-        async with TaskGroup() as group:
-            group.create_task(self.health.run(), name="health-checks")
-            group.create_task(self._sync_rules(), name="service-rules")
+        if not self._is_subscribed:
+            self._is_subscribed = True
+            self._cache.services.subscribe(self._service_changed)
+            self._cache.endpoint_slices.subscribe(self._slice_changed)
+            self._cache.nodes.subscribe(self._node_changed)
+            self._cache.pods.subscribe(self._pod_changed)
+            self._cache.standby_pods.subscribe(self._pod_changed)
             if self._usage is not None:
-                group.create_task(self._usage.run(), name="service-usage")
+                self._usage.handlers.append(self._mark_dirty)
+        async with LoopGroup() as group:
+            group.start(Component("health-checks", self.health.run))
+            group.start(Component("service-rules", self._sync_rules))
+            if self._usage is not None:
+                group.start(Component("service-usage", self._usage.run))
 
     async def open_network(self) -> PodNetwork:
         """Return a pod network that notifies the proxy when pods are attached or detached."""
@@ -130,7 +136,6 @@ class ServiceProxy:
             if (service := self._desired.owner_of(destination)) is not None:
                 usage.use(service)
 
-        usage.handlers.append(self._mark_dirty)
         try:
             await self._rules.watch(connecting)
         except NetworkError as error:
@@ -142,8 +147,9 @@ class ServiceProxy:
             usage.use_all()
 
     async def _sync_rules(self) -> None:
-        if self._usage is not None:
+        if self._usage is not None and not self._is_watching_connections:
             await self._watch_connections(self._usage)
+            self._is_watching_connections = True
         # Also wait for pods, because the first batch replaces all rules of the previous process, including
         # hostPorts.
         for source in (self._cache.services, self._cache.endpoint_slices, self._cache.pods):

@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 
 from edgekube.api.resource import Key
-from edgekube.lib.aio import keep_running
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.network.base import NetworkError, Peer
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.proxy.services.reachability import Reachability
@@ -76,10 +75,14 @@ class Sites:
 
         This also reports Service endpoints that are unreachable.
         """
-        async with TaskGroup() as group:
-            group.create_task(self._prober.run(), name="neighbors")
-            group.create_task(keep_running(self.tunnel.run, "tunnel"), name="tunnel")
-            group.create_task(self._report_unreachable(), name="unreachable-endpoints")
+        try:
+            await supervise(
+                Component("neighbors", self._prober.run),
+                Component("tunnel", self.tunnel.run),
+                Component("unreachable-endpoints", self._report_unreachable),
+            )
+        finally:
+            self._prober.bind("")
 
     def set_peers(self, peers: Mapping[str, Peer], own: str, *, routed: Collection[str]) -> None:
         """Replace the list of other nodes whose reachability is tracked.

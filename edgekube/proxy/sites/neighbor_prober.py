@@ -70,19 +70,16 @@ class NeighborProber:
     async def run(self) -> None:
         """Send UDP probes that test which nodes are directly reachable, until canceled."""
         loop = asyncio.get_running_loop()
-        try:
-            while True:
-                self._wake.clear()
-                for probe in self._table.probes(loop.time()):
-                    self._send(probe.data, probe.address, 0 if probe.is_routed else socket.MSG_DONTROUTE)
-                self._on_change()
-                await asyncio.sleep(_PAUSE_SECONDS)
-                due = self._table.next_due
-                with suppress(TimeoutError):
-                    async with time_limit_at(None if due == math.inf else max(due, 0)):
-                        await self._wake.wait()
-        finally:
-            self.bind("")
+        while True:
+            self._wake.clear()
+            for probe in self._table.probes(loop.time()):
+                self._send(probe.data, probe.address, 0 if probe.is_routed else socket.MSG_DONTROUTE)
+            self._on_change()
+            await asyncio.sleep(_PAUSE_SECONDS)
+            due = self._table.next_due
+            with suppress(TimeoutError):
+                async with time_limit_at(None if due == math.inf else max(due, 0)):
+                    await self._wake.wait()
 
     def _send(self, data: bytes, address: str, flags: int = 0) -> None:
         # IPv6 ignores MSG_DONTROUTE. With a hop limit of 1, the first router drops the datagram.

@@ -96,6 +96,8 @@ class TunnelLoop:
 
     async def run(self) -> None:
         """Open and close the WireGuard tunnel to remote nodes as needed, until canceled."""
+        if self.state.wanted or self._is_stale:
+            self.wake()  # An earlier run was interrupted.
         while True:
             await self._wait(TICK_SECONDS if self.state.problems or self.problem else None)
             await asyncio.sleep(0 if self._is_stale else _PROBE_WAIT_SECONDS)

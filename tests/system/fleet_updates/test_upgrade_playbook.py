@@ -27,7 +27,11 @@ THROUGH_TUNNEL = ("-i", "edgekube.yml")
 CRASH = "def run(_options):\n    raise RuntimeError('injected')\n"
 HANG = "def run(_options):\n    import time\n    time.sleep(9999)\n"
 # The port is closed, so the agent's own checks take the node for an offline one, which is no fault.
-WRONG_BROKER = "_brokers = lambda *_: ('mqtts://127.0.0.1:1',)\nBrokerList.set_joined = lambda *_: None\n"
+WRONG_BROKER = (
+    "from edgekube.app.agent import assembly\n"
+    "assembly._brokers = lambda *_: ('mqtts://127.0.0.1:1',)\n"
+    "assembly.BrokerList.set_joined = lambda *_: None\n"
+)
 NO_SSH = "import edgekube.node.ssh\nedgekube.node.ssh._read_host_keys = lambda _: []\n"
 
 

@@ -17,7 +17,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.files import sync_file_system
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.process.programs import run_program
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, Restart, supervise
 from edgekube.runtime.base import ContainerNotFound, ContainerRuntimeError, RuntimeUnavailable
 from edgekube.runtime.podman.storage.catalog import SavedLayer
 from edgekube.runtime.podman.storage.image_store import ImageStore, removal_message
@@ -137,16 +137,20 @@ class ImageKeeper:
             await asyncio.sleep(POLL_SECONDS / 10)
         self._stop = threading.Event()
         try:
-            async with TaskGroup() as group:
-                group.create_task(self._verify_all_once(), name="verify-images")
-                while True:
-                    if self._reserve.portions < PORTIONS:
-                        await asyncio.to_thread(self._reserve.fill)
-                    await asyncio.sleep(POLL_SECONDS)
-                    await self._attempt(self.save_changes, "save")
-                    await self._attempt(self.verify_suspects, "repair")
+            await supervise(
+                Component("verify", self._verify_all_once, restart=Restart.ON_FAILURE),
+                Component("save-and-repair", self._save_and_repair),
+            )
         finally:
             self._stop.set()
+
+    async def _save_and_repair(self) -> None:
+        while True:
+            if self._reserve.portions < PORTIONS:
+                await asyncio.to_thread(self._reserve.fill)
+            await asyncio.sleep(POLL_SECONDS)
+            await self._attempt(self.save_changes, "save")
+            await self._attempt(self.verify_suspects, "repair")
 
     async def _verify_all_once(self) -> None:
         backoff = Backoff[str](first=POLL_SECONDS, limit=MAX_VERIFY_INTERVAL_SECONDS)

@@ -33,7 +33,7 @@ async def test_hub_records_the_ca_of_a_node_and_a_hub_with_a_new_ca_makes_it_ren
 
     async with (
         cluster.node_running() as link,
-        running(authority.follow(link, paths, workers={"uid": worker})),
+        running(authority.AuthorityExchange(link, paths, workers={"uid": worker}).run()),
     ):
         async with cluster.hub_running(epoch="first") as hub:
             serve(hub, own)

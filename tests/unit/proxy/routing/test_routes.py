@@ -19,6 +19,7 @@ from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.routing.peers import CidrConflict, plan_peers
 from edgekube.proxy.routing.routes import NodeRoutes
 from edgekube.testing.network import MemoryHostAddresses, MemoryPodNetwork
+from tests.support import tasks
 
 
 def node(name: str, cidr: str, address: str, *, created: str = "2026-01-01T00:00:00Z") -> core_v1.Node:
@@ -140,8 +141,8 @@ async def test_node_routes_are_updated_on_node_changes_address_changes_and_perio
     network = CountingPodNetwork()
     host_addresses = MemoryHostAddresses()
     cache.nodes.replace([LOCAL_NODE, REMOTE_NODE])
-    routes = NodeRoutes(cache, network, "here", host=host_addresses)
-    async with running(routes):
+    routes = NodeRoutes(cache, network, "here")
+    async with running(routes), tasks.running(routes.watch_addresses(host_addresses)):
         await asyncio.sleep(1)
         assert network.peers == {"there": Peer("10.0.0.2", "10.244.2.0/24", "fd00::1")}
         assert network.own == "10.0.0.1"
