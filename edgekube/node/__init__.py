@@ -1,11 +1,11 @@
 """The kubelet part of the agent, which runs the pods that are assigned to this node.
 
-The agent keeps the node's pods and the objects that they use in a local cluster cache. `kubelet` watches that
-cache and starts one worker for each pod. The workers create networks, volumes and containers. Pod status,
-node status and events go back to the server through a reporter.
+The agent keeps the node's pods and the objects that they use in a local cluster cache. `pod_workers` watches
+that cache and starts one worker for each pod. The workers create networks, volumes and containers. Pod
+status, node status and events go back to the server through a reporter.
 
-Start with `kubelet`, which connects all components, and then read the `pod` subpackage. The other main
-subpackages are:
+Start with `assembly`, which connects all components and lists their loops, and then read `pod_workers` and
+the `pod` subpackage. `kubelet` is the interface for the rest of the agent. The other main subpackages are:
 
 - `admission` and `eviction` reject or terminate pods when the node lacks resources.
 - `containers` tracks the state of the container runtime.

@@ -52,7 +52,6 @@ class OrphanCleaner:
         self._known = known
         self._retry: asyncio.TimerHandle | None = None
         self._wake = asyncio.Event()
-        self._wake.set()
         self._backoff = Backoff[str](first=CGROUP_RETRY_SECONDS, limit=600.0)
 
     def request_scan(self) -> None:
@@ -63,6 +62,7 @@ class OrphanCleaner:
         """Remove leftovers of unknown pods whenever a scan is requested, until the task is canceled."""
         await self._pods_synced.wait()
         await self._containers.synced.wait()
+        self.request_scan()
         while True:
             await self._wake.wait()
             self._wake.clear()

@@ -27,17 +27,8 @@ def reboot_command() -> Sequence[str]:
     return ("systemctl", "reboot") if is_service and Path("/proc/1/comm").read_text() == "systemd\n" else ()
 
 
-async def reboot_on_request(
-    nodes: Lister[core_v1.Node],
-    name: str,
-    *,
-    boot_id: str,
-    command: Sequence[str],
-    failure_file: Path,
-    record_event: Callable[..., None],
-    report_failure: Callable[[str], None],
-) -> None:
-    """Wait for reboot requests on the Node, and run the reboot command for each one.
+class Rebooter:
+    """Waits for reboot requests on the Node, and runs the reboot command for each one.
 
     Args:
         name: The name of this node.
@@ -48,45 +39,65 @@ async def reboot_on_request(
         record_event: Records a node event, given the reason, the message and the keyword `warning`.
         report_failure: Reports a new value for REBOOT_FAILURE_ANNOTATION.
     """
-    requested = asyncio.Event()
-    pending = b""
-    failed = b""
-    with suppress(OSError):
-        failed = await asyncio.to_thread(failure_file.read_bytes)
 
-    def request_of(node: core_v1.Node | None) -> bytes:
+    def __init__(
+        self,
+        nodes: Lister[core_v1.Node],
+        name: str,
+        *,
+        boot_id: str,
+        command: Sequence[str],
+        failure_file: Path,
+        record_event: Callable[..., None],
+        report_failure: Callable[[str], None],
+    ) -> None:
+        self._name = name
+        self._boot_id = boot_id
+        self._command = command
+        self._failure_file = failure_file
+        self._record_event = record_event
+        self._report_failure = report_failure
+        self._requested = asyncio.Event()
+        self._pending = b""
+        self._failed = b""
+        with suppress(OSError):
+            self._failed = failure_file.read_bytes()
+        nodes.subscribe(self._node_changed)
+
+    def _request_of(self, node: core_v1.Node | None) -> bytes:
         """Return a value that identifies a Node's request to end this boot, or b"" if it has none."""
-        annotations = node.metadata.annotations if node and node.metadata.name == name else {}
-        if not boot_id or annotations.get(REBOOT_ANNOTATION) != boot_id:
+        annotations = node.metadata.annotations if node and node.metadata.name == self._name else {}
+        if not self._boot_id or annotations.get(REBOOT_ANNOTATION) != self._boot_id:
             return b""
-        return f"{boot_id} {annotations.get(REBOOT_TIME_ANNOTATION, '')}".encode()
+        return f"{self._boot_id} {annotations.get(REBOOT_TIME_ANNOTATION, '')}".encode()
 
-    def node_changed(old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        nonlocal pending
-        request = request_of(new)
-        if request and request != (failed if old is None else request_of(old)):
-            pending = request
-            requested.set()
+    def _node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
+        request = self._request_of(new)
+        if request and request != (self._failed if old is None else self._request_of(old)):
+            self._pending = request
+            self._requested.set()
 
-    nodes.subscribe(node_changed)
-    while True:
-        await requested.wait()
-        requested.clear()
-        attempted = pending
-        failure = "the agent is not a systemd service on this machine. Set it up with edgekube install"
-        if command:
-            record_event(
-                "Rebooting", f"Rebooting, as the annotation {REBOOT_ANNOTATION} requests", warning=False
-            )
-            failure = await _run(command)
-        if failure:
-            failed = attempted
-            with suppress(OSError):
-                await asyncio.to_thread(write_unsynced, failure_file, failed)
-            message = f"Cannot reboot: {failure}"
-            record_event("RebootFailed", message, warning=True)
-            request_time = attempted.decode().partition(" ")[2]
-            report_failure(f"{request_time} {message}"[:MAX_MESSAGE_LENGTH])
+    async def run(self) -> None:
+        """Handle requests until canceled."""
+        while True:
+            await self._requested.wait()
+            attempted = self._pending
+            failure = "the agent is not a systemd service on this machine. Set it up with edgekube install"
+            if self._command:
+                self._record_event(
+                    "Rebooting", f"Rebooting, as the annotation {REBOOT_ANNOTATION} requests", warning=False
+                )
+                failure = await _run(self._command)
+            if failure:
+                self._failed = attempted
+                with suppress(OSError):
+                    await asyncio.to_thread(write_unsynced, self._failure_file, self._failed)
+                message = f"Cannot reboot: {failure}"
+                self._record_event("RebootFailed", message, warning=True)
+                request_time = attempted.decode().partition(" ")[2]
+                self._report_failure(f"{request_time} {message}"[:MAX_MESSAGE_LENGTH])
+            if self._pending == attempted:
+                self._requested.clear()
 
 
 async def _run(command: Sequence[str]) -> str:

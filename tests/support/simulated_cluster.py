@@ -28,8 +28,9 @@ from edgekube.dashboards.boards import BoardController
 from edgekube.dashboards.history import UsageHistory
 from edgekube.hub.hub import Hub
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.node.assembly import KubeletAssembly
 from edgekube.node.common.config import KubeletConfig
-from edgekube.node.kubelet import Kubelet, KubeletHooks
+from edgekube.node.kubelet import KubeletHooks
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.autonomy import Autonomy
 from edgekube.node.offline.fencing import FenceDependencies
@@ -137,7 +138,7 @@ class Board:
             on_summary=autonomy.backlog.record_usage,
             on_log_dropped=autonomy.backlog.record_log_gap,
         )
-        self.kubelet = Kubelet(
+        self.kubelet = KubeletAssembly(
             cache=link.cache,
             reporter=link.reporter,
             runtime=FakeRuntime(self.machine),
@@ -147,7 +148,7 @@ class Board:
             hooks=hooks,
             clock=clock,
             tmpfs=False,
-        )
+        ).build()
         loops = (autonomy.run(self.kubelet.workers, self.kubelet.budget), link.run(), self.kubelet.run())
         self.tasks = [asyncio.create_task(loop) for loop in loops]
 

@@ -42,6 +42,7 @@ from edgekube.network.neighbors.packet_socket import dual_stack_socket
 from edgekube.network.nftables.policy_rules import NftablesPolicyRules
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
+from edgekube.node.assembly import KubeletAssembly
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.devices.board_devices import BoardDevices
 from edgekube.node.kubelet import Kubelet, KubeletHooks
@@ -263,7 +264,7 @@ def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
         volume_features=partial(volume_features, cache=link.cache, paths=paths, servers=servers),
         problems=problems,
     )
-    kubelet = Kubelet(
+    kubelet = KubeletAssembly(
         cache=link.cache,
         reporter=link.reporter,
         runtime=runtime,
@@ -271,7 +272,7 @@ def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
         board=board,
         config=config,
         hooks=hooks,
-    )
+    ).build()
     return kubelet, offline
 
 

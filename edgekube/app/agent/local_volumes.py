@@ -10,7 +10,6 @@ from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.resource import Key
 from edgekube.config.paths import AgentPaths
 from edgekube.node.containers.freeze import Freezer
-from edgekube.node.kubelet import Kubelet
 from edgekube.node.status.budget import BudgetMeter
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.runtime.base import ClusterServers
@@ -24,13 +23,13 @@ if TYPE_CHECKING:
 
 
 def volume_features(
-    kubelet: Kubelet, *, cache: ClusterCache, paths: AgentPaths, servers: ClusterServers
+    freezer: Freezer, budget: BudgetMeter, *, cache: ClusterCache, paths: AgentPaths, servers: ClusterServers
 ) -> "VolumeFeatures":
     """Return the tasks and the data sources for the workers of this node's volumes."""
     from edgekube.node.local_volumes.base import VolumeFeatures, VolumeTask
 
-    copies = _StandbyCopies(cache, paths, freezer=kubelet.freezer)
-    backups = _Backups(servers, kubelet.budget, freezer=kubelet.freezer)
+    copies = _StandbyCopies(cache, paths, freezer=freezer)
+    backups = _Backups(servers, budget, freezer=freezer)
     return VolumeFeatures(
         tasks=(
             VolumeTask(name="send-copies", role="Primary", run=copies.send, is_needed=_has_standby),

@@ -10,9 +10,11 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.metrics import Histogram
+from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.node.common import container_labels
 from edgekube.node.common.durations import BUCKETS, timed
@@ -140,9 +142,9 @@ class ContainerCache:
 
     async def run(self) -> None:
         """List the containers and follow the runtime's events until the task is canceled."""
-        async with TaskGroup() as group:
-            group.create_task(self._follow(group), name="container-events")
-            group.create_task(self._relist_periodically(), name="container-relist")
+        async with LoopGroup() as group:
+            group.start(Component("events", partial(self._follow, group)))
+            group.start(Component("relist", self._relist_periodically))
 
     async def _follow(self, group: TaskGroup) -> None:
         refreshes = asyncio.Semaphore(MAX_CONCURRENT_REFRESHES)

@@ -25,6 +25,10 @@ class VolumeHandle(Protocol):
     def private_dir(self) -> Path:
         """A directory on the same file system that no pod can reach. It is deleted with the volume."""
 
+    @property
+    def standbys(self) -> tuple[StandbyCopy, ...]:
+        """The copies that were last passed to `report_standbys`."""
+
     def changes(self) -> AbstractContextManager[asyncio.Event]:
         """Provide an event that is set when the object or its pods change. The caller clears it."""
 
@@ -65,7 +69,7 @@ class VolumeTask:
     """Work that runs for each volume in which this node has a certain role.
 
     On a primary, the task runs only while the data is present. The worker cancels the task and waits for it
-    when the role or the epoch changes, before it moves any data. A task that fails is started again.
+    when the role or the epoch changes, before it moves any data. A task that ends is started again.
     """
 
     name: str

@@ -54,6 +54,11 @@ class NodeVolume:
         handover = self.volume.spec.handover if self.volume.spec.transition else ""
         return {each.node for each in self.status.standbys if handover and each.handover == handover}
 
+    @property
+    def standbys(self) -> tuple[StandbyCopy, ...]:
+        """The copies that were last passed to `report_standbys`."""
+        return self.status.standbys
+
     @contextmanager
     def changes(self) -> Iterator[asyncio.Event]:
         """Provide an event that `notify` sets."""

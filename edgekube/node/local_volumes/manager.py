@@ -9,10 +9,12 @@ from pathlib import Path
 from edgekube.api.edge.local_volumes import LocalVolume, placement_of, primary_of
 from edgekube.api.resource import Key
 from edgekube.control.object_cache import Lister
-from edgekube.lib.aio import Signal, keep_running
+from edgekube.lib.aio import Signal
 from edgekube.lib.filesystem.files import has_content, write_unsynced
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.supervisor import Component, Restart, supervise
+from edgekube.lib.tasks import time_limit
 from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.loops import LoopSet
 from edgekube.node.local_volumes.base import VolumeFeatures
 from edgekube.node.local_volumes.handle import NodeVolume
 from edgekube.node.local_volumes.users import VolumeUsers
@@ -53,19 +55,16 @@ class LocalVolumes:
         self._marker = (config.run_dir or config.data_dir) / "synchronized-boot"
         self._has_synchronized = has_content(self._marker, self._boot_id)
         self._workers: dict[str, VolumeWorker] = {}
-        self._served: set[str] = set()
         self._changed = Signal()
+        self._loops = LoopSet[str]()
+        volumes.subscribe(self._volume_changed)
 
     async def run(self) -> None:
         """Run the workers until the task is canceled."""
-        self._volumes.subscribe(self._volume_changed)
-        async with TaskGroup() as group:
-            group.create_task(self._await_synchronization(), name="volumes-synchronization")
-            while True:
-                await self._changed.until(lambda: bool(self._unserved()))
-                for name in self._unserved():
-                    self._served.add(name)
-                    group.create_task(keep_running(partial(self._serve, name), name), name=name)
+        await supervise(
+            Component("synchronization", self._await_synchronization, restart=Restart.ON_FAILURE),
+            Component("workers", self._loops.run),
+        )
 
     def pods_changed(self) -> None:
         """Wake the features, because a container has started or stopped."""
@@ -95,37 +94,42 @@ class LocalVolumes:
             return f"the volume is not yet available at {primary.path}"
         return worker.refusal()
 
-    def _unserved(self) -> set[str]:
-        return {each.metadata.name for each in self._volumes if placement_of(each, self._node)} - self._served
-
     def _volume_changed(self, old: LocalVolume | None, new: LocalVolume | None) -> None:
         volume = new or old
         assert volume is not None
-        if worker := self._workers.get(volume.metadata.name):
+        name = volume.metadata.name
+        if worker := self._workers.get(name):
             worker.update(new)
-        self._changed.notify()
+        if new is not None and name not in self._loops and placement_of(new, self._node):
+            self._loops.start(name, partial(self._serve, name), name=name)
 
     async def _serve(self, name: str) -> None:
-        """Run one worker after another for a volume, until the node has no role for it."""
+        """Run one worker after another for a volume, until the node has no role for it.
+
+        A worker that has failed is used again, because it tracks the threads that may still change the disk.
+        """
         holders: set[str] = set()
-        while (volume := self._volumes.get(Key("", name))) and (own := placement_of(volume, self._node)):
-            handle = NodeVolume(volume, own, users=self._users, send=self._send)
-            handle.needs_check.set()
-            primary = primary_of(volume)
-            self._workers[name] = VolumeWorker(
-                handle,
-                users=self._users,
-                features=self._features,
-                has_synchronized=lambda: self._has_synchronized,
-                is_handed_over=primary is not None and primary.node in holders,
-            )
+        while worker := self._workers.get(name) or self._new_worker(name, holders):
+            self._workers[name] = worker
             self._changed.notify()
-            try:
-                await self._workers[name].run()
-            finally:
-                del self._workers[name]
-            holders = handle.final_copy_holders
-        self._served.remove(name)
+            await worker.run()
+            del self._workers[name]
+            holders = worker.handle.final_copy_holders
+
+    def _new_worker(self, name: str, final_copy_holders: set[str]) -> VolumeWorker | None:
+        volume = self._volumes.get(Key("", name))
+        if volume is None or (own := placement_of(volume, self._node)) is None:
+            return None
+        handle = NodeVolume(volume, own, users=self._users, send=self._send)
+        handle.needs_check.set()
+        primary = primary_of(volume)
+        return VolumeWorker(
+            handle,
+            users=self._users,
+            features=self._features,
+            has_synchronized=lambda: self._has_synchronized,
+            is_handed_over=primary is not None and primary.node in final_copy_holders,
+        )
 
     async def _await_synchronization(self) -> None:
         """Record the first synchronization of this boot in a file, which survives a restart of the agent."""

@@ -8,11 +8,12 @@ from functools import partial
 from pathlib import Path
 
 from edgekube.api.edge.local_volumes import LocalVolume, placement_of
-from edgekube.lib.aio import DaemonThreads, Loop, Signal, keep_running, run_until_event
+from edgekube.lib.aio import DaemonThreads, Loop, Signal, run_until_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.disk_usage import disk_usage
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.supervisor import Component, LoopGroup
+from edgekube.lib.tasks import time_limit
 from edgekube.node.local_volumes.base import VolumeFeatures
 from edgekube.node.local_volumes.disk import DiskState
 from edgekube.node.local_volumes.handle import NodeVolume
@@ -100,7 +101,16 @@ class VolumeWorker:
 
     async def run(self) -> None:
         """Reconcile the volume until the node's role or the epoch changes."""
-        async with TaskGroup() as group:
+        try:
+            await self._reconcile_until_superseded()
+        finally:
+            # No container may start until the next run has inspected the disk.
+            self._outcome = Outcome("Pending")
+            self._last_refusal = None
+            self._tasks.clear()
+
+    async def _reconcile_until_superseded(self) -> None:
+        async with LoopGroup() as group:
             while not self._superseded.is_set():
                 self.handle.needs_check.clear()
                 self._interrupted.clear()
@@ -121,7 +131,7 @@ class VolumeWorker:
         has_standby = any(each.role == "Standby" for each in self.handle.volume.spec.placements)
         return has_standby and self.handle.placement.role == "Primary" and not self._has_synchronized()
 
-    async def _reconcile_with_backoff(self, group: TaskGroup) -> float:
+    async def _reconcile_with_backoff(self, group: LoopGroup) -> float:
         """Reconcile the volume once, and return the seconds until the next check."""
         try:
             await self._reconcile(group)
@@ -136,7 +146,7 @@ class VolumeWorker:
         is_waiting = self._outcome.message and not self._outcome.is_active
         return RECOVERY_CHECK_SECONDS if is_waiting else CHECK_SECONDS
 
-    async def _reconcile(self, group: TaskGroup) -> None:
+    async def _reconcile(self, group: LoopGroup) -> None:
         handle = self.handle
         for _ in range(MAX_CONSECUTIVE_STEPS):
             state = await handle.inspect()
@@ -257,7 +267,7 @@ class VolumeWorker:
         self._outcome = outcome
         handle.report(**fields)
 
-    async def _update_tasks(self, group: TaskGroup) -> None:
+    async def _update_tasks(self, group: LoopGroup) -> None:
         handle = self.handle
         needed: dict[str, Loop] = {}
         if self._outcome.is_active and not self._may_be_replaced():
@@ -268,7 +278,7 @@ class VolumeWorker:
                 needed["volume-size"] = self._measure_size
         await group.stop(*(self._tasks.pop(name) for name in self._tasks.keys() - needed.keys()))
         for name in needed.keys() - self._tasks.keys():
-            self._tasks[name] = group.create_task(keep_running(needed[name], name), name=name)
+            self._tasks[name] = group.start(Component(name, needed[name]))
 
     async def _measure_size(self) -> None:
         """Report the size of the data at growing intervals, because measuring it reads every inode."""

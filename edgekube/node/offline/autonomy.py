@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING
 
 from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts
-from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.mirrored import copy_of
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
@@ -44,6 +43,8 @@ class Autonomy:
         self._runs_file = config.data_dir / "cron-jobs.json"
         has_runs = self._runs_file.exists() or copy_of(self._runs_file).exists()
         self._runs = self._load_runs() if has_runs else None
+        self._has_cron_pods = asyncio.Event()
+        link.cache.cron_pods.subscribe(lambda _old, _new: self._has_cron_pods.set())
 
     def offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
         """Return the pod that this node created offline for the same CronJob run as `pod`.
@@ -60,24 +61,25 @@ class Autonomy:
             workers: A live view of the kubelet's pod workers, keyed by pod UID.
             budget: Tracks the node's daily limits for network data and SD card writes.
         """
-        async with TaskGroup() as group:
-            group.create_task(keep_running(partial(self.backlog.run, budget), "backlog"), name="backlog")
-            if self._runs is None:
-                has_cron_pods = asyncio.Event()
-                self._link.cache.cron_pods.subscribe(lambda _old, _new: has_cron_pods.set())
-                await has_cron_pods.wait()
-                self._runs = self._load_runs()
-            from edgekube.node.offline.cron_jobs import OfflineCronJobs  # noqa: PLC0415 - imported on first use
+        await supervise(
+            Component("backlog", partial(self.backlog.run, budget)),
+            Component("cron-jobs", partial(self._run_cron_jobs, workers)),
+        )
 
-            cron_jobs = OfflineCronJobs(
-                self._runs,
-                self._link,
-                workers=workers,
-                node_name=self._node_name,
-                events=self._events,
-                clock=self._clock,
-            )
-            await keep_running(cron_jobs.run, "cron-jobs")
+    async def _run_cron_jobs(self, workers: Mapping[str, PodWorker]) -> None:
+        if self._runs is None:
+            await self._has_cron_pods.wait()
+            self._runs = self._load_runs()
+        from edgekube.node.offline.cron_jobs import OfflineCronJobs  # noqa: PLC0415 - imported on first use
+
+        await OfflineCronJobs(
+            self._runs,
+            self._link,
+            workers=workers,
+            node_name=self._node_name,
+            events=self._events,
+            clock=self._clock,
+        ).run()
 
     def _load_runs(self) -> "OfflineRuns":
         from edgekube.node.offline.cron_jobs import OfflineRuns  # noqa: PLC0415 - imported on first use

@@ -5,11 +5,12 @@ then start first. At shutdown, pods stop in the opposite order.
 """
 
 import asyncio
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
-from typing import Any
 
+from edgekube.lib.aio import Loop
 from edgekube.lib.tasks import time_limit_at
 from edgekube.node.common.container_labels import BOOT_ID
 from edgekube.node.containers.cache import ContainerCache
@@ -25,8 +26,8 @@ POLL_SECONDS = 0.2
 
 def start_in_order(
     workers: Iterable[PodWorker], containers: ContainerCache, *, boot_id: str, services: asyncio.Event | None
-) -> Coroutine[Any, Any, None]:
-    """Suspend the pods that a reboot interrupted, and return a coroutine that resumes them in order.
+) -> Loop:
+    """Suspend the pods that a reboot interrupted, and return a function that resumes them in order.
 
     Call this function before the pod workers run.
 
@@ -45,7 +46,7 @@ def start_in_order(
     for group in ordered if services else ordered[1:]:
         for worker in group:
             worker.suspend(GROUP_SECONDS, holder=HOLDER)
-    return _resume(ordered, services)
+    return partial(_resume, ordered, services)
 
 
 async def _resume(groups: Sequence[Sequence[PodWorker]], services: asyncio.Event | None) -> None:

@@ -151,11 +151,7 @@ class OfflineCronJobs:
         """The monotonic time at which a run of each CronJob last ended."""
 
     async def run(self) -> None:
-        """Start and track offline CronJob runs until canceled.
-
-        Raises:
-            OSError: The records of the runs cannot be saved.
-        """
+        """Start and track offline CronJob runs until canceled. A run starts only after it has been saved."""
         # Until then, the runs of a CronJob that is not loaded yet would be deleted as orphans.
         await self._link.cache.cron_pods.synced.wait()
         while True:
@@ -167,8 +163,12 @@ class OfflineCronJobs:
                         await self._schedule(template, record)
             for uid, record in tuple(self._runs.records.items()):
                 self._update_runs(uid, record)
-            await self._runs.save()
-            self._runs.update_cache()
+            try:
+                await self._runs.save()
+            except OSError as error:
+                log.warning("cannot save the runs of offline CronJobs, retrying: %s", error)
+            else:
+                self._runs.update_cache()
             await asyncio.sleep(CHECK_SECONDS)
 
     def _is_cordoned(self) -> bool:

@@ -16,8 +16,8 @@ from typing import NamedTuple
 from edgekube.api.edge.offline_pods import lease_seconds
 from edgekube.api.edge.offline_policy import STOP, WHEN_OFFLINE
 from edgekube.control.object_errors import ObjectErrors
-from edgekube.lib.aio import race
 from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import time_limit
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import grace_of
@@ -98,7 +98,7 @@ class PodFence:
 
         A lease is the server's time-limited permission for a pod to keep running.
         """
-        await race(self._keep_renewing(), self._keep_enforcing())
+        await supervise(Component("renew", self._keep_renewing), Component("enforce", self._keep_enforcing))
 
     async def _keep_renewing(self) -> None:
         while True:

@@ -5,6 +5,7 @@ import contextlib
 import importlib
 import logging
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -14,7 +15,7 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.mounts import is_shared, make_rshared
 from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.lib.problems import retry_in
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup, Restart
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.devices.manager import DeviceError, DeviceManager
 from edgekube.node.plugins.dra_manager import DraManager
@@ -46,7 +47,7 @@ class PluginManager:
         """
         self.dra = DraManager(config.data_dir / "dra-claims.json", changed)
         self._followers: dict[str, asyncio.Task[None]] = {}
-        self._group = TaskGroup()
+        self._group = LoopGroup()
 
     def labels(self) -> dict[str, str]:
         """Return the topology labels that the CSI drivers add to the Node."""
@@ -73,20 +74,22 @@ class PluginManager:
         }
 
     async def run(self) -> None:
-        """Accept plugin registrations until the task is canceled.
+        """Accept plugin registrations until the task is canceled. The kubelet must have a root directory."""
+        assert self._root is not None
+        while True:
+            try:
+                await self._serve(self._root)
+            except* OSError as errors:
+                log.warning("cannot accept plugins in %s, retrying: %s", self._root, errors.exceptions[0])
+            await asyncio.sleep(POLL_SECONDS)
 
-        Raises:
-            OSError: The plugin directories or kubelet.sock cannot be created.
-        """
-        if self._root is None:
-            return
-        _prepare(self._root)
-        async with TaskGroup() as self._group:
-            server = await asyncio.start_unix_server(
-                self._connected, self._root / DEVICE_PLUGINS / "kubelet.sock"
-            )
+    async def _serve(self, root: Path) -> None:
+        _prepare(root)
+        self._followers.clear()
+        async with LoopGroup() as self._group:
+            server = await asyncio.start_unix_server(self._connected, root / DEVICE_PLUGINS / "kubelet.sock")
             with contextlib.closing(server):
-                await self._watch(self._root / REGISTRY)
+                await self._watch(root / REGISTRY)
 
     async def _watch(self, folder: Path) -> None:
         seen: dict[tuple[Path, int], asyncio.Task[None]] = {}
@@ -99,7 +102,8 @@ class PluginManager:
                     self._set_driver(name, msgspec.structs.replace(driver, endpoint=""))
             self.dra.keep_only(dict(sockets))
             for new in sockets - seen.keys():
-                seen[new] = self._group.create_task(self._register(new[0]))
+                register = partial(self._register, new[0])
+                seen[new] = self._group.start(Component(new[0].name, register, restart=Restart.ON_FAILURE))
             await asyncio.sleep(POLL_SECONDS)
 
     async def _register(self, socket: Path) -> None:
@@ -135,9 +139,8 @@ class PluginManager:
             raise DeviceError(f"device plugins can register at most {MAX_PLUGINS} resources on a node")
         log.info("device plugin %s registered", resource)
         socket = self._root / DEVICE_PLUGINS / endpoint
-        self._followers[resource] = self._group.create_task(
-            follow_devices(socket, resource, devices=self._devices)
-        )
+        follow = partial(follow_devices, socket, resource, devices=self._devices)
+        self._followers[resource] = self._group.start(Component(resource, follow, restart=Restart.ON_FAILURE))
 
     def _set_driver(self, name: str, driver: RegisteredDriver) -> None:
         log.info("CSI driver %s %s", name, "registered" if driver.endpoint else "unregistered")

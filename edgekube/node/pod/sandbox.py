@@ -232,9 +232,11 @@ class SandboxNetwork:
             )
 
     async def close(self) -> None:
-        """Cancel a background network setup when the agent shuts down."""
-        if self._attaching is not None:
-            await cancel_and_wait(self._attaching)
+        """Cancel a background network setup when the worker stops. Its next run repeats the setup."""
+        if (task := self._attaching) is not None:
+            self._attaching = None
+            self._worker_state.attachment = None
+            await cancel_and_wait(task)
 
     async def _prefetch(self, pod: core_v1.Pod) -> None:
         """Prefetch the first container's image information and the pod's ServiceAccount tokens."""

@@ -293,12 +293,14 @@ class PodWorker:
 
     async def run(self) -> None:
         """Reconcile the pod until it is deleted."""
+        self.wake()
         try:
             while not self.finished:
                 await self._wake.wait()
                 self._wake.clear()
                 self._schedule_wakeup(await self._reconcile_with_backoff())
         finally:
+            self.state.volumes_stale = True  # A refresh may have been interrupted.
             self._reports.cancel_delayed_report()
             await self._executor.network.close()
         self._prober.set_probes(self.pod.metadata.uid, {}, self._handle_probe_result)

@@ -1,13 +1,14 @@
-"""Run the probes of all containers periodically, with one timer per probe."""
+"""Run the probes of all containers periodically, with one loop per probe."""
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import Clock
-from edgekube.lib.tasks import TaskGroup
+from edgekube.node.common.loops import LoopSet
 from edgekube.node.probes.check import Checker, ProbeResult, ProbeTarget
 from edgekube.node.probes.state import ProbeHistory, ProbeKind, advance
 
@@ -46,8 +47,6 @@ class _Watch:
     spec: ProbeSpec
     verdict: VerdictHandler
     history: ProbeHistory = ProbeHistory()  # noqa: RUF009 - frozen
-    timer: asyncio.TimerHandle | None = None
-    task: asyncio.Task[None] | None = None
 
 
 async def _never_frozen(_uid: str) -> int:
@@ -67,21 +66,11 @@ class Prober:
         self._checker = checker
         self._clock = clock
         self._watches: dict[str, dict[ProbeKey, _Watch]] = {}
-        self._group: TaskGroup | None = None
+        self._loops = LoopSet[ProbeKey]()
 
     async def run(self) -> None:
-        """Run the task group in which probes execute, until this task is canceled."""
-        try:
-            async with TaskGroup() as group:
-                self._group = group
-                try:
-                    await asyncio.Event().wait()
-                finally:
-                    # A task group that is shutting down rejects new tasks.
-                    self._group = None
-        finally:
-            for uid in tuple(self._watches):
-                self.set_probes(uid, {}, _ignore)
+        """Run the probes until this task is canceled."""
+        await self._loops.run()
 
     def set_probes(self, uid: str, specs: Mapping[ProbeKey, ProbeSpec], verdict: VerdictHandler) -> None:
         """Replace the probes of a pod. Probes that remain keep their result history.
@@ -93,23 +82,27 @@ class Prober:
         """
         watches = self._watches.setdefault(uid, {})
         for key in watches.keys() - specs.keys():
-            _stop(watches.pop(key), self._group)
+            del watches[key]
+            self._loops.stop(key)
         for key, spec in specs.items():
             if key in watches:
                 watches[key].spec = spec
                 continue
             watch = watches[key] = _Watch(uid, spec, verdict)
-            first = spec.since + float(spec.probe.initial_delay_seconds or 0) - self._clock()
-            self._arm(key, watch, max(first, 0.0))
+            name = f"{spec.target.container.name}-{key.kind.value}"
+            self._loops.start(key, partial(self._keep_probing, key, watch), name=name)
         if not watches:
             del self._watches[uid]
 
-    def _arm(self, key: ProbeKey, watch: _Watch, delay: float) -> None:
-        watch.timer = asyncio.get_running_loop().call_later(delay, self._fire, key, watch)
-
-    def _fire(self, key: ProbeKey, watch: _Watch) -> None:
-        if self._group is not None:
-            watch.task = self._group.create_task(self._run_probe(key, watch), name=f"probe-{key.kind.value}")
+    async def _keep_probing(self, key: ProbeKey, watch: _Watch) -> None:
+        now = asyncio.get_running_loop().time
+        delay = watch.spec.since + float(watch.spec.probe.initial_delay_seconds or 0) - self._clock()
+        # Stop probing a container that is about to be restarted.
+        while watch.history.verdict is not False or key.kind is ProbeKind.READINESS:
+            await asyncio.sleep(delay)
+            started_at = now()
+            await self._run_probe(key, watch)
+            delay = float(watch.spec.probe.period_seconds or 10) - (now() - started_at)
 
     async def _check(self, watch: _Watch) -> ProbeResult:
         """Run a probe, and repeat it if it failed while the pod was frozen for a copy of its volume."""
@@ -121,31 +114,15 @@ class Prober:
         return result
 
     async def _run_probe(self, key: ProbeKey, watch: _Watch) -> None:
-        started_at = asyncio.get_running_loop().time()
         try:
             result = await self._check(watch)
         except Exception as error:
             # A bad response from one container must not stop the probes of other containers.
             log.exception("the %s probe raised an exception", key.kind.value)
             result = ProbeResult(success=False, output=str(error))
-        previous_verdict = watch.history.verdict
+        history = watch.history
         if not result.unknown:
-            watch.history = advance(watch.history, watch.spec.probe, success=result.success)
-        changed = watch.history.verdict if watch.history.verdict is not previous_verdict else None
-        period = float(watch.spec.probe.period_seconds or 10)
-        elapsed = asyncio.get_running_loop().time() - started_at
-        # Stop probing a container that is about to be restarted.
-        if watch.history.verdict is not False or key.kind is ProbeKind.READINESS:
-            self._arm(key, watch, max(period - elapsed, 0.0))
-        watch.verdict(key, result, changed)
-
-
-def _stop(watch: _Watch, group: TaskGroup | None) -> None:
-    if watch.timer is not None:
-        watch.timer.cancel()
-    if watch.task is not None and group is not None:
-        group.cancel(watch.task)
-
-
-def _ignore(_key: ProbeKey, _result: ProbeResult, _verdict: bool | None) -> None:  # noqa: FBT001 - a handler
-    """Discard a probe result."""
+            history = advance(history, watch.spec.probe, success=result.success)
+        watch.verdict(key, result, None if history.verdict is watch.history.verdict else history.verdict)
+        # This comes last, so that the next run delivers a verdict again if the callback has failed.
+        watch.history = history

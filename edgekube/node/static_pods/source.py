@@ -82,6 +82,7 @@ class StaticPods:
         self._wake = asyncio.Event()
         self.loaded = asyncio.Event()
         """Set when every manifest has been read, so that the kubelet has a worker for every static pod."""
+        cache.pods.subscribe(self._mirror_changed)
 
     def __iter__(self) -> Iterator[core_v1.Pod]:
         return iter(tuple(self._running.values()))
@@ -103,7 +104,6 @@ class StaticPods:
 
     async def run(self) -> None:
         """Scan the manifest directory periodically until the task is canceled."""
-        self._cache.pods.subscribe(self._mirror_changed)
         while True:
             try:
                 files = await asyncio.to_thread(self._stat)

@@ -8,6 +8,7 @@ component.
 import asyncio
 import contextlib
 import logging
+from collections import Counter
 from hashlib import blake2b
 from pathlib import Path
 
@@ -15,8 +16,10 @@ from edgekube import __version__
 from edgekube.api.helpers.annotations import CONFIG_HASH_ANNOTATION
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.lib.aio import RESTART_DELAY_SECONDS, Loop
+from edgekube.lib.aio import Loop
 from edgekube.lib.clock import Clock, format_time
+from edgekube.lib.errors import leaf_exceptions
+from edgekube.lib.problems import EXPECTED
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.log.files import size_of
 from edgekube.node.static_pods.source import MirrorReporter, StaticPods
@@ -70,6 +73,7 @@ class SystemPods:
         self._network = network
         self._clock = clock
         self._pods = {component: system_pod(component, config.node_name) for component in config.system_pods}
+        self._starts = Counter[str]()
         self._logs: dict[Key, Path] = {}
         self._states: dict[str, tuple[int, str, str]] = {}
         """For each component: its restart count, the time of its last state change, and its error or ""."""
@@ -88,26 +92,23 @@ class SystemPods:
         return self._logs.get(key_of(pod)) if CONFIG_HASH_ANNOTATION in pod.metadata.annotations else None
 
     async def run(self, component: str, loop: Loop) -> None:
-        """Run an agent component until the task is canceled, and restart it whenever it fails."""
+        """Run an agent component's loop once. The supervisor calls this method again after a failure."""
         logger = logging.getLogger(LOGGERS[component])
-        restarts = 0
+        restarts = self._starts[component]
+        self._starts[component] += 1
         with contextlib.ExitStack() as stack:
             if component in self._pods:
                 logger.addHandler(handler := _CriLogHandler(self._logs[key_of(self._pods[component])]))
                 stack.callback(logger.removeHandler, handler)
-            while True:
-                ready = asyncio.get_running_loop().call_later(
-                    STARTUP_SECONDS, self._set, component, restarts, ""
-                )
-                try:
-                    return await loop()
-                except Exception as error:
-                    logger.exception("%s failed, restarting it in %.0f s", component, RESTART_DELAY_SECONDS)
-                    self._set(component, restarts, str(error) or type(error).__name__)
-                finally:
-                    ready.cancel()
-                restarts += 1
-                await asyncio.sleep(RESTART_DELAY_SECONDS)
+            ready = asyncio.get_running_loop().call_later(STARTUP_SECONDS, self._set, component, restarts, "")
+            stack.callback(ready.cancel)
+            try:
+                await loop()
+            except Exception as error:
+                cause = next(leaf_exceptions(error))
+                logger.warning("%s failed: %r", component, cause, extra=EXPECTED)
+                self._set(component, restarts, str(cause) or type(cause).__name__)
+                raise
 
     def report(self) -> None:
         """Report the status of each agent component's mirror pod, with the node's current IP address."""

@@ -20,6 +20,7 @@ from edgekube.board.health import HealthSensors
 from edgekube.board.peripherals import Peripheral, change_marker, feature_labels, find_peripherals
 from edgekube.board.system_files import SystemFiles
 from edgekube.lib.aio import DaemonThreads
+from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.devices.board_devices import BoardDevices
 from edgekube.node.devices.manager import DeviceManager
 from edgekube.node.status.health_conditions import CHECKS, ConditionState, advance, health_metrics, verdicts
@@ -143,3 +144,29 @@ def _firmware(files: SystemFiles) -> dict[str, str]:
     except OSError:
         return {}
     return {FIRMWARE_ANNOTATION: time.strftime("%Y-%m-%d", time.gmtime(int.from_bytes(built[:4])))}
+
+
+class HardwareState:
+    """Holds the newest hardware status. It calls `changed` if the Node must be reported again."""
+
+    def __init__(self, *, events: EventRecorder, changed: Callable[[], None]) -> None:
+        self._events = events
+        self._changed = changed
+        self.status = HardwareStatus()
+
+    def update(self, status: HardwareStatus) -> None:
+        """Update the health and device status of the node's hardware.
+
+        If only the hardware metrics have changed, they are sent later, with the next periodic metrics
+        summary.
+        """
+        previous = self.status
+        self.status = status
+        if previous._replace(metrics=status.metrics) == status:
+            return
+        self._changed()
+        for kind, (is_true, reason, message) in status.conditions.items():
+            if is_true != previous.conditions.get(kind, (False,))[0]:
+                self._events.node_event(
+                    reason, message if is_true else f"The condition {kind} no longer applies", warning=is_true
+                )

@@ -34,11 +34,12 @@ from edgekube.api.edge.pod_updates import (
 )
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
-from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import Clock
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.supervisor import Component, supervise
+from edgekube.lib.tasks import time_limit
 from edgekube.node.admission.admitter import PodAdmission
 from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.loops import LoopSet
 from edgekube.node.common.pod_spec import grace_of
 from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.devices.manager import DeviceManager
@@ -90,7 +91,6 @@ class PodUpdates:
     """Downloads the next versions of this node's pods, runs them on trial, and goes back if they fail.
 
     Args:
-        group: The task group for downloads.
         file: The file that stores the state of all switches.
         workers: A live view of the kubelet's pod workers, by pod UID.
         is_clock_trusted: Returns whether the wall clock is reliable enough to open a maintenance window.
@@ -99,7 +99,6 @@ class PodUpdates:
     def __init__(  # noqa: PLR0913 - each argument is a separate dependency
         self,
         *,
-        group: TaskGroup,
         file: Path,
         cache: ClusterCache,
         workers: Mapping[str, PodWorker],
@@ -112,7 +111,6 @@ class PodUpdates:
         clock: Clock,
         is_clock_trusted: Callable[[], bool],
     ) -> None:
-        self._group = group
         self._records = SwitchRecords(file)
         self._cache = cache
         self._workers = workers
@@ -125,7 +123,8 @@ class PodUpdates:
         self._clock = clock
         self._is_clock_trusted = is_clock_trusted
         self._pods: dict[str, _AnnotatedPod] = {}
-        self._downloads: dict[tuple[str, DownloadRequest], tuple[ImageDownload, asyncio.Task[None]]] = {}
+        self._downloads: dict[tuple[str, DownloadRequest], ImageDownload] = {}
+        self._download_loops = LoopSet[tuple[str, DownloadRequest]]()
         self._wake = asyncio.Event()
 
     def pod_changed(self, worker: PodWorker) -> None:
@@ -151,14 +150,14 @@ class PodUpdates:
 
     def retry_downloads(self) -> None:
         """Retry failed downloads now, because an image has been imported or a Secret has changed."""
-        for download, _ in self._downloads.values():
+        for download in self._downloads.values():
             download.retry()
 
     def restart_downloads(self) -> None:
         """Cancel unfinished downloads and resume them, so that a changed download limit applies to them."""
-        for key, (download, task) in tuple(self._downloads.items()):
+        for key, download in tuple(self._downloads.items()):
             if not download.is_complete:
-                self._group.cancel(task)
+                self._download_loops.stop(key)
                 del self._downloads[key]
         self.wake()
 
@@ -173,6 +172,11 @@ class PodUpdates:
 
     async def run(self) -> None:
         """Advance all updates and save their state, until the task is canceled."""
+        await supervise(
+            Component("downloads", self._download_loops.run), Component("switches", self._keep_in_sync)
+        )
+
+    async def _keep_in_sync(self) -> None:
         while True:
             self._wake.clear()
             timeout = self.sync()
@@ -199,7 +203,8 @@ class PodUpdates:
             if entry.worker.finished or is_unused:
                 del self._pods[uid]
         for key in self._downloads.keys() - demands.downloads:
-            self._group.cancel(self._downloads.pop(key)[1])
+            self._download_loops.stop(key)
+            del self._downloads[key]
         self._apply_holds(demands.held)
         return demands.next_check
 
@@ -252,9 +257,9 @@ class PodUpdates:
                 record_event=record_event,
                 on_progress=self.wake,
             )
-            task = self._group.create_task(keep_running(download.run, "download"), name="download")
-            self._downloads[key] = download, task
-        return self._downloads[key][0]
+            self._download_loops.start(key, download.run, name=str(key_of(entry.pod)))
+            self._downloads[key] = download
+        return self._downloads[key]
 
     def _window_obstacle(self, update: PodUpdate | None, demands: _Demands) -> str:
         """Return a sentence that explains why an update's maintenance window is closed, or ""."""

@@ -38,12 +38,12 @@ class VolumeReclaimer:
         self._cache = cache
         self._reporter = reporter
         self._wake = asyncio.Event()
+        cache.volumes.subscribe(lambda _old, _new: self._wake.set())
+        cache.local_volumes.subscribe(lambda _old, _new: self._wake.set())
+        cache.pods.subscribe(lambda _old, _new: self._wake.set())
 
     async def run(self) -> None:
         """Delete released volumes that no pod uses, until the task is canceled."""
-        self._cache.volumes.subscribe(lambda _old, _new: self._wake.set())
-        self._cache.local_volumes.subscribe(lambda _old, _new: self._wake.set())
-        self._cache.pods.subscribe(lambda _old, _new: self._wake.set())
         await self._cache.pods.synced.wait()
         self._wake.set()
         while True:

@@ -11,6 +11,9 @@ import msgspec
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts, BoardStats
+from edgekube.lib.problems import Problems
+from edgekube.lib.supervisor import Component, Supervisor, supervise
+from edgekube.node.assembly import KubeletAssembly
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.kubelet import Kubelet, KubeletHooks
 from edgekube.node_state.cluster_cache import ClusterCache
@@ -78,6 +81,18 @@ class RecordingReporter:
         return [event.reason for event in self.events if path in ("", event.path)]
 
 
+class RecordedProblems(Problems):
+    """Keeps each reported problem in `history`, even after it was cleared."""
+
+    def __init__(self):
+        super().__init__()
+        self.history = []
+
+    def report(self, problem, *, key=""):
+        self.history.append(problem)
+        super().report(problem, key=key)
+
+
 FACTS = BoardFacts(
     hostname="pi",
     architecture="arm64",
@@ -124,6 +139,10 @@ class KubeletHarness:
     hooks: KubeletHooks = field(default_factory=KubeletHooks)
     ahead: float = 0.0
     """The number of seconds by which the test has moved the wall clock forward."""
+    loop_failures: RecordedProblems = field(default_factory=RecordedProblems)
+    """`stop` fails if a loop has failed, so a test that expects this must clear the history."""
+    supervisor: Supervisor | None = None
+    assembly: KubeletAssembly | None = None
     kubelet: Kubelet | None = None
     task: asyncio.Task | None = None
     versions: itertools.count = field(default_factory=lambda: itertools.count(1))
@@ -164,7 +183,7 @@ class KubeletHarness:
                 await asyncio.sleep(self.network_delay_seconds)
             return self.network_wrapper(self.network)
 
-        self.kubelet = Kubelet(
+        self.assembly = KubeletAssembly(
             cache=self.cache,
             reporter=self.reporter,
             runtime=self.runtime_wrapper(FakeRuntime(self.machine)),
@@ -175,7 +194,10 @@ class KubeletHarness:
             tmpfs=self.tmpfs,
             hooks=self.hooks,
         )
-        self.task = asyncio.ensure_future(self.kubelet.run())
+        self.kubelet = self.assembly.build()
+        self.supervisor = Supervisor(self.loop_failures)
+        with self.supervisor.supervising():
+            self.task = asyncio.create_task(supervise(Component("kubelet", self.kubelet.run)))
 
     async def stop(self):
         """Stop the agent without any cleanup, as `kill -9` would."""
@@ -184,6 +206,7 @@ class KubeletHarness:
             with contextlib.suppress(asyncio.CancelledError):
                 await self.task
             self.task = None
+        assert not self.loop_failures.history, self.loop_failures.history
 
     def put(self, pod):
         meta = msgspec.structs.replace(pod.metadata, resource_version=str(next(self.versions)))

@@ -630,7 +630,7 @@ async def test_host_network_pod_starts_before_pod_network_is_ready(harness, pod_
         return harness.network
 
     harness.start()
-    harness.kubelet._open_network = wait_open
+    harness.assembly._open_network = wait_open
     harness.put(pod_factory())
     harness.put(pod_factory({"hostNetwork": True}, name="host", uid="uid-host"))
     await harness.until(

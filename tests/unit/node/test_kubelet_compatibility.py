@@ -1,6 +1,7 @@
 """Test small kubelet behaviors that existing manifests and command lines rely on."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -8,6 +9,7 @@ from edgekube.api.types import core_v1
 from edgekube.cli.machine import node_flags
 from edgekube.cli.parsing import Parser, UsageError
 from edgekube.hub.uplink.mirror_pods import mirror_pod
+from edgekube.lib.supervisor import Component, Restart, supervise
 from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.volumes.etc import parse, resolv_conf
 from tests.support.node.streams import Pipe, serve
@@ -108,7 +110,8 @@ async def test_agent_reports_a_failure_of_its_dns_server_in_the_status_of_the_ku
     harness.start()
     await harness.until(lambda: harness.reporter.mirrors, 3600)
     harness.put(mirror_pod(harness.reporter.mirrors[0], core_v1.Node()))
-    await harness.kubelet.system_pods.run("kube-dns", dns)
+    run = partial(harness.kubelet.system_pods.run, "kube-dns", dns)
+    await supervise(Component("dns", run, restart=Restart.ON_FAILURE))
     failed, *_, running = (status.container_statuses[0] for status in harness.reporter.statuses[""])
     assert (failed.ready, failed.state.waiting.message) == (False, "the address is taken")
     assert (running.ready, running.restart_count) == (True, 1)

@@ -96,7 +96,7 @@ async def test_huge_grace_period_does_not_delay_eviction_or_later_deletion(harne
     harness.start()
     harness.put(pod)
     await harness.until(lambda: "Started" in harness.reporter.reasons())
-    worker = harness.kubelet._workers["uid-web"]
+    worker = harness.assembly._workers["uid-web"]
     if state == "deleted":
         harness.delete(pod, grace=YEARS)
     elif state == "preempted":
@@ -208,7 +208,12 @@ async def test_exception_for_one_pod_becomes_its_event_while_other_pods_run(
         lambda: harness.containers() and "ProcessingFailed" in harness.reporter.reasons("v1/pods")
     )
     assert {each.key.name for each in harness.reporter.events if each.reason == "ProcessingFailed"} == {"bad"}
-    assert not harness.task.done()
+    if function == "run":
+        failure = harness.loop_failures.history[0]
+        harness.loop_failures.history.clear()
+        assert "pods/default/bad" in failure.message
+        assert "confidential" not in failure.message
+    await harness.stop()
 
 
 @pytest.mark.looptime
@@ -232,7 +237,7 @@ async def test_exception_in_image_garbage_collection_becomes_an_event_on_the_pod
     harness.put(pod_factory(name="bad", uid="uid-bad"))
     harness.put(pod_factory())
     await harness.until(harness.containers)
-    await harness.kubelet._image_gc.delete_unused()
+    await harness.assembly._image_gc.delete_unused()
     assert {each.key.name for each in harness.reporter.events if each.reason == "ProcessingFailed"} == {"bad"}
 
 

@@ -5,7 +5,7 @@ import asyncio
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.aio import cancel_and_wait
-from edgekube.node.reboot import reboot_command, reboot_on_request
+from edgekube.node.reboot import Rebooter, reboot_command
 
 
 def node(name, boot, *, time=""):
@@ -17,7 +17,7 @@ async def test_reboot_annotation_takes_effect_only_on_its_own_node_and_for_the_c
     nodes = ObjectCache([node("pi", "earlier"), node("other", "now")])
     messages = asyncio.Queue()
     task = asyncio.create_task(
-        reboot_on_request(
+        Rebooter(
             nodes,
             "pi",
             boot_id="now",
@@ -25,7 +25,7 @@ async def test_reboot_annotation_takes_effect_only_on_its_own_node_and_for_the_c
             failure_file=tmp_path / "failed",
             record_event=lambda _reason, message, warning: messages.put_nowait(message),
             report_failure=messages.put_nowait,
-        )
+        ).run()
     )
     await asyncio.sleep(0)
     assert messages.empty()
@@ -42,7 +42,7 @@ async def test_failed_reboot_is_repeated_for_a_new_request_but_not_after_an_agen
 
     def start_agent(nodes):
         return asyncio.create_task(
-            reboot_on_request(
+            Rebooter(
                 nodes,
                 "pi",
                 boot_id="now",
@@ -50,7 +50,7 @@ async def test_failed_reboot_is_repeated_for_a_new_request_but_not_after_an_agen
                 failure_file=tmp_path / "failed",
                 record_event=lambda reason, _message, warning: reasons.put_nowait(reason),
                 report_failure=lambda _value: None,
-            )
+            ).run()
         )
 
     nodes = ObjectCache([node("pi", "now", time="1")])

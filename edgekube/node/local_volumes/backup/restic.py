@@ -11,6 +11,7 @@ from pathlib import Path
 from edgekube.api.edge.backups import PACK_SIZE_MIB
 from edgekube.lib.aio import cancel_and_wait, open_in_thread, run_until_event
 from edgekube.lib.debian_packages import install_command
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.node.local_volumes.backup.gateway import BackupError, Repository
 from edgekube.node.local_volumes.backup.relay import Relay
 from edgekube.node.local_volumes.backup.sandbox import Sandbox, open_sandbox
@@ -109,7 +110,7 @@ async def open_restic(repository: Repository, directory: Path, *, is_writable: b
         raise BackupError(f"restic is not installed on the volume's node. Run: {install_command('restic')}")
     sandbox = await open_in_thread(partial(open_sandbox, directory, is_writable=is_writable))
     relay = Relay(repository.gateway)
-    serving = asyncio.create_task(relay.serve(sandbox.listener))
+    serving = asyncio.create_task(supervise(Component("relay", partial(relay.serve, sandbox.listener))))
     with contextlib.closing(sandbox):
         try:
             yield Restic(sandbox, relay, password=repository.access.password)

@@ -14,6 +14,7 @@ from edgekube.lib.aio import Signal, race
 from edgekube.lib.filesystem.disk_usage import disk_usage
 from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of
 from edgekube.lib.process.programs import run_program
+from edgekube.lib.supervisor import Component, Restart, supervise
 from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.node.local_volumes.base import VolumeHandle
 from edgekube.node.local_volumes.standby import rsync
@@ -60,7 +61,10 @@ class Receiver:
         await volume.report()
         self._volumes[name] = volume
         try:
-            await race(volume.run(), self._listen())
+            await supervise(
+                Component("copies", volume.run, restart=Restart.WITH_PARENT),
+                Component("listener", self._listen, restart=Restart.WITH_PARENT),
+            )
         finally:
             del self._volumes[name]
             volume.offer(None)

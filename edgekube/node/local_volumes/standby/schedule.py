@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from edgekube.api.edge.local_volumes import StandbyCopy
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.supervisor import Component, LoopGroup
+from edgekube.lib.tasks import time_limit
 from edgekube.node.containers.freeze import FreezeError, Freezer
 from edgekube.node.local_volumes.base import VolumeHandle
 from edgekube.node.local_volumes.standby.peers import Peers
@@ -74,7 +75,7 @@ class CopyScheduler:
             handle.report_standbys(tuple(reports[node] for node in sorted(reports)))
 
         with handle.changes() as changes:
-            async with TaskGroup() as group:
+            async with LoopGroup() as group:
                 while True:
                     changes.clear()
                     nodes = {each.node for each in handle.volume.spec.placements if each.role == "Standby"}
@@ -83,13 +84,17 @@ class CopyScheduler:
                         reports.pop(node, None)
                         report()
                     for node in nodes - tasks.keys():
-                        first = StandbyCopy(node=node)
-                        tasks[node] = group.create_task(self._keep_current(handle, first, report=report))
+                        loop = partial(self._keep_current, handle, StandbyCopy(node=node), report=report)
+                        tasks[node] = group.start(Component(node, loop))
                     await changes.wait()
 
     async def _keep_current(
         self, handle: VolumeHandle, state: StandbyCopy, *, report: Callable[[StandbyCopy], None]
     ) -> None:
+        for earlier in handle.standbys:
+            if earlier.node == state.node and earlier.is_current:
+                # This loop was restarted, and the volume may have changed in the meantime.
+                report(replace(earlier, is_current=False))
         sender = Sender(handle, state.node, peers=self._peers, freezer=self._freezer)
         now = asyncio.get_running_loop().time
         failures = 0

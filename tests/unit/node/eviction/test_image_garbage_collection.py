@@ -164,7 +164,7 @@ def test_container_gc_never_removes_running_or_newest_container(rows, keep):
 
 async def pull(harness, name):
     container = core_v1.Container(name="x", image=name, image_pull_policy="Always")
-    await harness.kubelet._images.ensure(container, (), lambda *_: None)
+    await harness.assembly._images.ensure(container, (), lambda *_: None)
 
 
 def names(harness):
@@ -218,7 +218,7 @@ async def test_image_gc_removes_image_with_two_tags(harness):
         item, info=replace(item.info, names=("example.org/one:1", "example.org/one:2"))
     )
     await asyncio.sleep(300)
-    await harness.kubelet._image_gc.delete_unused()
+    await harness.assembly._image_gc.delete_unused()
     assert key not in harness.machine.images
 
 

@@ -43,10 +43,10 @@ async def test_agent_on_real_podman_removes_unused_images_and_measures_pod_usage
     node.put(pod)
     await node.until(lambda: "uid-web" in node.reporter.statuses and node.reporter.last().phase == "Running")
     await node.until(lambda: node.reporter.last().container_statuses[0].ready)
-    kubelet = node.kubelet
-    images = kubelet._runtime.images
+    assembly = node.assembly
+    images = assembly._runtime.images
     await images.load(tmp_path / "other.tar")
-    collector = kubelet._image_gc
+    collector = assembly._image_gc
     await collector.delete_unused()
     assert (await images.inspect("localhost/other:2")).names == ("localhost/other:2",)
     for image in await images.list():
@@ -56,10 +56,10 @@ async def test_agent_on_real_podman_removes_unused_images_and_measures_pod_usage
     assert [image.names for image in await images.list()] == [(IMAGE,)]
 
     meter = UsageMeter(
-        runtime=kubelet._runtime.containers,
-        containers=kubelet._containers,
-        pods_dir=kubelet._config.pods_dir,
-        errors=kubelet._cache.errors,
+        runtime=assembly._runtime.containers,
+        containers=assembly._containers,
+        pods_dir=assembly._config.pods_dir,
+        errors=assembly._cache.errors,
     )
     [use] = await meter.measure([pod], disk=True)
     container = use.containers["main"]

@@ -166,7 +166,7 @@ async def test_disk_pressure_removes_unused_images_before_evicting_pods(harness,
     harness.start()
     pod = pod_factory()
     await run_pod(harness, pod)
-    await harness.kubelet._images.ensure(
+    await harness.assembly._images.ensure(
         core_v1.Container(name="x", image="example.org/big:1", image_pull_policy="Always"),
         (),
         lambda *_: None,
@@ -411,7 +411,7 @@ async def test_images_on_separate_disk_are_removed_only_when_that_disk_is_low(ha
     harness.start()
     await asyncio.sleep(1)
     container = core_v1.Container(name="x", image="example.org/big:1", image_pull_policy="Always")
-    await harness.kubelet._images.ensure(container, (), lambda *_: None)
+    await harness.assembly._images.ensure(container, (), lambda *_: None)
     await asyncio.sleep(200)
     harness.board.set_stats(**short)
     await asyncio.sleep(60)

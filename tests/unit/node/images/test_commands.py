@@ -106,7 +106,7 @@ async def test_image_command_imports_lists_replaces_and_removes_images(
     assert await image("rm", "--force", name) == (0, f"Removed {name}:latest\n")
     assert list(node.config().images_dir.iterdir()) == []
     node.delete(first, grace=0)
-    await node.until(lambda: not node.kubelet._containers.of_pod("first"))
+    await node.until(lambda: not node.assembly._containers.of_pod("first"))
     assert await image("rm", old[:12]) == (0, f"Removed {old[:12]}\n")
     assert old not in machine.podman("images", "--quiet", "--no-trunc")
     assert "no such image" in (await image("rm", old[:12]))[1]

@@ -45,7 +45,7 @@ def put(harness, pod_factory):
 async def image_id_of(harness, pod):
     """Wait until the pod runs, which must take less time than the shortest back-off."""
     await harness.until(lambda: runs(harness, pod), seconds=5)
-    [container] = harness.kubelet._containers.of_pod(pod.metadata.uid)
+    [container] = harness.assembly._containers.of_pod(pod.metadata.uid)
     return container.image_id
 
 
@@ -166,9 +166,9 @@ async def test_importing_an_identical_image_does_not_make_a_private_image_usable
     harness.machine.private[private] = login.credentials
     harness.start()
     same = await import_image(harness, "localhost/first:1")
-    await harness.kubelet._image_gc._pulled.begin(private)
+    await harness.assembly._image_gc._pulled.begin(private)
     harness.machine.tag(same, private)
-    await harness.kubelet._image_gc._pulled.add(private, same, login)
+    await harness.assembly._image_gc._pulled.add(private, same, login)
     assert await import_image(harness, "localhost/second:1", file="second.tar") == same
     assert await image_id_of(harness, put("localhost/first:1", "Never")) == same
     without_secret = put(private, "Never")
@@ -192,9 +192,9 @@ async def test_image_gc_removes_the_old_version_of_a_reimported_image_and_keeps_
     newest = await import_image(harness, "app:1", b"new")
     assert len(harness.machine.images) == 2
     # Even an imported image that a pod has also pulled must stay.
-    await harness.kubelet._image_gc._pulled.add("example.org/same:1", newest, None)
+    await harness.assembly._image_gc._pulled.add("example.org/same:1", newest, None)
     await asyncio.sleep(601)
-    await harness.kubelet._image_gc.delete_unused()
+    await harness.assembly._image_gc.delete_unused()
     assert list(harness.machine.images) == [newest]
     assert len(list(harness.config().images_dir.iterdir())) == 1
 
@@ -211,7 +211,7 @@ async def test_imported_image_stays_in_use_if_its_archive_is_damaged(harness, pu
         archive.write_bytes(b"" if damage == "emptied" else archive.read_bytes().replace(b"=/bin", b"=/bim"))
     harness.start()
     assert await image_id_of(harness, put("app:1")) == imported
-    problems = harness.kubelet._images.imported._problems
+    problems = harness.assembly._images.imported._problems
     commands = [problem.command for problem in problems.current]
     assert commands == ([] if damage == "deleted" else [f"sudo rm -f {archive}"])
     archive.unlink(missing_ok=True)
@@ -236,7 +236,7 @@ async def test_zstd_archive_is_loaded_once_zstd_is_installed(harness, put, tmp_p
     image_id = write_archive(tmp_path / "app.tar", "app:1")
     subprocess.run(["zstd", "-q", tmp_path / "app.tar", "-o", folder / "k3s.TAR.ZST"], check=True)
     harness.start()
-    imported = harness.kubelet._images.imported
+    imported = harness.assembly._images.imported
     with monkeypatch.context() as patch:
         patch.setenv("PATH", "/nonexistent")
         await imported.scan()

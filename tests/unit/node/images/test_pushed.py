@@ -27,7 +27,7 @@ def push(harness, digit, *, image=IMAGE):
 
 def ensure(harness, image=IMAGE, *, policy="IfNotPresent", namespace="shop", **options):
     container = core_v1.Container(name="main", image=image, image_pull_policy=policy)
-    return harness.kubelet._images.ensure(container, (), lambda *_: None, namespace=namespace, **options)
+    return harness.assembly._images.ensure(container, (), lambda *_: None, namespace=namespace, **options)
 
 
 @pytest.mark.parametrize("policy", ["Always", "IfNotPresent", "Never"])
@@ -80,7 +80,7 @@ async def test_fallback_from_a_delta_is_reported_as_an_event(harness, monkeypatc
     push(harness, "1")
     events = {}
     container = core_v1.Container(name="main", image=IMAGE)
-    await harness.kubelet._images.ensure(container, (), events.setdefault, namespace="shop")
+    await harness.assembly._images.ensure(container, (), events.setdefault, namespace="shop")
     assert list(events) == ["Pulling", "DeltaNotUsed", "Pulled"]
     assert 'pushed image "app:1", because it cannot use a delta: the disk is full' in events["DeltaNotUsed"]
 
@@ -114,5 +114,5 @@ async def test_image_garbage_collection_keeps_only_the_newest_push(harness):
         newest = push(harness, digit)
         await ensure(harness)
     await asyncio.sleep(1000)
-    await harness.kubelet._image_gc.delete_unused()
+    await harness.assembly._image_gc.delete_unused()
     assert [image.info.names for image in harness.machine.images.values()] == [(newest,)]

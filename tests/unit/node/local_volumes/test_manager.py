@@ -37,7 +37,7 @@ class VolumeNode:
         self.handles = {}
         tasks = tuple(VolumeTask(name=role, role=role, run=self._task) for role in ("Primary", "Standby"))
         features = VolumeFeatures(tasks=tasks, sources={"Backup": self._restore})
-        hooks = KubeletHooks(is_in_sync=lambda: self.is_in_sync, volume_features=lambda _: features)
+        hooks = KubeletHooks(is_in_sync=lambda: self.is_in_sync, volume_features=lambda *_: features)
         self.harness = KubeletHarness(folder / "agent", hooks=hooks)
         reference = {"name": "web", "namespace": "default", "uid": "c1"}
         claim = {"metadata": reference, "spec": {"volumeName": "pv1"}}

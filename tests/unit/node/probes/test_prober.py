@@ -74,7 +74,8 @@ async def test_exception_in_probe_check_counts_as_failure_and_prober_continues()
     prober = Prober(broken, clock=lambda: 0.0)
     results = []
     running = asyncio.ensure_future(prober.run())
-    spec = ProbeSpec(probe=core_v1.Probe(period_seconds=5), target=None, since=0.0)
+    target = ProbeTarget(container=core_v1.Container(name="main"), id="c", address="")
+    spec = ProbeSpec(probe=core_v1.Probe(period_seconds=5), target=target, since=0.0)
     prober.set_probes(
         "uid", {ProbeKey("c", ProbeKind.READINESS): spec}, lambda *verdict: results.append(verdict[1])
     )

@@ -106,7 +106,7 @@ pytest_looptime = pytest.mark.looptime
 
 
 def uid_of(harness, name="web-pi"):
-    return next((p.metadata.uid for p in harness.kubelet._static if p.metadata.name == name), "")
+    return next((p.metadata.uid for p in harness.assembly._static if p.metadata.name == name), "")
 
 
 def mirror_of(harness, pod, uid, **meta):
