@@ -80,7 +80,7 @@ def container_sizes(*roots: object, ignored: Container[str] = ()) -> Counter[str
         ignored: The attributes and classes that are not followed.
 
     Returns:
-        The number of entries by the attribute or coroutine that holds them, such as "Kubelet._workers".
+        The number of entries by the attribute or coroutine that holds them, such as "Kubelet.workers".
     """
     sizes = Counter[str]()
     seen = set()

@@ -12,7 +12,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts, BoardStats
 from edgekube.lib.problems import Problems
-from edgekube.lib.supervisor import Component, Supervisor, supervise
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.node.assembly import KubeletAssembly
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.kubelet import Kubelet, KubeletHooks
@@ -23,6 +23,7 @@ from edgekube.testing.network import MemoryPodNetwork
 from edgekube.testing.runtime import FakeMachine, FakeRuntime
 from edgekube.transport.base import Disconnected
 from tests.support import waiting
+from tests.support.loops import BreakableSupervisor
 from tests.support.pods import pod_manifest
 
 EPOCH = 1_700_000_000.0
@@ -141,7 +142,7 @@ class KubeletHarness:
     """The number of seconds by which the test has moved the wall clock forward."""
     loop_failures: RecordedProblems = field(default_factory=RecordedProblems)
     """`stop` fails if a loop has failed, so a test that expects this must clear the history."""
-    supervisor: Supervisor | None = None
+    supervisor: BreakableSupervisor | None = None
     assembly: KubeletAssembly | None = None
     kubelet: Kubelet | None = None
     task: asyncio.Task | None = None
@@ -195,7 +196,7 @@ class KubeletHarness:
             hooks=self.hooks,
         )
         self.kubelet = self.assembly.build()
-        self.supervisor = Supervisor(self.loop_failures)
+        self.supervisor = BreakableSupervisor(self.loop_failures)
         with self.supervisor.supervising():
             self.task = asyncio.create_task(supervise(Component("kubelet", self.kubelet.run)))
 

@@ -1,8 +1,10 @@
 """Checks in a lab that agents copy the volume of a busy pod without disturbing it."""
 
+import contextlib
 import shutil
 from pathlib import Path
 
+import psutil
 import pytest
 
 from edgekube.node.local_volumes.standby.store import CopyStore
@@ -83,3 +85,59 @@ def test_busy_volume_is_copied_and_a_lost_copy_of_an_idle_volume_is_replaced(tmp
         pod = cluster.api.json("GET", "/api/v1/namespaces/default/pods/app")
         assert pod["status"]["containerStatuses"][0]["restartCount"] == 0
         assert "Unhealthy" not in cluster.kubectl("get", "events")
+
+
+def kill_agent_during_a_copy(private_dir):
+    """Kill the agent that is receiving a copy into `private_dir`. Return False if no copy is in progress."""
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            command = process.cmdline()
+            if command[:1] == ["rsync"] and f"--config={private_dir}/" in " ".join(command):
+                agent = next(each for each in process.parents() if "agent" in each.cmdline())
+                process.suspend()  # The pass can no longer finish.
+                agent.kill()
+                return True
+    return False
+
+
+def test_copying_resumes_after_the_standby_restarts_during_a_copy_and_after_its_disk_was_full(tmp_path):
+    with running_lab(tmp_path / "lab", name="resume", nodes=2) as cluster:
+
+        def volumes():
+            return cluster.api.json("GET", "/apis/edgekube.io/v1/localvolumes")["items"]
+
+        def placements():
+            return {each["role"]: each for volume in volumes() for each in volume["spec"]["placements"]}
+
+        def wait(condition, what, interval=0.5):
+            eventually(condition, what, seconds=150, interval=interval)
+
+        def on_standby(script):
+            return cluster.lab.run(standby["node"], ["sh", "-c", script]).returncode == 0
+
+        def check_that_a_new_file_is_copied(name):
+            Path(primary["path"], name).touch()
+            wait(lambda: on_standby(f"ls {copies}/complete-*/{name}"), f"the file {name} is copied")
+            wait(lambda: "'error'" not in str(volumes()[0]["status"]), "no error is reported")
+            assert "had to be restarted" not in str(cluster.api.json("GET", "/api/v1/nodes"))
+
+        create_app(cluster)
+        wait(lambda: "Standby" in placements(), "the volume has a standby")
+        primary, standby = (placements()[role] for role in ("Primary", "Standby"))
+        private_dir = Path(f"{standby['path']}.edgekube")
+        store = CopyStore(private_dir)
+        copies = store.partial.parent
+        wait(store.copies, "the standby has a copy")
+
+        wait(lambda: kill_agent_during_a_copy(private_dir), "a copy is interrupted", interval=0.05)
+        check_that_a_new_file_is_copied("after-restart")
+
+        assert on_standby(f"mount -t tmpfs -o size=8m small {copies}")
+        check_that_a_new_file_is_copied("on-small-disk")
+        assert not on_standby(f"head -c 9M /dev/zero > {copies}/filler")
+        wait(lambda: "disk is too full" in str(volumes()[0]["status"]), "the full disk is reported")
+        assert on_standby(f"rm {copies}/filler")
+        check_that_a_new_file_is_copied("after-full-disk")
+
+        pod = cluster.api.json("GET", "/api/v1/namespaces/default/pods/app")
+        assert pod["status"]["containerStatuses"][0]["restartCount"] == 0

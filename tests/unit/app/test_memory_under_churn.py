@@ -59,5 +59,5 @@ async def test_deleted_pods_leave_no_reference_cycles_and_no_entries(cluster, mo
     assert not cycles
     growing = dict((second - first) & (sizes() - second))
     assert not growing, "remove these entries with their objects, or limit them and add them to BOUNDED"
-    assert "Kubelet._workers" in first, "the search must reach the agent"
+    assert "Kubelet.workers" in first, "the search must reach the agent"
     assert "WorkQueue._timers" in first, "the search must reach the controllers"

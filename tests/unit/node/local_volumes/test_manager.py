@@ -364,3 +364,33 @@ async def test_volume_of_the_type_host_path_is_checked_without_the_finalizer_of_
     assert "data is missing" in node.refusal
     await node.assign(epoch=2, source="Empty")
     await node.harness.until(node.running)
+
+
+@pytest.mark.parametrize("crash", [False, True])
+async def test_volume_is_served_after_each_of_its_loops_has_failed(node, crash):
+    await start_with_data(node)
+    before = node.running()
+    supervisor = node.harness.supervisor
+    paths = [path for path in supervisor.paths() if "local-volumes" in path]
+    assert "kubelet/local-volumes/workers/pv1/Primary" in paths
+    for path in (*paths, "kubelet/pods", "kubelet"):
+        await supervisor.break_loop(path, crash=crash)
+        await node.harness.until(lambda: node.handles)
+    node.harness.loop_failures.history.clear()
+    assert node.running() == before
+    assert node.report["state"] == "Ready"
+    await node.restart_container()
+    assert node.running()
+    await node.assign("Standby", other="Primary", epoch=2)
+    assert (node.running(), list(node.handles)) == ([], ["Standby"])
+
+
+async def test_no_container_starts_while_the_worker_of_its_volume_keeps_failing(node, monkeypatch):
+    await start_with_data(node)
+    with monkeypatch.context() as patch:
+        patch.setattr(VolumeDisk, "inspect", lambda _disk: 1 / 0)
+        await node.restart_container()
+        await asyncio.sleep(30)
+        assert node.refusal
+    await node.harness.until(node.running, 60)
+    node.harness.loop_failures.history.clear()

@@ -2,14 +2,18 @@
 
 import asyncio
 import contextlib
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from edgekube.lib.problems import Problems
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.node.containers.freeze import FreezeError, Freezer
-from edgekube.node.local_volumes.standby import schedule
-from edgekube.node.local_volumes.standby.protocol import Disconnected
+from edgekube.node.local_volumes.standby import rsync, schedule
+from edgekube.node.local_volumes.standby.protocol import Channel, Disconnected
 from edgekube.node.local_volumes.standby.schedule import CopyScheduler, plan_pause, plan_retry
 from edgekube.node.local_volumes.standby.sender import CopyResult
+from tests.support.loops import BreakableSupervisor
 from tests.support.node.standby import Handle, running
 from tests.support.waiting import until
 
@@ -75,13 +79,15 @@ def hanging(monkeypatch):
     class Sender:
         def __init__(self, handle, _node, **_dependencies):
             self.handle = handle
+            self.attempts = 0
 
         async def copy(self):
+            self.attempts += 1
             reports = self.handle.standbys
             if any(each.is_current for each in reports):
                 volumes.append(self.handle)
                 await asyncio.Event().wait()
-            return CopyResult(data_at=asyncio.get_running_loop().time(), was_unchanged=bool(reports))
+            return CopyResult(data_at=asyncio.get_running_loop().time(), was_unchanged=self.attempts > 1)
 
     monkeypatch.setattr(schedule, "Sender", Sender)
     monkeypatch.setattr(schedule, "plan_pause", lambda *_result, **_times: 0)
@@ -113,3 +119,43 @@ async def test_copy_stops_counting_as_current_while_the_next_one_hangs(hanging, 
     async with running(CopyScheduler(None, None).run(handle)):
         await until(lambda: hanging and not handle.standbys[0].is_current)
         assert handle.standbys[0].time
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("path", ["copies", "copies/standby"])
+async def test_copy_stops_counting_as_current_when_its_loop_is_restarted(hanging, tmp_path, path):
+    handle = Handle(tmp_path)
+    scheduler = CopyScheduler(None, None)
+    supervisor = BreakableSupervisor(Problems())
+    with supervisor.supervising():
+        async with running(supervise(Component("copies", lambda: scheduler.run(handle)))):
+            await until(lambda: hanging)
+            handle.report_standbys = report = Mock(wraps=handle.report_standbys)
+            await supervisor.break_loop(path, crash=True)
+            await until(lambda: len(hanging) == 2)
+    assert [call.args[0][0].is_current for call in report.call_args_list] == [False, False, True]
+
+
+@pytest.mark.looptime
+async def test_copying_resumes_after_the_connection_breaks_during_a_pass(tmp_path, monkeypatch):
+    incoming = asyncio.StreamReader()
+    process = Mock(stdout=asyncio.StreamReader(), stderr=asyncio.StreamReader(), communicate=AsyncMock())
+    process.stdin.wait_closed = AsyncMock()
+
+    async def copy():
+        if not incoming.at_eof():
+            await rsync.send(Channel(incoming, None, peer_key=""), tmp_path)
+        return CopyResult(data_at=asyncio.get_running_loop().time())
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", AsyncMock(return_value=process))
+    monkeypatch.setattr(schedule, "Sender", Mock(return_value=Mock(copy=copy)))
+    handle = Handle(tmp_path)
+    problems = Problems()
+    with BreakableSupervisor(problems).supervising():
+        async with running(CopyScheduler(None, None).run(handle)):
+            await asyncio.sleep(1)
+            assert not handle.standbys
+            incoming.feed_eof()
+            await until(lambda: handle.standbys and handle.standbys[0].time)
+            process.kill.assert_called_once()
+            assert not problems.current, "the loop must survive without the help of the supervisor"
