@@ -13,7 +13,7 @@ Use a TaskGroup for work that finishes. For loops, use `edgekube.lib.supervisor`
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -160,6 +160,17 @@ class TaskGroup:
             self._expected_cancellations += 1
             self._parent.cancel()
         self._abort()
+
+
+async def cancelable(gathering: Awaitable[T]) -> T:
+    """Await the result of `asyncio.gather`, which loses a cancellation if a child fails at the same time."""
+    earlier_cancellations = current_task().cancelling()
+    try:
+        return await gathering
+    except Exception as error:
+        if current_task().cancelling() > earlier_cancellations:
+            raise asyncio.CancelledError from error
+        raise
 
 
 class _TimeLimit:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import cancelable
 from edgekube.node.common import container_labels
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.pod_folder import PodFolder
@@ -82,7 +83,7 @@ class OrphanCleaner:
             i for i in self._containers.all() if not self._known(i.labels.get(container_labels.POD_UID, ""))
         ]
         if orphans:
-            await asyncio.gather(*(self._remove_container(info) for info in orphans))
+            await cancelable(asyncio.gather(*(self._remove_container(info) for info in orphans)))
         network = self._network.pod_network
         if network is not None:
             for attachment in await network.list():
@@ -97,7 +98,9 @@ class OrphanCleaner:
             self._backoff.forget("cgroups")
         else:
             asyncio.get_running_loop().call_later(self._backoff.next("cgroups"), self.request_scan)
-        await asyncio.gather(*(self._dra.unprepare(uid) for uid in self._dra.pods() if not self._known(uid)))
+        await cancelable(
+            asyncio.gather(*(self._dra.unprepare(uid) for uid in self._dra.pods() if not self._known(uid)))
+        )
 
     async def _remove_folders(self) -> None:
         for folder in await asyncio.to_thread(self._folders):

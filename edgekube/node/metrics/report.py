@@ -18,6 +18,7 @@ from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts
 from edgekube.lib.clock import Clock, format_micro_time, format_time
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import cancelable
 from edgekube.node.common import container_labels
 from edgekube.node.common.config import KubeletConfig
 from edgekube.node.common.pod_spec import container_named
@@ -98,7 +99,7 @@ class MetricsReporter:
         mounted = self._with_volumes(pods)
         time = format_time(self._clock())
         for pod, claims in zip(
-            mounted, await asyncio.gather(*map(self._storage.claims, mounted)), strict=True
+            mounted, await cancelable(asyncio.gather(*map(self._storage.claims, mounted))), strict=True
         ):
             pods[pod.metadata.uid]["volume"] = [{"time": time, **claim} for claim in claims]
 

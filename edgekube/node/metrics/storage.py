@@ -12,6 +12,7 @@ from edgekube.api.types import core_v1
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import cancelable
 from edgekube.node.eviction.rank import PodUsage
 from edgekube.node.eviction.signals import UsageMeter
 from edgekube.node.volumes.claim import key_of_claim
@@ -41,7 +42,7 @@ class StorageMeter:
         As in the kubelet, the values describe the whole file system that holds the volume.
         """
         claimed = (v for v in pod.spec.volumes if v.persistent_volume_claim is not None or v.ephemeral)
-        found = await asyncio.gather(*(self._claim(pod, volume) for volume in claimed))
+        found = await cancelable(asyncio.gather(*(self._claim(pod, volume) for volume in claimed)))
         return [stats for stats in found if stats]
 
     async def _claim(self, pod: core_v1.Pod, volume: core_v1.Volume) -> JsonObject | None:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import run_until_event
-from edgekube.lib.tasks import time_limit, time_limit_at
+from edgekube.lib.tasks import cancelable, time_limit, time_limit_at
 from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.common.pod_spec import container_named
 from edgekube.node.containers.cache import ContainerCache
@@ -48,7 +48,7 @@ class ContainerStopper:
         self.grace_shortened.clear()
         _, finished = await run_until_event(self.grace_shortened, self._stop_all(pod, step))
         if not finished:
-            await asyncio.gather(*(self._kill(target) for target in step.targets))
+            await cancelable(asyncio.gather(*(self._kill(target) for target in step.targets)))
         return True
 
     async def _stop_all(self, pod: core_v1.Pod, step: StopContainers) -> None:
@@ -61,7 +61,7 @@ class ContainerStopper:
             finally:
                 stopped[target.id].set()
 
-        await asyncio.gather(*(one(target) for target in step.targets))
+        await cancelable(asyncio.gather(*(one(target) for target in step.targets)))
 
     async def _kill(self, target: ContainerToStop) -> None:
         with contextlib.suppress(ContainerNotFound):

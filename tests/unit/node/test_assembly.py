@@ -8,6 +8,7 @@ import pytest
 from edgekube.api.edge.offline_policy import STOP, WHEN_OFFLINE
 from edgekube.api.edge.pod_updates import UPDATE_READY
 from edgekube.api.resource import key_of
+from edgekube.network.base import NetworkError
 from edgekube.node.kubelet import KubeletHooks
 from edgekube.node.offline.fencing import FenceDependencies
 from edgekube.transport.base import Disconnected
@@ -96,3 +97,19 @@ async def test_pod_starts_after_its_worker_has_failed_during_the_network_setup(n
     node.loop_failures.history.clear()
     await node.runs_only(OLD, 30)
     assert [each.uid for each in await node.network.list()] == ["app"]
+
+
+async def test_worker_is_canceled_even_if_its_network_setup_fails_at_the_same_time(node, monkeypatch):
+    async def fail(_uid):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise NetworkError("interrupted")
+
+    monkeypatch.setattr(node.network, "reserve", reserve := AsyncMock(side_effect=fail))
+    node.start()
+    node.put(app_pod("app", OLD))
+    await node.until(lambda: reserve.called)
+    await node.supervisor.break_loop("kubelet/pods/default/app", crash=False)
+    node.loop_failures.history.clear()
+    await node.runs_only(OLD, 30)
