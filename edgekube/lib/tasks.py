@@ -144,11 +144,13 @@ class TaskGroup:
             self.cancel(*self._tasks)
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
-        if not task.cancelled():
+        try:
+            # This also makes a canceled task drop its CancelledError, whose frames may refer to the task.
             if (error := task.exception()) is not None:
                 self._fail(error)
-        elif not self.is_stopping(task):
-            self._fail(UnexpectedCancellation(f"the task {task.get_name()} was canceled unexpectedly"))
+        except asyncio.CancelledError:
+            if not self.is_stopping(task):
+                self._fail(UnexpectedCancellation(f"the task {task.get_name()} was canceled unexpectedly"))
         del self._tasks[task]
         if not self._tasks and self._finished is not None and not self._finished.done():
             self._finished.set_result(None)

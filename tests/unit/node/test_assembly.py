@@ -110,6 +110,7 @@ async def test_worker_is_canceled_even_if_its_network_setup_fails_at_the_same_ti
     node.start()
     node.put(app_pod("app", OLD))
     await node.until(lambda: reserve.called)
+    monkeypatch.undo()
     await node.supervisor.break_loop("kubelet/pods/default/app", crash=False)
     node.loop_failures.history.clear()
     await node.runs_only(OLD, 30)
