@@ -150,7 +150,7 @@ class DestinationConnection:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._rclone = OnDemand(self._serve, idle_seconds=IDLE_SECONDS)
+        self._rclone = OnDemand("rclone", self._serve, idle_seconds=IDLE_SECONDS)
 
     async def run(self) -> None:
         """Start and stop rclone until canceled."""
@@ -188,10 +188,5 @@ class DestinationConnection:
             await race(
                 offer(Repositories(files, configuration.key)),
                 self._settings.changed.until_changed(self._access, access),
-                _raise_on_exit(files),
+                files.raise_on_exit(),
             )
-
-
-async def _raise_on_exit(files: Rclone) -> None:
-    await files.exited.wait()
-    raise files.failure("rclone has exited")

@@ -11,9 +11,8 @@ import hashlib
 import os
 import re
 import secrets
-from asyncio.subprocess import Process
 from collections.abc import AsyncIterable, AsyncIterator, Mapping
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -25,8 +24,13 @@ from edgekube.api.edge.backups import Destination
 from edgekube.api.errors import BadRequest
 from edgekube.backups.programs import background_command, go_environment, memory_file
 from edgekube.backups.settings import BackupError
-from edgekube.lib.aio import Signal, cancel_and_wait
-from edgekube.lib.process.children import end_process
+from edgekube.lib.aio import Signal
+from edgekube.lib.process.children import (
+    Child,
+    Program,
+    ProgramFailed,
+    running,
+)
 from edgekube.lib.process.helper_users import BACKUP_USER, HelperUser
 from edgekube.lib.process.programs import run_program
 from edgekube.lib.tasks import time_limit
@@ -132,65 +136,70 @@ def _s3_backend(destination: Destination, parts: SplitResult) -> Backend:
     return Backend(type="s3", path=parts.path.strip("/"), options=options)
 
 
+class _RcloneLog:
+    """Follows rclone's log, because its HTTP responses do not contain the cause of an error."""
+
+    def __init__(self) -> None:
+        self.address = ""
+        self.last_message = ""
+        self.message_count = 0
+        self.changed = Signal()
+
+    def receive(self, lines: str) -> None:
+        for message in LOG_PREFIX.split(lines):
+            if not self.address and (listening := LISTENING.search(message)):
+                self.address = listening[1]
+                self.last_message = ""
+            elif message.strip() and not GO_VALUE.search(message):
+                self.last_message = " ".join(message.split())
+                self.message_count += 1
+        self.changed.notify()
+
+
 class Rclone:
     """The files at a destination. Paths are relative to it, and all methods raise BackupError."""
 
-    def __init__(self, url: str, process: Process, *, session: aiohttp.ClientSession, password: str) -> None:
+    def __init__(
+        self, url: str, child: Child, *, log: _RcloneLog, session: aiohttp.ClientSession, password: str
+    ) -> None:
         self.url = url
-        self.exited = asyncio.Event()
-        self._process = process
+        self._child = child
+        self._log = log
         self._session = session
         self._password = password
-        self._address = ""
-        self._last_message = ""
-        self._message_count = 0
-        self._logged = Signal()
 
     @property
     def local_url(self) -> str:
         """The URL of rclone's HTTP server, with its password."""
-        return f"http://edgekube:{self._password}@{self._address}"
+        return f"http://edgekube:{self._password}@{self._log.address}"
 
     async def wait_until_listening(self) -> None:
         """Wait until rclone has connected to the destination and accepts requests."""
-        with suppress(TimeoutError):
-            async with time_limit(START_TIMEOUT_SECONDS):
-                while await self._read_message():
-                    if self._address:
-                        self._last_message = ""
-                        return
-        raise self.failure("it does not respond")
+        listening = self._log.changed.until(lambda: bool(self._log.address))
+        try:
+            await self._child.wait_until_ready(listening, seconds=START_TIMEOUT_SECONDS)
+        except ProgramFailed as error:
+            raise self.failure("it does not respond") from error
 
-    async def follow_log(self) -> None:
-        """Read rclone's log until it exits. Its HTTP responses do not contain the cause of an error."""
-        while await self._read_message():
-            pass
-        self.exited.set()
-
-    async def _read_message(self) -> bool:
-        assert self._process.stderr is not None
-        output = await self._process.stderr.read(1 << 16)
-        for message in LOG_PREFIX.split(output.decode(errors="replace")):
-            if message.strip() and not GO_VALUE.search(message):
-                self._last_message = " ".join(message.split())
-                self._message_count += 1
-                if listening := LISTENING.search(message):
-                    self._address = self._address or listening[1]
-        self._logged.notify()
-        return bool(output)
+    async def raise_on_exit(self) -> None:
+        """Raise BackupError when rclone exits."""
+        try:
+            await self._child.raise_on_exit()
+        except ProgramFailed as error:
+            raise self.failure("rclone has exited") from error
 
     async def _request_failure(self, fallback: str, *, earlier_messages: int) -> BackupError:
         """Return the error of a request. rclone's message can arrive after its response."""
         try:
             async with time_limit(LOG_WAIT_SECONDS):
-                await self._logged.until(lambda: self._message_count > earlier_messages)
+                await self._log.changed.until(lambda: self._log.message_count > earlier_messages)
         except TimeoutError:
-            self._last_message = ""
+            self._log.last_message = ""
         return self.failure(fallback)
 
     def failure(self, fallback: str) -> BackupError:
         """Return an error with the cause that rclone logged last, or with `fallback` if there is none."""
-        cause = self._last_message[-MAX_MESSAGE_LENGTH:] or fallback
+        cause = self._log.last_message[-MAX_MESSAGE_LENGTH:] or fallback
         remedy = "".join(f". {text}" for symptom, text in REMEDIES.items() if symptom in cause)
         return BackupError(f"cannot use the backup destination {self.url}: {cause}{remedy}")
 
@@ -211,7 +220,7 @@ class Rclone:
         """
         if self._session.closed:
             raise self.failure("rclone has stopped")
-        failure = partial(self._request_failure, earlier_messages=self._message_count)
+        failure = partial(self._request_failure, earlier_messages=self._log.message_count)
         try:
             async with self._session.request(
                 method,
@@ -275,47 +284,37 @@ async def run_rclone(destination: Destination) -> AsyncIterator[Rclone]:
         BackupError: rclone is not installed, or it cannot reach the destination.
     """
     password = secrets.token_hex(16)
-    try:
-        process = await _start(plan_backend(destination), password)
-    except OSError as error:
-        raise BackupError(f"cannot run rclone for {destination.url}: {error}") from error
-    try:
+    log = _RcloneLog()
+    async with AsyncExitStack() as stack:
+        try:
+            child = await _start(plan_backend(destination), password, log=log, stack=stack)
+        except (OSError, ProgramFailed) as error:
+            raise BackupError(f"cannot run rclone for {destination.url}: {error}") from error
         async with aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(force_close=True, limit=0),
             timeout=aiohttp.ClientTimeout(total=None, sock_read=RESPONSE_TIMEOUT_SECONDS),
         ) as session:
-            rclone = Rclone(destination.url, process, session=session, password=password)
+            rclone = Rclone(destination.url, child, log=log, session=session, password=password)
             await rclone.wait_until_listening()
-            # A TaskGroup would wrap the caller's errors in an ExceptionGroup.
-            reader = asyncio.create_task(rclone.follow_log(), name="rclone-log")
-            try:
-                yield rclone
-            finally:
-                await cancel_and_wait(reader)
-    finally:
-        await end_process(process)
+            yield rclone
 
 
-async def _start(backend: Backend, password: str) -> Process:
+async def _start(backend: Backend, password: str, *, log: _RcloneLog, stack: AsyncExitStack) -> Child:
     user = BACKUP_USER
     if backend.type == "local":
         # A FAT disk or an NFS share cannot be given to another user.
         user = HelperUser(os.geteuid())
         if not await asyncio.to_thread(Path(backend.path).is_dir):
             raise BackupError(f"the server has no directory {backend.path}. Mount its disk, or create it")
-    with ExitStack() as stack:
-        files = {
-            name: stack.enter_context(memory_file(text.encode())) for name, text in backend.files.items()
-        }
-        options = {**backend.options, **{name: f"/proc/self/fd/{file}" for name, file in files.items()}}
-        variables = {f"RCLONE_{backend.type}_{name}".upper(): value for name, value in options.items()}
-        return await asyncio.create_subprocess_exec(
-            *background_command("rclone", user),
-            *("serve", "restic", *ARGUMENTS, f":{backend.type}:{backend.path}"),
-            cwd="/",
-            env=go_environment(RCLONE_USER="edgekube", RCLONE_PASS=password, **variables),
-            pass_fds=tuple(files.values()),
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
-        )
+    files = {name: stack.enter_context(memory_file(text.encode())) for name, text in backend.files.items()}
+    options = {**backend.options, **{name: f"/proc/self/fd/{file}" for name, file in files.items()}}
+    variables = {f"RCLONE_{backend.type}_{name}".upper(): value for name, value in options.items()}
+    remote = f":{backend.type}:{backend.path}"
+    program = Program(
+        (*background_command("rclone", user), "serve", "restic", *ARGUMENTS, remote),
+        cwd=Path("/"),
+        env=go_environment(RCLONE_USER="edgekube", RCLONE_PASS=password, **variables),
+        files=tuple(files.values()),
+        output=log.receive,
+    )
+    return await stack.enter_async_context(running(program))

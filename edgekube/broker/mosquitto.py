@@ -11,24 +11,29 @@ import json
 import logging
 import math
 import os
+import shutil
 import signal
 import socket
 import threading
 import time
-from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from edgekube.lib import pki
-from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
+from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import FatalError
 from edgekube.lib.filesystem.mirrored import write_mirrored
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.net.hosts import socket_family
-from edgekube.lib.process.children import die_with_parent, end_process
+from edgekube.lib.process.children import (
+    Child,
+    Program,
+    running,
+)
 from edgekube.lib.process.helper_users import (
     NODE_BROKER_USER,
     HelperUser,
@@ -36,7 +41,8 @@ from edgekube.lib.process.helper_users import (
     port_capabilities,
 )
 from edgekube.lib.process.machine_memory import machine_memory_bytes
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.process.restarts import ProgramSupervisor
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.network.netlink.messages import NetlinkError
 from edgekube.network.nftables import connection_limit
 
@@ -48,11 +54,10 @@ HUB_DOWN = "hub-down"
 """The common name for the hub's second connection, on which it sends nodes their desired state."""
 CONNECTIONS_PER_MACHINE = 1024
 """The maximum number of broker connections from one IP address. Nodes behind one NAT router share it."""
-STABLE_SECONDS = 30.0
-"""The time that Mosquitto must run before the restart backoff is reset."""
+LOG_FILE = "mosquitto.log"
 MAX_LOG_BYTES = 1 << 20
 LOG_CHECK_SECONDS = 60.0
-START_TIMEOUT_SECONDS = 15.0
+START_TIMEOUT_SECONDS = 120.0
 RELOAD_SECONDS = 3.0
 """The time that Mosquitto may take to reload its files. It ignores any SIGHUP during that time."""
 METERED_QUIET_SECONDS = 46.0
@@ -79,8 +84,8 @@ OpenSSL does not verify the certificate of a resumed session, so an expired cert
 """
 
 
-class BrokerFailed(EdgekubeError):
-    """Mosquitto cannot be started. The message explains why."""
+class BrokerFailed(FatalError):
+    """Mosquitto is not installed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -239,7 +244,9 @@ class Broker:
 
     def __init__(self, options: BrokerOptions) -> None:
         self._options = options
-        self._backoff = Backoff[str](first=0.1, limit=MAX_RESTART_SECONDS)
+        self._supervisor = ProgramSupervisor(f"mosquitto ({self.name})")
+        self._configured_addresses: tuple[str, ...] | None = None
+        self._restart_requested = asyncio.Event()
         self.up = asyncio.Event()
         self.pid = 0
         """The process ID of Mosquitto, or 0 while it is not running."""
@@ -361,102 +368,77 @@ class Broker:
     def restart(self) -> None:
         """Kill Mosquitto, which closes all connections. `run` then starts a new process."""
         if self.pid:
-            os.kill(self.pid, signal.SIGKILL)
+            self._restart_requested.set()
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
 
     async def run(self) -> None:
         """Run Mosquitto until canceled, and restart it with backoff when it exits.
 
         First call `set_boards`, which writes the list of nodes that may connect.
         """
-        loop = asyncio.get_running_loop()
-        self._share("openssl.cnf", OPENSSL_CONFIG)
-        configured = None
-        while True:
-            started = loop.time()
-            # Mosquitto exits if it cannot bind an address, and DHCP may assign one only later.
-            missing = [each for each in self._options.bind if not _can_listen_on(each)]
-            present = tuple(each for each in self._options.bind if each not in missing)
-            if present != configured:  # An ordinary restart must also work while the disk is full.
-                self.write(replace(self._options, bind=present or self._options.bind))
-                configured = present
-            await self._run_process(missing)
-            if loop.time() - started >= STABLE_SECONDS:
-                self._backoff.forget("start")
-            await asyncio.sleep(self._backoff.next("start"))
+        await self._supervisor.run(self._run_once)
+
+    async def _run_once(self) -> None:
+        options = self._options
+        if shutil.which(options.program) is None:
+            raise BrokerFailed(f"{options.program} is not installed. Run: {install_command('mosquitto')}")
+        # Mosquitto exits if it cannot bind an address, and DHCP may assign one only later.
+        missing = [each for each in options.bind if not _can_listen_on(each)]
+        present = tuple(each for each in options.bind if each not in missing)
+        if present != self._configured_addresses:  # An ordinary restart must work while the disk is full.
+            self._share("openssl.cnf", OPENSSL_CONFIG)
+            self.write(replace(options, bind=present or options.bind))
+            self._configured_addresses = present
+        self._copy_tls_files()
+        self._restart_requested.clear()
+        program = Program(
+            (options.program, "-c", "mosquitto.conf"),
+            user=options.user,
+            capabilities=port_capabilities(options.port),
+            cwd=options.directory,
+            env=helper_environment(OPENSSL_CONF="openssl.cnf"),
+            output=options.directory / LOG_FILE,
+            has_own_session=True,
+        )
+        loops = [
+            Component("log", partial(limit_log, options.directory / LOG_FILE)),
+            Component("reloads", self._repeat_reloads),
+            Component("connections", self._review_connections, after=self.up.wait),
+        ]
+        if missing:
+            loops.append(Component("addresses", partial(self._restart_for, missing)))
+        async with running(program) as child:
+            self.pid = child.pid
+            try:
+                await race(self._restart_requested.wait(), self._watch(child), supervise(*loops))
+            finally:
+                self.up.clear()
+                self.pid = 0
 
     async def _restart_for(self, missing: Sequence[str]) -> None:
         """Restart Mosquitto when the machine receives one of the missing listen addresses."""
-        while missing:
+        while True:
             await asyncio.sleep(ADDRESS_POLL_SECONDS)
             if found := [each for each in missing if _can_listen_on(each)]:
                 log.info("restarting the MQTT broker, so that it listens on %s", ", ".join(found))
                 self.restart()
-                return
 
-    async def _run_process(self, missing: Sequence[str]) -> None:
-        log_file = self._options.directory / "mosquitto.log"
-        process = await self._spawn(log_file)
-        self.pid = process.pid
-        try:
-            async with TaskGroup() as group:
-                watcher = group.create_task(self._watch(), name="broker-accepts")
-                limiter = group.create_task(limit_log(log_file), name="broker-log")
-                repeater = group.create_task(self._repeat_reloads(), name="broker-reloads")
-                restarter = group.create_task(self._restart_for(missing), name="broker-addresses")
-                code = await process.wait()
-                group.cancel(restarter, repeater, limiter, watcher)
-            log.error("mosquitto exited with code %d; see %s", code, log_file)
-        finally:
-            self.up.clear()
-            self.pid = 0
-            await end_process(process)
+    async def _watch(self, child: Child) -> None:
+        """Set the `up` event when Mosquitto accepts connections, and raise ProgramFailed when it exits."""
+        await child.wait_until_ready(self._wait_for_port(), seconds=START_TIMEOUT_SECONDS)
+        self._enable_keepalive()
+        self._supervisor.mark_ready()
+        self.up.set()
+        await child.raise_on_exit()
 
-    async def _spawn(self, log_file: Path) -> Process:
-        options = self._options
-        try:
-            command = options.user.command(
-                options.program, "-c", "mosquitto.conf", capabilities=port_capabilities(options.port)
-            )
-        except FileNotFoundError as error:
-            message = f"{error.filename} is not installed. Run: {install_command('mosquitto')}"
-            raise BrokerFailed(message) from error
-        self._copy_tls_files()
-        with ExitStack() as stack:
-            output = DEVNULL
-            with suppress(OSError):  # The broker must also run while the disk is full.
-                output = os.open(log_file, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-                stack.callback(os.close, output)
-            return await asyncio.create_subprocess_exec(
-                *command,
-                stdin=DEVNULL,
-                stdout=DEVNULL,
-                stderr=output,
-                cwd=options.directory,
-                env=helper_environment(OPENSSL_CONF="openssl.cnf"),
-                preexec_fn=die_with_parent(os.getpid()),
-                start_new_session=True,
-            )
-
-    async def _watch(self) -> None:
-        """Wait until Mosquitto accepts a connection, and then set the `up` event.
-
-        This also enables TCP keep-alive on Mosquitto's connections, and then checks them until canceled.
-        """
-        host = "127.0.0.1"
-        deadline = asyncio.get_running_loop().time() + START_TIMEOUT_SECONDS
+    async def _wait_for_port(self) -> None:
         while True:
-            try:
-                _, writer = await asyncio.open_connection(host, self._options.port)
-            except OSError:
-                if asyncio.get_running_loop().time() > deadline:
-                    log.warning("mosquitto is not accepting connections on %s:%d", host, self._options.port)
-                    deadline += START_TIMEOUT_SECONDS
-                await asyncio.sleep(START_POLL_SECONDS)
-                continue
-            writer.close()
-            self._enable_keepalive()
-            self.up.set()
-            await self._review_connections()
+            with suppress(OSError):
+                _, writer = await asyncio.open_connection("127.0.0.1", self._options.port)
+                writer.close()
+                return
+            await asyncio.sleep(START_POLL_SECONDS)
 
     async def _review_connections(self) -> None:
         options = self._options

@@ -6,10 +6,8 @@ directory and can read only copies of its TLS files.
 
 import asyncio
 import logging
-import os
 import platform
 import shutil
-from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
@@ -21,9 +19,13 @@ from edgekube.lib.aio import race
 from edgekube.lib.architecture import goarch
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.files import private_folder
+from edgekube.lib.filesystem.files import opened_folder, private_folder
 from edgekube.lib.net.hosts import url_host
-from edgekube.lib.process.children import die_with_parent, end_process
+from edgekube.lib.process.children import (
+    Program,
+    ProgramFailed,
+    running,
+)
 from edgekube.lib.process.helper_users import ETCD_USER, helper_environment, port_capabilities
 from edgekube.store.etcd.client import TIMEOUT_SECONDS, EtcdClient, TlsFiles
 
@@ -35,7 +37,7 @@ CERTIFICATE_CHECK_SECONDS = 2.0
 """The interval at which renewed TLS files are copied for etcd, which reads them at each handshake."""
 TLS_COPIES = TlsFiles(authority=Path("ca.crt"), certificate=Path("member.crt"), key=Path("member.key"))
 """The names of etcd's copies of its TLS files, relative to its working directory."""
-REMOVAL_MARKERS = (b"permanently removed from the cluster", b"data-dir used by this member must be removed")
+REMOVAL_MARKERS = ("permanently removed from the cluster", "data-dir used by this member must be removed")
 
 
 class EtcdFailed(EdgekubeError):
@@ -143,40 +145,35 @@ async def run_once(options: EtcdOptions) -> NoReturn:
         MemberRemoved: etcd reported that this member was removed from the cluster.
         EtcdExited: etcd exited. The message contains its last log lines.
     """
+    output = _EtcdLog()
     try:
-        process = await _spawn(options)
-    except OSError as error:
+        _copy_tls_files(options)
+        private_folder(options.directory)
+        ETCD_USER.give(options.directory)
+        with opened_folder(options.directory) as data:
+            async with running(_program(options, data, output=output)) as child:
+                with suppress(ProgramFailed):
+                    await race(child.raise_on_exit(), output.removed.wait(), _keep_tls_files_current(options))
+    except (OSError, ProgramFailed) as error:
         raise EtcdExited(None, [str(error)]) from error
-    try:
-        error_at_exit = await race(_follow_log(process, options.name), _keep_tls_files_current(options))
-    finally:
-        await end_process(process)
-    raise error_at_exit
+    if output.removed.is_set():
+        raise MemberRemoved(options.name)
+    raise EtcdExited(child.exit_code, output.last_errors)
 
 
-async def _spawn(options: EtcdOptions) -> Process:
-    _copy_tls_files(options)
-    private_folder(options.directory)
-    ETCD_USER.give(options.directory)
-    # etcd's user cannot enter the parent directories, so it reaches its data through a file descriptor.
-    data = os.open(options.directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        arguments = command(replace(options, directory=Path(f"/proc/self/fd/{data}"), tls=TLS_COPIES))
-        architecture = {} if platform.machine() == "x86_64" else {"ETCD_UNSUPPORTED_ARCH": goarch()}
-        return await asyncio.create_subprocess_exec(
-            *ETCD_USER.command(*arguments, capabilities=port_capabilities(options.port)),
-            stdin=DEVNULL,
-            stdout=DEVNULL,
-            stderr=PIPE,
-            limit=8 << 20,
-            cwd=options.working_directory,
-            env=helper_environment(**architecture),
-            pass_fds=(data,),
-            preexec_fn=die_with_parent(os.getpid()),
-            start_new_session=True,
-        )
-    finally:
-        os.close(data)
+def _program(options: EtcdOptions, data: int, *, output: "_EtcdLog") -> Program:
+    architecture = {} if platform.machine() == "x86_64" else {"ETCD_UNSUPPORTED_ARCH": goarch()}
+    return Program(
+        # etcd's user cannot enter the parent directories, so it reaches its data through a file descriptor.
+        command(replace(options, directory=Path(f"/proc/self/fd/{data}"), tls=TLS_COPIES)),
+        user=ETCD_USER,
+        capabilities=port_capabilities(options.port),
+        cwd=options.working_directory,
+        env=helper_environment(**architecture),
+        files=(data,),
+        output=output.receive,
+        has_own_session=True,
+    )
 
 
 def _copy_tls_files(options: EtcdOptions) -> None:
@@ -195,19 +192,22 @@ async def _keep_tls_files_current(options: EtcdOptions) -> NoReturn:
             _copy_tls_files(options)
 
 
-async def _follow_log(process: Process, name: str) -> EdgekubeError:
-    """Read etcd's log until etcd exits or is removed from the cluster, and return the reason."""
-    assert process.stderr is not None
-    last: deque[str] = deque(maxlen=ERROR_LOG_LINES)
-    async for line in process.stderr:
-        # Check the caller, because other log lines can quote a key or an untrusted TLS handshake.
-        if b'"caller":"etcdserver/server.go' in line and any(marker in line for marker in REMOVAL_MARKERS):
-            return MemberRemoved(name)
-        # Use the debug level. While a peer is offline, etcd logs many lines per second, which would wear
-        # out an SD card.
-        log.debug("%s", text := line[:500].decode(errors="replace").rstrip())
-        if (not last or text.startswith(("{", "panic"))) and (
-            '"level":"warn"' not in text or "etcdmain/" in text
-        ):
-            last.append(text)
-    return EtcdExited(await process.wait(), last)
+class _EtcdLog:
+    """Collects etcd's last errors, and detects that the member was removed from the cluster."""
+
+    def __init__(self) -> None:
+        self.removed = asyncio.Event()
+        self.last_errors: deque[str] = deque(maxlen=ERROR_LOG_LINES)
+
+    def receive(self, lines: str) -> None:
+        for line in lines.rstrip().split("\n"):
+            # Check the caller, because other log lines can quote a key or an untrusted TLS handshake.
+            if '"caller":"etcdserver/server.go' in line and any(marker in line for marker in REMOVAL_MARKERS):
+                self.removed.set()
+            # Use the debug level. While a peer is offline, etcd logs many lines per second, which would wear
+            # out an SD card.
+            log.debug("%s", text := line[:500])
+            if (not self.last_errors or text.startswith(("{", "panic"))) and (
+                '"level":"warn"' not in text or "etcdmain/" in text
+            ):
+                self.last_errors.append(text)

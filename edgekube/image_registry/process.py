@@ -9,7 +9,7 @@ See https://distribution.github.io/distribution/about/configuration/.
 import asyncio
 import io
 import os
-from asyncio.subprocess import Process
+import shutil
 from collections.abc import AsyncIterable, AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -20,8 +20,13 @@ from edgekube.api.errors import ServiceUnavailable
 from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.beneath import open_beneath
-from edgekube.lib.process.children import end_process
-from edgekube.lib.process.helper_users import REGISTRY_USER, helper_environment
+from edgekube.lib.process.children import (
+    Child,
+    Program,
+    ProgramFailed,
+    running,
+)
+from edgekube.lib.process.helper_users import REGISTRY_USER
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 
 PROGRAM = "docker-registry"
@@ -62,7 +67,7 @@ class RegistryProcess:
 
     def __init__(self, folder: Path, *, idle_seconds: float = IDLE_SECONDS) -> None:
         self._folder = folder
-        self._process = OnDemand(self._serve, idle_seconds=idle_seconds)
+        self._process = OnDemand(PROGRAM, self._serve, idle_seconds=idle_seconds)
 
     @asynccontextmanager
     async def request(
@@ -105,26 +110,23 @@ class RegistryProcess:
         await self._process.run()
 
     async def _serve(self, offer: Offer[aiohttp.ClientSession]) -> None:
-        try:
-            await self._run_until_idle(offer)
-        except OSError as error:
-            raise HelperUnavailable(_describe(error)) from error
-
-    async def _run_until_idle(self, offer: Offer[aiohttp.ClientSession]) -> None:
-        command = REGISTRY_USER.command(PROGRAM, "serve", CONFIGURATION_FILE)
-        await asyncio.to_thread(self._prepare_folder)
-        process = await asyncio.create_subprocess_exec(
-            *command,
+        if shutil.which(PROGRAM) is None:
+            raise HelperUnavailable(
+                f"the server needs the program {PROGRAM} to store pushed images. "
+                f"Install it on each server: {install_command(PROGRAM)}"
+            )
+        program = Program(
+            (PROGRAM, "serve", CONFIGURATION_FILE),
+            user=REGISTRY_USER,
             cwd=self._folder,
-            env=helper_environment(),
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
+            output=lambda _: None,  # The registry logs every request for a missing layer.
         )
         try:
-            await race(_raise_on_exit(process), self._serve_until_idle(offer))
-        finally:
-            await end_process(process)
+            await asyncio.to_thread(self._prepare_folder)
+            async with running(program) as child:
+                await race(child.raise_on_exit(), self._serve_until_idle(child, offer))
+        except (OSError, ProgramFailed) as error:
+            raise HelperUnavailable(f"the server cannot run {PROGRAM}: {error}") from error
 
     def _prepare_folder(self) -> None:
         REGISTRY_USER.share(self._folder, {CONFIGURATION_FILE: CONFIGURATION.encode()})
@@ -133,8 +135,8 @@ class RegistryProcess:
         (data / SOCKET).unlink(missing_ok=True)
         REGISTRY_USER.give(data)
 
-    async def _serve_until_idle(self, offer: Offer[aiohttp.ClientSession]) -> None:
-        descriptor = await self._wait_for_socket()
+    async def _serve_until_idle(self, child: Child, offer: Offer[aiohttp.ClientSession]) -> None:
+        descriptor = await child.wait_until_ready(self._wait_for_socket(), seconds=START_TIMEOUT_SECONDS)
         try:
             async with aiohttp.ClientSession(
                 connector=aiohttp.UnixConnector(f"/proc/self/fd/{descriptor}", force_close=True, limit=0),
@@ -150,7 +152,7 @@ class RegistryProcess:
 
         The socket's path could be too long to connect to, and the registry could replace it with a link.
         """
-        for _ in range(int(START_TIMEOUT_SECONDS / START_POLL_SECONDS)):
+        while True:
             await asyncio.sleep(START_POLL_SECONDS)
             with suppress(FileNotFoundError, ConnectionRefusedError):
                 descriptor = open_beneath(self._folder / DATA, SOCKET)
@@ -160,26 +162,3 @@ class RegistryProcess:
                     return os.dup(descriptor)
                 finally:
                     os.close(descriptor)
-        raise OSError(f"it did not start within {START_TIMEOUT_SECONDS:.0f} s")
-
-
-async def _raise_on_exit(process: Process) -> None:
-    """Wait until the registry exits, and raise OSError with the end of its output.
-
-    The rest of the output is discarded, because the registry logs every request for a missing layer.
-    """
-    assert process.stderr is not None
-    output = b""
-    while chunk := await process.stderr.read(1 << 16):
-        output = (output + chunk)[-MAX_MESSAGE_BYTES:]
-    last_line = output.decode(errors="replace").strip().rpartition("\n")[2]
-    raise OSError(f"it exited with code {await process.wait()}: {last_line}")
-
-
-def _describe(error: OSError) -> str:
-    if isinstance(error, FileNotFoundError) and error.filename == PROGRAM:
-        return (
-            f"the server needs the program {PROGRAM} to store pushed images. "
-            f"Install it on each server: {install_command(PROGRAM)}"
-        )
-    return f"the server cannot run {PROGRAM}: {error}"

@@ -6,8 +6,6 @@ import logging
 import os
 import shutil
 import signal
-from asyncio.subprocess import Process
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,12 +20,16 @@ from edgekube.ingress.haproxy import (
     servers_of,
 )
 from edgekube.ingress.plan import RoutingTable
-from edgekube.lib.backoff import Backoff
 from edgekube.lib.debian_packages import install_command
-from edgekube.lib.filesystem.files import private_folder
-from edgekube.lib.process.children import die_with_parent
+from edgekube.lib.filesystem.files import opened_folder, private_folder
+from edgekube.lib.process.children import (
+    Child,
+    Program,
+    running,
+)
 from edgekube.lib.process.helper_users import INGRESS_USER, helper_environment, port_capabilities
 from edgekube.lib.process.programs import run_program
+from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
@@ -60,35 +62,32 @@ class HaProxy:
         """The table that the newest worker serves, or None if it is unknown."""
         self._draining: set[str] = set()
         """The disabled servers, which are deleted when they have no more connections."""
-        self._restarts = Backoff[str](first=2.0, limit=60.0)
-        self._process: Process | None = None
+        # Another program may keep the ports indefinitely, and each attempt writes to the log.
+        self._supervisor = ProgramSupervisor(PROGRAM, max_delay_seconds=60.0)
+        self._process: Child | None = None
         self._checked: RoutingTable | None = None
         """The last table that HAProxy accepted."""
 
     async def run(self) -> None:
         """Start HAProxy once it has a configuration, and restart it when it exits, until canceled."""
         await self._configured.wait()
+        await self._supervisor.run(self._run_once)
+
+    async def _run_once(self) -> None:
         ports = (int(address.rpartition(":")[2]) for address in (self._options.http, self._options.https))
-        command = INGRESS_USER.command(
-            PROGRAM, "-W", "-f", str(FILES / CONFIG), capabilities=port_capabilities(*ports)
-        )
-        while True:
-            with _opened(self._options.directory) as files:
-                self._process = await asyncio.create_subprocess_exec(
-                    *command,
-                    stdin=files,
-                    cwd="/",
-                    env=helper_environment(),
-                    preexec_fn=die_with_parent(os.getpid()),
-                )
-            try:
-                code = await self._process.wait()
-            finally:
-                if self._process.returncode is None:
-                    self._process.terminate()
-                    await self._process.wait()
-            log.error("haproxy exited with code %d", code)
-            await asyncio.sleep(self._restarts.next(""))
+        with opened_folder(self._options.directory) as files:
+            program = Program(
+                (PROGRAM, "-W", "-f", str(FILES / CONFIG)),
+                user=INGRESS_USER,
+                capabilities=port_capabilities(*ports),
+                cwd=Path("/"),
+                stdin=files,
+                find_error=_alerts,
+            )
+            async with running(program) as child:
+                self._process = child
+                self._supervisor.mark_ready()
+                await child.raise_on_exit()
 
     async def check(self, table: RoutingTable) -> str:
         """Validate a routing table with `haproxy -c`. Return the errors, or "" if there are none.
@@ -101,7 +100,7 @@ class HaProxy:
         trial = replace(self._options, directory=self._options.directory / "trial")
         await asyncio.to_thread(_write, table, trial)
         command = INGRESS_USER.command(PROGRAM, "-c", "-f", str(FILES / CONFIG))
-        with _opened(trial.directory) as files:
+        with opened_folder(trial.directory) as files:
             exit_code, out, err = await run_program(*command, stdin=files, cwd="/", env=helper_environment())
         if exit_code:
             return (err or out).decode(errors="replace").strip() or "no reason given"
@@ -123,7 +122,7 @@ class HaProxy:
         if before is None or not await self._change_servers(before, table):
             await self._reload()
         self._served = table
-        self._restarts.forget("")
+        self._supervisor.mark_working()
 
     async def _change_servers(self, old: RoutingTable, new: RoutingTable) -> bool:
         """Change HAProxy's backend servers through its admin socket.
@@ -149,14 +148,14 @@ class HaProxy:
 
         Until then, HAProxy's master process could miss another reload signal.
         """
-        if self._process is not None and self._process.returncode is None:
+        if self._process is not None and self._process.exit_code is None:
             _terminate_oldest_workers(self._process.pid)
             self._process.send_signal(signal.SIGUSR2)
         self._configured.set()
         self._draining.clear()
         with contextlib.suppress(TimeoutError):
             async with time_limit(RELOAD_TIMEOUT_SECONDS):
-                while self._process is None or self._process.returncode is None:
+                while self._process is None or self._process.exit_code is None:
                     if (
                         f"description: {self._options.generation}"
                         in (await self._admin_command("show info")).splitlines()
@@ -186,13 +185,10 @@ class HaProxy:
             return f"no response from HAProxy's admin socket: {error}"
 
 
-@contextlib.contextmanager
-def _opened(folder: Path) -> Iterator[int]:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
+def _alerts(output: str) -> str:
+    """Return HAProxy's last alerts. The very last one often reports only that it exits."""
+    alerts = [line.partition(" : ")[2] for line in output.splitlines() if line.startswith("[ALERT]")]
+    return " ".join(alerts[-2:])
 
 
 def _terminate_oldest_workers(master: int) -> None:

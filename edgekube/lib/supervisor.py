@@ -94,7 +94,7 @@ class Supervisor:
     """Lists the loops of one server or agent, and reports their failures as one problem."""
 
     def __init__(self, problems: Problems) -> None:
-        self._problems = problems
+        self.problems = problems
         self._loops: dict[SupervisedLoop, None] = {}
         self._failures: dict[SupervisedLoop, str] = {}
 
@@ -147,18 +147,24 @@ class Supervisor:
 
     def _publish(self) -> None:
         if not self._failures:
-            self._problems.clear(REASON)
+            self.problems.clear(REASON)
             return
         loop, cause = next(iter(self._failures.items()))
         subject = f"The background task {loop.path}"
         if len(self._failures) > 1:
             subject = f"Several background tasks have failed. The first one, {loop.path},"
         message = f"{subject} had to be restarted: {cause}"
-        self._problems.report(Problem(reason=REASON, message=message, remedy=READ_LOG))
+        self.problems.report(Problem(reason=REASON, message=message, remedy=READ_LOG))
 
 
 _PARENT: ContextVar[tuple[Supervisor, str]] = ContextVar("supervisor")
 """The supervisor of the current task, and the prefix for the paths of its loops. New tasks inherit it."""
+
+
+def current_problems() -> Problems:
+    """Return the problems of the current task's supervisor. Without a supervisor, they are only logged."""
+    parent = _PARENT.get(None)
+    return parent[0].problems if parent else Problems()
 
 
 class LoopGroup(TaskGroup):

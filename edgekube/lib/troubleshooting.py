@@ -104,6 +104,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     "server.md#a-ca-rotation-is-stalled": ("CertificateRotationStalled",),
     "logs.md#an-error-keeps-repeating": ("RepeatedError",),
     "logs.md#a-background-task-was-restarted": ("LoopFailed",),
+    "logs.md#a-helper-program-keeps-failing": ("ProgramFailing",),
 }
 """The Node conditions and the problems of nodes, servers and machines that each section explains."""
 

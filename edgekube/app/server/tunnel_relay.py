@@ -4,17 +4,15 @@ The relay is a separate process, so that its traffic cannot slow down the API se
 """
 
 import asyncio
-import logging
-import os
-import sys
 from contextlib import suppress
 
-from edgekube.lib.aio import RESTART_DELAY_SECONDS, Signal, keep_running, race
-from edgekube.lib.process.children import end_process
-from edgekube.lib.process.helper_users import helper_environment
+from edgekube.lib.aio import Signal, race
+from edgekube.lib.process.children import (
+    python_module,
+    running,
+)
+from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.tasks import time_limit
-
-log = logging.getLogger(__name__)
 
 
 class RelayProcess:
@@ -24,6 +22,7 @@ class RelayProcess:
 
     def __init__(self, port: int) -> None:
         self.port = port
+        self._supervisor = ProgramSupervisor(self.name)
         self._keys: dict[bytes, bytes] = {}
         self._changed = Signal()
 
@@ -42,35 +41,20 @@ class RelayProcess:
 
     async def run(self) -> None:
         """Start and supervise the WireGuard relay process whenever it is needed, until canceled."""
-        await keep_running(self._supervise, self.name)
+        await self._supervisor.run(self._run_when_needed)
 
-    async def _supervise(self) -> None:
-        while True:
-            await self._changed.until(lambda: bool(self._keys))
-            # These variables can determine where the interpreter finds edgekube.
-            python = {name: value for name, value in os.environ.items() if name.startswith("PYTHON")}
-            process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-m",
-                "edgekube.network.wireguard.relay",
-                str(self.port),
-                stdin=asyncio.subprocess.PIPE,
-                env=helper_environment(**python),
-            )
-            assert process.stdin is not None
-            try:
-                code = await race(process.wait(), self._feed(process.stdin))
-            finally:
-                process.stdin.close()
-                await end_process(process)
-            if code:
-                log.error("the WireGuard relay between nodes on separate networks exited with code %d", code)
-                await asyncio.sleep(RESTART_DELAY_SECONDS)
+    async def _run_when_needed(self) -> None:
+        await self._changed.until(lambda: bool(self._keys))
+        program = python_module("edgekube.network.wireguard.relay", self.port, stdin=asyncio.subprocess.PIPE)
+        async with running(program) as child:
+            assert child.stdin is not None
+            self._supervisor.mark_ready()
+            await race(child.raise_on_exit(), self._feed(child.stdin))
 
-    async def _feed(self, commands: asyncio.StreamWriter) -> int:
+    async def _feed(self, commands: asyncio.StreamWriter) -> None:
         """Send the keys of added and removed nodes to the WireGuard relay process.
 
-        When the relay has had no registered nodes for one minute, return the exit code 0.
+        Return when the relay has had no registered nodes for one minute.
         """
         sent: dict[bytes, bytes] = {}
         with suppress(TimeoutError):
@@ -84,4 +68,3 @@ class RelayProcess:
                 await commands.drain()
                 async with time_limit(None if sent else 60):
                     await self._changed.until_changed(lambda: self._keys, sent)
-        return 0

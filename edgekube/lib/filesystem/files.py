@@ -8,6 +8,8 @@ import os
 import stat
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from edgekube.lib.libc import libc
@@ -15,6 +17,16 @@ from edgekube.lib.libc import libc
 ERASING_SUFFIX = ".erasing"
 """The name suffix of a file whose content still has to be overwritten."""
 GROUP_AND_OTHER_PERMISSIONS = stat.S_IRWXG | stat.S_IRWXO
+
+
+@contextmanager
+def opened_folder(folder: Path) -> Iterator[int]:
+    """Yield a file descriptor of a directory."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def private_folder(folder: Path) -> None:
@@ -167,11 +179,8 @@ def sync_folder(folder: Path) -> None:
     """
     if sys.platform == "win32":
         return
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with opened_folder(folder) as descriptor:
         os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def sync_file_system(folder: Path) -> None:

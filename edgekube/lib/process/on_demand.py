@@ -1,20 +1,17 @@
 """Runs a helper program only while it is in use."""
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, Generic, TypeVar
 
 from edgekube.lib.aio import Signal
 from edgekube.lib.errors import EdgekubeError
-
-log = logging.getLogger(__name__)
+from edgekube.lib.process.restarts import ProgramSupervisor
 
 T = TypeVar("T")
 Offer = Callable[[T], Coroutine[Any, Any, None]]
 """Makes the connection to a helper available to its users, and returns when the helper is idle."""
-RESTART_DELAY_SECONDS = 1.0
 
 
 class HelperUnavailable(EdgekubeError):
@@ -25,11 +22,15 @@ class OnDemand(Generic[T]):
     """Starts a helper for its first user, and stops it after `idle_seconds` without a user.
 
     Args:
+        name: The name of the program in messages.
         serve: Starts the helper, passes the connection to its argument, and stops the helper when that call
             returns. It raises an EdgekubeError if the helper fails.
     """
 
-    def __init__(self, serve: Callable[[Offer[T]], Awaitable[None]], *, idle_seconds: float) -> None:
+    def __init__(
+        self, name: str, serve: Callable[[Offer[T]], Awaitable[None]], *, idle_seconds: float
+    ) -> None:
+        self._supervisor = ProgramSupervisor(name)
         self._serve = serve
         self._idle_seconds = idle_seconds
         self._changed = Signal()
@@ -59,18 +60,19 @@ class OnDemand(Generic[T]):
 
     async def run(self) -> None:
         """Run the helper whenever it is needed, until canceled."""
-        while True:
-            await self._changed.until(lambda: self._active_users > 0)
-            try:
-                await self._serve(self._offer)
-            except EdgekubeError as error:
-                if str(error) != str(self._failure):
-                    log.warning("%s", error)
-                self._failure = error
-                self._changed.notify()
-                await asyncio.sleep(RESTART_DELAY_SECONDS)
+        await self._supervisor.run(self._run_when_needed)
+
+    async def _run_when_needed(self) -> None:
+        await self._changed.until(lambda: self._active_users > 0)
+        try:
+            await self._serve(self._offer)
+        except EdgekubeError as error:
+            self._failure = error
+            self._changed.notify()
+            raise
 
     async def _offer(self, connection: T) -> None:
+        self._supervisor.mark_ready()
         self._connection = connection
         self._changed.notify()
         try:

@@ -50,10 +50,6 @@ class WireGuardControl(Protocol):
         """Return the bytes received from and sent to each WireGuard peer, by public key."""
         ...
 
-    def close(self) -> None:
-        """Release the sockets and processes that are used to control the WireGuard device."""
-        ...
-
 
 class Tunnel(Protocol):
     """This node's end of an open WireGuard tunnel to nodes in other locations.

@@ -31,7 +31,7 @@ from edgekube.network.wireguard.base import (
 from edgekube.network.wireguard.kernel import KernelWireGuard
 from edgekube.network.wireguard.relay_client import find_relay, register
 from edgekube.network.wireguard.trap import is_ipv6
-from edgekube.network.wireguard.userspace import UserspaceWireGuard
+from edgekube.network.wireguard.userspace import start_wireguard_go
 
 T = TypeVar("T")
 
@@ -71,12 +71,16 @@ class _LinuxTunnel:
         stack.callback(self._executor.shutdown, wait=False)
         stack.callback(self._kernel.close)
         stack.push_async_callback(self._kernel.remove_link, DEVICE)
-        control: Callable[[], WireGuardControl] = UserspaceWireGuard
+        is_in_kernel = False
         with ignoring(errno.EOPNOTSUPP):
             await self._kernel.add_link(DEVICE, "wireguard")
-            control = KernelWireGuard
-        self._control = await open_in_thread(control, self._executor)
-        stack.push_async_callback(self._in_thread, self._control.close)
+            is_in_kernel = True
+        if is_in_kernel:
+            control = await open_in_thread(KernelWireGuard, self._executor)
+            stack.push_async_callback(self._in_thread, control.close)
+            self._control = control
+        else:
+            self._control = await start_wireguard_go(stack)
         self._index = socket.if_nametoindex(DEVICE)
         await self._kernel.set_link(self._index, mtu=MTU)
         self.public_key, self._port = await self._in_thread(

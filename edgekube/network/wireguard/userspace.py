@@ -3,18 +3,25 @@
 The control protocol is described at https://www.wireguard.com/xplatform/.
 """
 
+import asyncio
 import shutil
 import socket
-import subprocess
 import time
 from collections.abc import Mapping
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 from edgekube.lib.net.hosts import url_host
+from edgekube.lib.process.children import (
+    Program,
+    ProgramFailed,
+    running,
+)
 from edgekube.lib.process.helper_users import WIREGUARD_USER, helper_environment
 from edgekube.network.base import NetworkError
 from edgekube.network.wireguard.base import DEVICE, PeerCounters, SocketAddress, TunnelPeer
 
+_PROGRAM = "wireguard-go"
 _SOCKET = Path(f"/var/run/wireguard/{DEVICE}.sock")
 _TUN_DEVICE = Path("/dev/net/tun")
 _OTHERS_READ_WRITE = 0o006
@@ -23,27 +30,7 @@ _POLL_SECONDS = 0.02
 
 
 class UserspaceWireGuard:
-    """Configures a WireGuard device through a wireguard-go child process.
-
-    The process creates the device, and exits if the device is removed. It runs as its own user. It keeps
-    CAP_NET_ADMIN, because it always sets the device's MTU when it starts.
-    """
-
-    def __init__(self) -> None:
-        program = shutil.which("wireguard-go")
-        if program is None:
-            raise NetworkError(
-                "this kernel lacks WireGuard. Run 'modprobe wireguard' or 'apt install wireguard-go'"
-            )
-        try:
-            self._process = _start(program)
-        except OSError as error:
-            raise NetworkError(f"cannot start wireguard-go: {error}") from error
-        try:
-            self._wait_for("errno")
-        except NetworkError:
-            self.close()
-            raise
+    """Configures the WireGuard device of a running wireguard-go. See `start_wireguard_go`."""
 
     def set_key(self, private_key: bytes) -> tuple[bytes, int]:
         """Set the WireGuard device's private key, and return its public key and UDP port."""
@@ -51,7 +38,7 @@ class UserspaceWireGuard:
 
         _request("set=1", f"private_key={private_key.hex()}")
         public = x25519.X25519PrivateKey.from_private_bytes(private_key).public_key()
-        return public.public_bytes_raw(), int(self._wait_for("listen_port"))
+        return public.public_bytes_raw(), _wait_for_port()
 
     def add_peer(self, peer: TunnelPeer, endpoint: SocketAddress) -> None:
         """Add a WireGuard peer whose UDP address is `endpoint`."""
@@ -71,20 +58,14 @@ class UserspaceWireGuard:
             bytes.fromhex(key): PeerCounters(int(rx), int(tx)) for key, rx, tx in zip(*columns, strict=True)
         }
 
-    def close(self) -> None:
-        """Kill the wireguard-go process."""
-        self._process.kill()
-        self._process.wait()
-        _SOCKET.unlink(missing_ok=True)
 
-    def _wait_for(self, name: str) -> str:
-        deadline = time.monotonic() + _TIMEOUT_SECONDS
-        while self._process.poll() is None and time.monotonic() < deadline:
-            try:
-                return _request("get=1")[name][0]
-            except (OSError, KeyError):
-                time.sleep(_POLL_SECONDS)
-        raise NetworkError(f"wireguard-go did not start. {start_failure_remedy(_TUN_DEVICE)}")
+def _wait_for_port() -> int:
+    deadline = time.monotonic() + _TIMEOUT_SECONDS
+    while time.monotonic() < deadline:
+        with suppress(OSError, KeyError):
+            return int(_request("get=1")["listen_port"][0])
+        time.sleep(_POLL_SECONDS)
+    raise NetworkError("wireguard-go did not open a UDP port")
 
 
 def start_failure_remedy(tun_device: Path) -> str:
@@ -99,26 +80,56 @@ def start_failure_remedy(tun_device: Path) -> str:
     return f"To see the reason, run: wireguard-go --foreground {DEVICE}"
 
 
-def _start(program: str) -> "subprocess.Popen[bytes]":
-    """Start wireguard-go with its control socket, which its user cannot create in the shared directory."""
+async def start_wireguard_go(stack: AsyncExitStack) -> UserspaceWireGuard:
+    """Run wireguard-go until `stack` is closed. Raise NetworkError if it does not start.
+
+    The process creates the device, and exits if the device is removed. It cannot be restarted alone, because
+    the tunnel's key, peers and routes are lost with it.
+    """
+    if shutil.which(_PROGRAM) is None:
+        raise NetworkError(
+            "this kernel lacks WireGuard. Run 'modprobe wireguard' or 'apt install wireguard-go'"
+        )
+    stack.callback(_SOCKET.unlink, missing_ok=True)
+    try:
+        with socket.socket(socket.AF_UNIX) as control:
+            _listen(control)
+            program = Program(
+                (_PROGRAM, "--foreground", DEVICE),
+                user=WIREGUARD_USER,
+                capabilities=("net_admin",),  # It always sets the device's MTU when it starts.
+                cwd=Path("/"),
+                env=helper_environment(WG_UAPI_FD=str(control.fileno())),
+                files=(control.fileno(),),
+                output=lambda _: None,  # It logs every packet that it cannot send.
+            )
+            child = await stack.enter_async_context(running(program))
+        await child.wait_until_ready(_wait_for_response(), seconds=_TIMEOUT_SECONDS)
+    except (OSError, ProgramFailed) as error:
+        raise NetworkError(
+            f"wireguard-go did not start: {error}. {start_failure_remedy(_TUN_DEVICE)}"
+        ) from error
+    return UserspaceWireGuard()
+
+
+async def _wait_for_response() -> None:
+    while True:
+        with suppress(OSError):
+            await asyncio.to_thread(_request, "get=1")
+            return
+        await asyncio.sleep(_POLL_SECONDS)
+
+
+def _listen(control: socket.socket) -> None:
+    """Bind the control socket, which wireguard-go's user cannot create in the shared directory."""
     _SOCKET.parent.mkdir(exist_ok=True)
     _SOCKET.parent.chmod(0o755)
     _SOCKET.unlink(missing_ok=True)
-    with socket.socket(socket.AF_UNIX) as control:
-        control.bind(str(_SOCKET))
-        _SOCKET.chmod(0o600)
-        # wireguard-go watches the file with inotify, which requires permission to read it.
-        WIREGUARD_USER.give(_SOCKET)
-        control.listen()
-        return subprocess.Popen(  # noqa: S603 - constant arguments
-            WIREGUARD_USER.command(program, "--foreground", DEVICE, capabilities=("net_admin",)),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            cwd="/",
-            env=helper_environment(WG_UAPI_FD=str(control.fileno())),
-            pass_fds=(control.fileno(),),
-        )
+    control.bind(str(_SOCKET))
+    _SOCKET.chmod(0o600)
+    # wireguard-go watches the file with inotify, which requires permission to read it.
+    WIREGUARD_USER.give(_SOCKET)
+    control.listen()
 
 
 def _request(*lines: str) -> dict[str, list[str]]:

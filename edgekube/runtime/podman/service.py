@@ -16,15 +16,22 @@ import logging
 import os
 import resource
 import shutil
+import signal
 import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
-from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
+from edgekube.lib.aio import race
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.process.children import (
+    Child,
+    Program,
+    running,
+)
+from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.tasks import time_limit
 from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.podman.conmon import conmon_paths
@@ -73,8 +80,6 @@ IDLE_SECONDS = 5
 
 It must be shorter than CHECK_INTERVAL_SECONDS. Otherwise the health checks would keep the service running.
 """
-HEALTHY_UPTIME_SECONDS = 10.0
-"""The restart backoff is reset once the service has run for this long."""
 PING_TIMEOUT_SECONDS = 5.0
 CHECK_INTERVAL_SECONDS = 10.0
 """The interval between health checks of the service."""
@@ -87,10 +92,12 @@ Startup takes a long time on a slow SD card.
 """
 MAX_IDLE_CHECKS = 360
 """The number of check intervals after which a stopped service is started, to verify that it still works."""
-NOT_STARTING = "PodmanNotStarting"
-MAX_SILENT_FAILURES = 2
-"""The number of consecutive early exits of the service that are not reported as a problem."""
-MAX_ERROR_CHARACTERS = 400
+NOT_STARTING = Problem(
+    reason="PodmanNotStarting",
+    message="podman does not start, so the node cannot start containers",
+    remedy="Fix the cause that the message names, for example by freeing disk space or by "
+    "reinstalling podman. If podman's database is damaged, restart the node, which rebuilds it.",
+)
 _ACTIVATION_SCRIPT = """\
 echo 0 2>/dev/null >/proc/self/oom_score_adj
 unset PODMAN_SOCKET
@@ -178,6 +185,7 @@ class PodmanService:
         self.paths = paths
         self.store = ImageStore(StoragePaths(paths.storage, paths.data))
         self._problems = problems or Problems()
+        self._supervisor = ProgramSupervisor("podman", problem=NOT_STARTING, problems=self._problems)
         self.pid = 0
         """The PID of the service, or 0 if it is not running."""
         self._oci_runtime = oci_runtime
@@ -202,27 +210,7 @@ class PodmanService:
 
         Canceling this task terminates the service.
         """
-        backoff: Backoff[str] = Backoff(first=0.1, limit=MAX_RESTART_SECONDS)
-        loop = asyncio.get_running_loop()
-        while True:
-            started_at = loop.time()
-            reason = await self._run_until_failure()
-            if loop.time() - started_at > HEALTHY_UPTIME_SECONDS:
-                backoff.forget("")
-            delay = backoff.next("")
-            log.warning("podman's service stopped, restarting it in %.1f s: %s", delay, reason)
-            if backoff.failures("") > MAX_SILENT_FAILURES:
-                self._report(reason)
-            await asyncio.sleep(delay)
-
-    def _report(self, reason: str) -> None:
-        problem = Problem(
-            reason=NOT_STARTING,
-            message=f"podman does not start, so the node cannot start containers: {reason}",
-            remedy="Fix the cause that the message names, for example by freeing disk space or by "
-            "reinstalling podman. If podman's database is damaged, restart the node, which rebuilds it.",
-        )
-        self._problems.report(problem)
+        await self._supervisor.run(self._run_until_failure)
 
     async def ready(self, *, timeout_seconds: float = MAX_STARTUP_CHECKS * CHECK_INTERVAL_SECONDS) -> None:
         """Wait until podman's API service responds.
@@ -300,20 +288,17 @@ class PodmanService:
         write_oci_runtime(oci_runtime_path(paths.data, self._oci_runtime), self._oci_runtime, run=paths.run)
         return conmon_paths(paths.data, paths.run)
 
-    async def _run_until_failure(self) -> str:
-        """Run podman's API service now and for each later client, and return the reason when it fails."""
-        try:
-            for message in await asyncio.to_thread(self.store.prepare):
-                self._problems.repaired(REPAIRED, message)
-            settings = await asyncio.to_thread(self.configure)
-            with _listen(self.paths.socket) as listener:
-                while not (reason := await self._run_once(listener, settings)):
-                    self._problems.clear(NOT_STARTING)
-                    await self._wait_until_needed(listener)
-                    await self._repair_scripts()
-                return reason
-        except OSError as error:
-            return str(error)
+    async def _run_until_failure(self) -> None:
+        """Run podman's API service now and for each later client."""
+        for message in await asyncio.to_thread(self.store.prepare):
+            self._problems.repaired(REPAIRED, message)
+        settings = await asyncio.to_thread(self.configure)
+        with _listen(self.paths.socket) as listener:
+            while True:
+                await self._run_once(listener, settings)
+                self._supervisor.mark_working()
+                await self._wait_until_needed(listener)
+                await self._repair_scripts()
 
     async def _wait_until_needed(self, listener: socket.socket) -> None:
         """Wait until a connection is in the backlog, podman's program changes or a health check is due.
@@ -342,8 +327,8 @@ class PodmanService:
         with contextlib.suppress(OSError):
             await asyncio.to_thread(self._write_scripts)
 
-    async def _run_once(self, listener: socket.socket, settings: Path) -> str:
-        """Run podman's API service until it exits. Return why it failed, or "" if it exited when idle."""
+    async def _run_once(self, listener: socket.socket, settings: Path) -> None:
+        """Run podman's API service until it exits. Raise ProgramFailed unless it exited when idle."""
         paths = self.paths
         loop = asyncio.get_running_loop()
         # conmon writes a file "oom" into the working directory when a container runs out of memory.
@@ -351,48 +336,41 @@ class PodmanService:
         for folder in (work, paths.run / "networks"):
             folder.mkdir(parents=True, exist_ok=True)
         started_at = loop.time()
-        with paths.log.open("wb") as output:
-            process = await asyncio.create_subprocess_exec(
-                *self._enter,
-                *("sh", "-c", _ACTIVATION_SCRIPT, "sh"),
-                *self.command(),
-                *("system", "service", f"--time={self._idle_seconds}"),
-                stdin=listener.fileno(),
-                stdout=output,
-                stderr=output,
-                cwd=work,
-                env=os.environ | {"CONTAINERS_CONF": str(settings)},
-            )
-        self.pid = process.pid
-        watch = asyncio.create_task(self._kill_if_hung(process), name="podman-watch")
-        try:
-            code = await process.wait()
+        paths.log.write_bytes(b"")
+        service = (*self.command(), "system", "service", f"--time={self._idle_seconds}")
+        program = Program(
+            (*self._enter, "sh", "-c", _ACTIVATION_SCRIPT, "sh", *service),
+            cwd=work,
+            env=os.environ | {"CONTAINERS_CONF": str(settings)},
+            stdin=listener.fileno(),
+            output=paths.log,
+            find_error=_fatal_error,
+        )
+        async with running(program) as child:
+            self.pid = child.pid
+            try:
+                await race(child.wait_for_success(), self._kill_if_hung(child))
+            finally:
+                self.pid = 0
             # A program that succeeds at once, such as an empty file, would be restarted without a pause.
-            if code == 0 and loop.time() - started_at > self._idle_seconds / 2:
-                return ""
-            return _last_error(paths.log) or f"it exited with code {code}"
-        finally:
-            self.pid = 0
-            watch.cancel()
-            if process.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
-                    process.terminate()
-                await _reap(process)
+            if loop.time() - started_at <= self._idle_seconds / 2:
+                raise child.failure()
 
-    async def _kill_if_hung(self, process: asyncio.subprocess.Process) -> None:
-        """Kill podman's API service if it hangs.
+    async def _kill_if_hung(self, child: Child) -> None:
+        """Kill podman's API service if it hangs, and raise ProgramFailed.
 
         Containers are not affected, and a new service process takes over.
         """
         try:
             await self.ready(timeout_seconds=MAX_STARTUP_CHECKS * self._check_interval)
         except RuntimeUnavailable:
-            self._report(_last_error(self.paths.log) or "it hangs before it responds to a request")
+            failure = child.failure("it hangs before it responds to a request")
+            self._supervisor.report(failure)
         else:
             await self._wait_until_unresponsive()
-        log.error("podman's service is unresponsive: killing it")
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
+            failure = child.failure("it was killed because it was unresponsive")
+        child.send_signal(signal.SIGKILL)
+        raise failure
 
     async def _wait_until_unresponsive(self) -> None:
         failed_pings = 0
@@ -408,7 +386,7 @@ class PodmanService:
                 log.warning("podman's service does not respond: %s", error)
             else:
                 failed_pings = 0
-                self._problems.clear(NOT_STARTING)
+                self._supervisor.mark_working()
                 await self._repair_scripts()
 
 
@@ -435,26 +413,9 @@ def _program_version() -> tuple[int, ...]:
     return program.st_ino, program.st_ctime_ns
 
 
-def _last_error(output: Path) -> str:
-    """Return the fatal error in podman's output, or "" if there is none.
-
-    Podman's log lines are skipped. They contain the time, so each restart would look like a new problem.
-    """
-    try:
-        lines = output.read_text(errors="replace").splitlines()
-    except OSError:
-        return ""
-    return next((line for line in lines if line and not line.startswith("time=")), "")[:MAX_ERROR_CHARACTERS]
-
-
-async def _reap(process: asyncio.subprocess.Process) -> None:
-    try:
-        async with time_limit(5.0):
-            await process.wait()
-    except TimeoutError:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+def _fatal_error(output: str) -> str:
+    """Return the first line of podman's output that is not a log line, or "" if there is none."""
+    return next((line for line in output.splitlines() if line and not line.startswith("time=")), "")
 
 
 def _limit(resource_id: int, desired: int) -> int:

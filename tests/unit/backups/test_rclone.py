@@ -1,6 +1,6 @@
 """Tests backups over SFTP and S3. rclone provides the SFTP server, and MinIO the S3 server."""
 
-import asyncio
+import os
 import random
 import re
 import socket
@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from edgekube.api.edge.backups import BACKUPS_PATH, CONFIGURATION_PATH
-from edgekube.lib.process.children import end_process
+from edgekube.lib.process import children
 from tests.support import conda_forge
 from tests.support.ports import free_port
 from tests.support.waiting import until
@@ -24,14 +24,9 @@ async def listening(port, command):
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    process = await asyncio.create_subprocess_exec(
-        *command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-    )
-    try:
+    async with children.running(children.Program(command, env=os.environ)):
         await until(is_listening, seconds=120, interval=0.1)
         yield
-    finally:
-        await end_process(process)
 
 
 @pytest.fixture

@@ -9,7 +9,6 @@ from edgekube.api.errors import ServiceUnavailable
 from edgekube.image_registry import process
 from edgekube.image_registry.process import RegistryProcess
 from edgekube.lib.aio import cancel_and_wait
-from edgekube.lib.process import on_demand
 from edgekube.lib.process.helper_users import REGISTRY_USER
 from tests.support.waiting import until
 
@@ -19,8 +18,7 @@ def registries():
 
 
 @pytest.fixture
-async def registry(tmp_path, monkeypatch):
-    monkeypatch.setattr(on_demand, "RESTART_DELAY_SECONDS", 0.0)
+async def registry(tmp_path):
     # The path of the socket is longer than the 108 bytes that connect(2) accepts.
     registry = RegistryProcess(tmp_path / ("long" * 30), idle_seconds=0.05)
     task = asyncio.create_task(registry.run())

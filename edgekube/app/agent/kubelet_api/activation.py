@@ -6,18 +6,21 @@ make a node start a process. It passes the accepted sockets to the process witho
 
 import asyncio
 import logging
-import os
 import socket
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from ipaddress import IPv6Address, ip_address, ip_network
 
 from edgekube.api.types import core_v1
 from edgekube.config.paths import AgentPaths
-from edgekube.lib.aio import RESTART_DELAY_SECONDS, race
+from edgekube.lib.aio import race
 from edgekube.lib.problems import Problem, Problems
-from edgekube.lib.process.children import end_process, start_module
-from edgekube.lib.process.helper_users import helper_environment
+from edgekube.lib.process.children import (
+    python_module,
+    running,
+)
+from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.node.common.config import KubeletConfig
 from edgekube.transport.base import (
     NODE_CONFIG,
@@ -98,20 +101,21 @@ class KubeletPort:
         self._streams = streams
         self._sources = sources
         self._problems = problems
+        self._supervisor = ProgramSupervisor("kubelet-api", problems=problems)
 
     async def run(self) -> None:
         """Serve the port until the task is canceled."""
         with await self._listen() as listener:
-            while True:
-                first = await self._accept(listener)
-                # Closing the pair also closes the connections that a process has not received.
-                sender, receiver = socket.socketpair(type=socket.SOCK_SEQPACKET)
-                with sender, receiver:
-                    sender.settimeout(0)
-                    _hand_over(first, sender)
-                    await race(
-                        self._run_process(receiver), self._forward(listener, sender), self._wait_for_renewal()
-                    )
+            await self._supervisor.run(partial(self._run_when_needed, listener))
+
+    async def _run_when_needed(self, listener: socket.socket) -> None:
+        first = await self._accept(listener)
+        # Closing the pair also closes the connections that a process has not received.
+        sender, receiver = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with sender, receiver:
+            sender.settimeout(0)
+            _hand_over(first, sender)
+            await race(self._run_process(receiver), self._forward(listener, sender), self._wait_for_renewal())
 
     async def _listen(self) -> socket.socket:
         port = self._config.port
@@ -146,22 +150,15 @@ class KubeletPort:
         config = self._config
         node = config.node_name
         agent_socket, child_socket = socket.socketpair()
-        with agent_socket:
-            with child_socket:
-                files = (receiver.fileno(), child_socket.fileno())
-                folders = (config.data_dir, config.run_dir or config.data_dir)
-                python = {name: value for name, value in os.environ.items() if name.startswith("PYTHON")}
-                process = await start_module(
-                    SERVER_MODULE, *folders, *files, files=files, env=helper_environment(**python)
-                )
-            try:
+        with agent_socket, child_socket:
+            files = (receiver.fileno(), child_socket.fileno())
+            folders = (config.data_dir, config.run_dir or config.data_dir)
+            async with running(python_module(SERVER_MODULE, *folders, *files, files=files)) as child:
+                child_socket.close()
+                self._supervisor.mark_ready()
                 pipe = PipeTransport(*await asyncio.open_connection(sock=agent_socket))
                 await race(StreamServer(pipe, Topics(node), node, self._serve_stream).run(), pipe.run())
-                if code := await process.wait():
-                    log.error("the process that serves the kubelet port exited with code %d", code)
-                    await asyncio.sleep(RESTART_DELAY_SECONDS)
-            finally:
-                await end_process(process)
+                await child.wait_for_success()
 
     async def _serve_stream(self, request: StreamRequest, stream: Stream) -> None:
         if request.kind in ALLOWED_STREAMS:

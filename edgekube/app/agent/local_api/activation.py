@@ -6,19 +6,23 @@ The agent listens on the API's port, and starts the process when a client connec
 import asyncio
 import json
 import socket
-from asyncio.subprocess import Process
 from pathlib import Path
 
 from edgekube.lib.aio import race
-from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked
 from edgekube.lib.filesystem.files import write_unsynced
-from edgekube.lib.process.children import end_process, start_module
+from edgekube.lib.process.children import (
+    python_module,
+    running,
+)
+from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.transport.base import StreamHandler
 from edgekube.transport.pipe import PipeTransport
 from edgekube.transport.streams import StreamServer
 from edgekube.transport.topics import Topics
 
+SERVER_MODULE = "edgekube.app.agent.local_api.server"
+CREDENTIALS_MODULE = "edgekube.security.local_api_credentials"
 KUBECONFIG = "kubeconfig"
 """The name of the local API's kubeconfig file in the agent's run directory."""
 
@@ -57,29 +61,32 @@ async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Pat
         credentials: The PEM file with the local API's key and certificates. A missing or damaged file is
             replaced.
         run_dir: The directory to which the local API's kubeconfig is written.
-
-    Raises:
-        EdgekubeError: A child process failed.
-        OSError: A socket or file cannot be created.
     """
-    if not await asyncio.to_thread(_is_intact, credentials):
-        await _wait_for_success(await start_module("edgekube.security.local_api_credentials", credentials))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        write_unsynced(run_dir / KUBECONFIG, kubeconfig(listener.getsockname()[1], credentials))
-        while True:
-            await _until_readable(listener)
-            agent_socket, child_socket = socket.socketpair()
-            with child_socket:
-                files = (listener.fileno(), child_socket.fileno())
-                process = await start_module(
-                    "edgekube.app.agent.local_api.server", node, credentials, *files, files=files
-                )
-            pipe = PipeTransport(*await asyncio.open_connection(sock=agent_socket))
-            try:
+    supervisor = ProgramSupervisor("local-api")
+
+    async def run_process(listener: socket.socket) -> None:
+        agent_socket, child_socket = socket.socketpair()
+        with agent_socket, child_socket:
+            files = (listener.fileno(), child_socket.fileno())
+            async with running(python_module(SERVER_MODULE, node, credentials, *files, files=files)) as child:
+                child_socket.close()
+                supervisor.mark_ready()
+                pipe = PipeTransport(*await asyncio.open_connection(sock=agent_socket))
                 await race(StreamServer(pipe, Topics(node), node, handler).run(), pipe.run())
-                await _wait_for_success(process)
-            finally:
-                await end_process(process)
+                await child.wait_for_success()
+
+    async def run_until_failure() -> None:
+        if not await asyncio.to_thread(_is_intact, credentials):
+            async with running(python_module(CREDENTIALS_MODULE, credentials)) as child:
+                await child.wait_for_success()
+        # A failure closes the socket. Otherwise, one waiting connection would start the process forever.
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            write_unsynced(run_dir / KUBECONFIG, kubeconfig(listener.getsockname()[1], credentials))
+            while True:
+                await _until_readable(listener)
+                await run_process(listener)
+
+    await supervisor.run(run_until_failure)
 
 
 def _is_intact(credentials: Path) -> bool:
@@ -98,10 +105,3 @@ async def _until_readable(sock: socket.socket) -> None:
         await readable.wait()
     finally:
         loop.remove_reader(sock)
-
-
-async def _wait_for_success(process: Process) -> None:
-    if code := await process.wait():
-        raise EdgekubeError(
-            f"the process that serves the node's local Kubernetes API exited with code {code}"
-        )

@@ -9,7 +9,7 @@ import socket
 import ssl
 import subprocess
 import sys
-from contextlib import asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -32,7 +32,7 @@ from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.net.tls import verifying_context
 from edgekube.lib.process.helper_users import ETCD_USER
 from edgekube.network.wireguard.relay_client import find_relay
-from edgekube.network.wireguard.userspace import UserspaceWireGuard
+from edgekube.network.wireguard.userspace import start_wireguard_go
 from edgekube.security import credentials
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import EtcdStore
@@ -188,8 +188,9 @@ async def test_haproxy_master_and_worker_run_as_their_own_user(paths):
             assert_confined(process.pid, paths, capabilities=CAP_NET_BIND_SERVICE)
 
 
-def test_wireguard_go_runs_as_its_own_user(paths):
-    with closing(UserspaceWireGuard()) as device:
+async def test_wireguard_go_runs_as_its_own_user(paths):
+    async with AsyncExitStack() as stack:
+        device = await start_wireguard_go(stack)
         assert device.set_key(bytes(range(32)))[1] > 0
         assert_confined(child("wireguard-go"), paths, capabilities=CAP_NET_ADMIN)
 

@@ -8,6 +8,7 @@ import pytest
 
 from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
+from edgekube.lib.process import restarts
 from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.podman import service as service_module
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
@@ -25,6 +26,11 @@ connection.sendall(b"HTTP/1.1 204 No Content\\r\\n\\r\\n")
 """A program that responds to one request, and then exits like an idle service."""
 
 
+async def reported(problems):
+    await problems.changed.until(lambda: bool(problems.current))
+    return problems.current
+
+
 @pytest.mark.looptime
 async def test_wait_for_the_podman_service_lasts_at_least_one_minute_before_it_fails(tmp_path):
     started_at = asyncio.get_running_loop().time()
@@ -37,8 +43,7 @@ async def test_podman_that_does_not_start_is_reported_with_its_own_error(tmp_pat
     problems = Problems()
     fail = ("sh", "-c", "echo 'time=now level=warning'; echo 'Error: no such driver' >&2; exit 125", "sh")
     service = PodmanService(ServicePaths(tmp_path / "data", tmp_path / "run"), enter=fail, problems=problems)
-    await race(service.run(), problems.changed.until(lambda: bool(problems.current)))
-    [problem] = problems.current
+    [problem] = await race(service.run(), reported(problems))
     assert problem.reason == "PodmanNotStarting"
     assert problem.message.endswith(": Error: no such driver")
 
@@ -48,8 +53,8 @@ async def test_podman_that_exits_at_once_with_code_zero_counts_as_failed(tmp_pat
     service = PodmanService(
         ServicePaths(tmp_path / "data", tmp_path / "run"), enter=["true"], problems=problems
     )
-    await race(service.run(), problems.changed.until(lambda: bool(problems.current)))
-    assert problems.current[0].message.endswith(": it exited with code 0")
+    [problem] = await race(service.run(), reported(problems))
+    assert problem.message.endswith(": it exited with code 0")
 
 
 @pytest.mark.parametrize(("damaged", "checks"), [("podman", 10**6), ("podman.broken", 5)])
@@ -60,7 +65,7 @@ async def test_podman_that_breaks_while_its_service_is_stopped_is_reported_witho
     (tmp_path / "podman").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(service_module, "MAX_IDLE_CHECKS", checks, raising=False)
-    monkeypatch.setattr(service_module, "MAX_SILENT_FAILURES", 0)
+    monkeypatch.setattr(restarts, "MAX_SILENT_FAILURES", 0)
     problems = Problems()
     paths = ServicePaths(tmp_path / "data", tmp_path / "run")
     service = PodmanService(paths, check_interval=0.02, idle_seconds=0, problems=problems)
@@ -70,6 +75,6 @@ async def test_podman_that_breaks_while_its_service_is_stopped_is_reported_witho
         assert not problems.current
         (tmp_path / damaged).write_text("exit 126")
         await until(lambda: problems.current, "the problem is reported")
+        assert [problem.reason for problem in problems.current] == ["PodmanNotStarting"]
 
     await race(service.run(), break_podman())
-    assert [problem.reason for problem in problems.current] == ["PodmanNotStarting"]
