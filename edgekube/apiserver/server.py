@@ -65,11 +65,10 @@ from edgekube.apiserver.serving.server import HttpServer
 from edgekube.apiserver.upstreams import SummarySource, UpstreamRouter
 from edgekube.client.base import ApiTransport
 from edgekube.control.object_errors import ObjectErrors
-from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import Collector, MetricFamily, Sample, build_info
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.store.base import Store, StoreError
 from edgekube.transport.base import StreamGateway
@@ -260,22 +259,24 @@ class ApiServer:
 
         Then keep the watch caches up to date and run the API server's built-in controllers until canceled.
         """
-        async with TaskGroup() as group:
-            group.create_task(self.caches.run(), name="caches")
+        async with LoopGroup() as group:
+            group.start(Component("caches", self.caches.run))
             if self.config.auditor is not None:
-                group.create_task(self.config.auditor.sink.run(), name="audit")
+                group.start(Component("audit", self.config.auditor.sink.run))
             await self.caches.filled()
             await self._ranges.load()
             if not self.config.is_replicated:
                 await renew_held_leases(self._storage, utcnow())
                 await self.load_service_addresses()
-                group.create_task(self.repair_service_addresses(), name="addresses")
+                group.start(
+                    Component("addresses", self.repair_service_addresses, restart=Restart.WITH_PARENT)
+                )
             await self._definitions.load()
             await self._aggregation.load()
-            group.create_task(self._definitions.run(), name="definitions")
-            group.create_task(keep_running(self._ranges.run, "ServiceCIDRs"), name="service-ranges")
-            group.create_task(self._local_services.run(), name="local-api-services")
-            group.create_task(self._aggregation.run(), name="aggregation")
+            group.start(Component("definitions", self._definitions.run))
+            group.start(Component("service-ranges", self._ranges.run))
+            group.start(Component("local-api-services", self._local_services.run))
+            group.start(Component("aggregation", self._aggregation.run))
             self.ready.set()
 
     async def load_service_addresses(self) -> None:
@@ -288,9 +289,8 @@ class ApiServer:
     async def repair_service_addresses(self) -> None:
         """Release leaked cluster IPs and node ports until canceled."""
         try:
-            await keep_running(
-                lambda: self._addresses.repair(lambda: self._storage.all(SERVICES)), "addresses"
-            )
+            repair = partial(self._addresses.repair, lambda: self._storage.all(SERVICES))
+            await supervise(Component("repair", repair))
         finally:
             self._addresses.forget()
 
@@ -298,10 +298,9 @@ class ApiServer:
         """Serve HTTP on listening sockets until canceled. TLS is used unless `context` is None."""
         await self.ready.wait()
         try:
-            async with TaskGroup() as group:
-                reauthorize = partial(self.http.reauthorizer.run, self.caches)
-                group.create_task(keep_running(reauthorize, "reauthorization"))
-                group.create_task(keep_running(self.http.budget.run, "memory check"))
+            async with LoopGroup() as group:
+                group.start(Component("reauthorization", partial(self.http.reauthorizer.run, self.caches)))
+                group.start(Component("memory-check", self.http.budget.run))
                 await Listener(self.http.protocols, self.http.limits).run(sockets, context)
         finally:
             await self.http.close()

@@ -12,9 +12,9 @@ from edgekube.client.typed import Client
 from edgekube.control.informer import Informer
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
-from edgekube.lib.aio import keep_running, race
+from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup, supervise
 from edgekube.snapshots.archive import Snapshots
 
 
@@ -56,14 +56,14 @@ class Components:
         controller = Controller[Key]("volume-backups", schedule, workers=3)
         controller.watch(volumes, lambda volume: [key_of(volume)])
         settings = self._settings
-        async with TaskGroup() as group:
-            group.create_task(controller.run(), name=controller.name)
+        async with LoopGroup() as group:
+            group.start(controller)
             while True:
                 for volume in volumes:
                     controller.queue.add(key_of(volume))
                 change = settings.changed.until_changed(settings.encoded, settings.encoded())
                 if settings.encoded():
-                    await race(keep_running(self._server.run, "server-backups"), change)
+                    await race(supervise(Component("server-backups", self._server.run)), change)
                 else:
                     await change
                 self._server.request_backup()

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,8 +14,8 @@ from edgekube.apiserver.base.routes import Audience, Route, json_response
 from edgekube.backups.settings import Settings
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
-from edgekube.lib.aio import keep_running
 from edgekube.lib.problems import Problems
+from edgekube.lib.supervisor import Component
 from edgekube.snapshots.archive import Snapshots
 
 if TYPE_CHECKING:
@@ -24,18 +23,6 @@ if TYPE_CHECKING:
     from edgekube.backups.components import Components
 
 Handler = Callable[[Request], Awaitable[object]]
-
-
-@dataclass(slots=True)
-class LeaderPart:
-    """The backup work that only the leader runs."""
-
-    lead: Callable[[], Awaitable[None]]
-    name: str = "backup-schedules"
-
-    async def run(self) -> None:
-        """Run the schedules until canceled."""
-        await self.lead()
 
 
 class BackupService:
@@ -74,11 +61,11 @@ class BackupService:
     async def run(self) -> None:
         """Run rclone whenever it is needed, until canceled."""
         await self._loaded.wait()
-        await keep_running(self._load().destination.run, "backup-destination")
+        await self._load().destination.run()
 
-    def leader_part(self, informers: Informers) -> LeaderPart:
+    def leader_part(self, informers: Informers) -> Component:
         """Return the work of the leader, which uses the leader's informers."""
-        return LeaderPart(partial(self._lead, informers))
+        return Component("backup-schedules", partial(self._lead, informers))
 
     async def _lead(self, informers: Informers) -> None:
         settings = self._settings

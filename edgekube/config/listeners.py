@@ -36,6 +36,8 @@ def listening_sockets(options: ServerOptions) -> list[socket.socket]:
         try:
             sock.bind((address, options.port))
         except OSError as error:
+            for each in (*sockets, sock):
+                each.close()
             raise OSError(error.errno, error.strerror, f"{address} port {options.port}") from error
         sock.listen(BACKLOG)
         sockets.append(sock)

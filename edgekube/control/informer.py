@@ -33,7 +33,7 @@ from edgekube.control.object_errors import REASON, ObjectErrors
 from edgekube.control.shared_parts import share_parts
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import expected_if
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -280,7 +280,7 @@ class Informers:
         self._informers: dict[tuple[str, ...], Informer[Any]] = {}
         self._indexes: dict[tuple[int, Callable[[Any], Iterable[Any]]], Index[Any, Any]] = {}
         self._subsets: dict[tuple[int, Callable[[Any], bool]], Subset[Any]] = {}
-        self._group: TaskGroup | None = None
+        self._group: LoopGroup | None = None
         self._start_budget = TimeBudget()
         self._events = EventBroadcaster(client, time.time)
         self.errors = ObjectErrors()
@@ -341,20 +341,16 @@ class Informers:
 
     async def run(self) -> None:
         """Run all informers until canceled, including those that are created later."""
-        async with TaskGroup() as group:
-            self._group = group
-            try:
+        try:
+            async with LoopGroup() as self._group:
                 for informer in self:
                     self._start(informer)
-                await self._events.run()
-            finally:
-                self._group = None
+                self._group.start(Component("error-events", self._events.run))
+        finally:
+            self._group = None
 
     def _start(self, informer: Informer[Any]) -> None:
         if self._group is not None:
-            self._group.create_task(self._run(informer), name=f"informer-{informer.resource.plural}")
-
-    async def _run(self, informer: Informer[Any]) -> None:
-        # The first list of an informer compiles the decoder of its kind, which is slow.
-        await self._start_budget.checkpoint()
-        await informer.run()
+            # The first list of an informer compiles the decoder of its kind, which is slow.
+            pause = self._start_budget.checkpoint
+            self._group.start(Component(informer.resource.group_resource, informer.run, after=pause))

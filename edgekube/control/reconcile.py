@@ -31,7 +31,7 @@ from edgekube.control.queue import WorkQueue
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError, release_frames
 from edgekube.lib.problems import EXPECTED, expected_if
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.tasks import TaskGroup, current_task
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -135,25 +135,22 @@ class Controller(Generic[K]):
         """Wait until the caches have synced, then reconcile until canceled."""
         for synced in self._synced:
             await synced.wait()
-        stopped = asyncio.Event()
         # The workers share a budget, because a reconciler may finish without ever suspending.
         budget = TimeBudget()
         async with TaskGroup() as group:
             for number in range(self.workers):
-                group.create_task(self._work(stopped, budget), name=f"{self.name}-{number}")
-            try:
-                await stopped.wait()
-            finally:
-                stopped.set()
+                group.create_task(self._work(group, budget), name=f"{self.name}-{number}")
 
-    async def _work(self, stopped: asyncio.Event, budget: TimeBudget) -> None:
-        # Cancellation alone is not enough. A reconciler's TaskGroup swallows it if one of its tasks fails at
-        # that moment.
-        while not stopped.is_set():
+    async def _work(self, group: TaskGroup, budget: TimeBudget) -> None:
+        # An error in the cleanup of a reconciler replaces the CancelledError, and is handled like any other.
+        while not group.is_stopping(current_task()):
             key = await self.queue.get()
             try:
                 await budget.checkpoint()
                 await self._reconcile(key)
+            except BaseException:
+                self.queue.add(key)  # The next run continues with this key.
+                raise
             finally:
                 self.queue.done(key)
 

@@ -22,7 +22,7 @@ from edgekube.controllers import (
 from edgekube.controllers.certificates import controller as certificates
 from edgekube.controllers.certificates import join_requests, pod_requests
 from edgekube.controllers.cloud import attacher, cloud_nodes, load_balancers, provisioner
-from edgekube.controllers.context import ControllerContext, ControllerOptions, Runnable
+from edgekube.controllers.context import ControllerContext, ControllerOptions
 from edgekube.controllers.cronjob import controller as cronjob
 from edgekube.controllers.daemonset import controller as daemonset
 from edgekube.controllers.deployment import controller as deployment
@@ -48,6 +48,7 @@ from edgekube.controllers.volumes import (
     protection,
 )
 from edgekube.controllers.volumes.local_volumes import controller as local_volumes
+from edgekube.lib.supervisor import Runnable
 
 CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     deployment.build,
@@ -115,7 +116,7 @@ def build_controllers(client: Client, informers: Informers, options: ControllerO
         options: The settings of the controllers.
 
     Returns:
-        The event broadcaster and the controllers. The caller must run each one in its own task.
+        The event broadcaster and the controllers. The caller must pass them to `supervise`.
     """
     events = EventBroadcaster(client, options.clock)
     context = ControllerContext(client, informers, options, events)

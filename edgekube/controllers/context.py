@@ -4,7 +4,6 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import tzinfo
-from typing import Protocol
 
 from edgekube.api.scheme import Scheme
 from edgekube.client.typed import Client
@@ -102,16 +101,3 @@ class ControllerContext:
         they were written.
         """
         return RecordedTimes(self.options.clock, self.options.tick)
-
-
-class Runnable(Protocol):
-    """A task that runs until the server stops, like `Runnable` in controller-runtime."""
-
-    @property
-    def name(self) -> str:
-        """The name of this background task, which is used in log messages and for its asyncio task."""
-        ...
-
-    async def run(self) -> None:
-        """Run this background task of the server until it is canceled."""
-        ...

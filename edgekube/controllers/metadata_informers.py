@@ -7,11 +7,13 @@ retry forever, so each informer here runs only while its resource is served and 
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 
 from edgekube.api.resource import AnyResource
 from edgekube.control.informer import Informer
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.partial_object import PartialObject
+from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.lib.tasks import TaskGroup
 
 
@@ -66,7 +68,9 @@ class MetadataInformers:
 
     async def run(self) -> None:
         """Start and stop informers until canceled."""
-        async with TaskGroup() as group:
+        async with LoopGroup() as group:
+            for previous in self:
+                self._start(previous, group)
             with self._context.options.scheme.listening(self.refresh):
                 while True:
                     self._outdated.clear()
@@ -74,7 +78,7 @@ class MetadataInformers:
                     self.started.set()
                     await self._outdated.wait()
 
-    def _update(self, group: TaskGroup) -> None:
+    def _update(self, group: LoopGroup) -> None:
         needed = self._needed()
         resources: dict[str, AnyResource] = {}
         for resource in self._context.options.scheme:
@@ -94,8 +98,12 @@ class MetadataInformers:
                     errors=self._context.informers.errors,
                 )
                 self._on_start(informer)
-                task = group.create_task(self._run_informer(informer), name=f"informer-{name}-metadata")
-                self._running[name] = _Running(informer, task)
+                self._start(informer, group)
+
+    def _start(self, informer: Informer[PartialObject], group: LoopGroup) -> None:
+        name = informer.resource.group_resource
+        task = group.start(Component(name, partial(self._run_informer, informer)))
+        self._running[name] = _Running(informer, task)
 
     async def _run_informer(self, informer: Informer[PartialObject]) -> None:
         async with TaskGroup() as group:

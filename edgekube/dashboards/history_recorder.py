@@ -19,7 +19,8 @@ from edgekube.dashboards.history import STEP_SECONDS, UsageHistory
 from edgekube.dashboards.history_file import MAX_INTERRUPTIONS, HistoryFile, HistoryRecord
 from edgekube.lib.clock import Clock
 from edgekube.lib.rate_limit import TokenBucket
-from edgekube.lib.tasks import TaskGroup, time_limit, time_limit_at
+from edgekube.lib.supervisor import LoopGroup
+from edgekube.lib.tasks import time_limit, time_limit_at
 
 log = logging.getLogger(__name__)
 
@@ -120,8 +121,8 @@ async def record_on_follower(file: HistoryFile, client: Client) -> None:
     boards = informers.of(BOARDS)
     usage = UsageHistory(boards)
     recorder = HistoryRecorder(file, usage, boards=boards, interruptions=informers.of(INTERRUPTIONS))
-    async with file.recording, TaskGroup() as group:
-        group.create_task(informers.run())
+    async with file.recording, LoopGroup() as group:
+        group.start(informers)
         await boards.synced.wait()
-        group.create_task(usage.run())
-        group.create_task(recorder.run())
+        group.start(usage)
+        group.start(recorder)

@@ -66,21 +66,21 @@ class PeerService:
             seconds=CALL_TIMEOUT_SECONDS,
         )
 
-    async def run(self, methods: PeerMethods) -> None:
-        """Handle other servers' remote calls to `methods` until canceled.
-
-        Raises:
-            OSError: The peer port is already in use.
-        """
-        loop = asyncio.get_running_loop()
+    def listen(self) -> socket.socket:
+        """Open the peer port. Raise OSError if it is already in use."""
         options = self._options
         (listener,) = listening_sockets(
             replace(options, bind=(options.advertise,), port=options.peer_port, listen_fd=-1)
         )
         for option in tcp_keepalive.socket_options(KEEPALIVE_TIMEOUT_SECONDS):
             listener.setsockopt(*option)
+        return listener
+
+    async def run(self, methods: PeerMethods) -> None:
+        """Handle other servers' remote calls to `methods` until canceled."""
+        loop = asyncio.get_running_loop()
         loaded_mtime: int | None = None
-        with listener:
+        with self.listen() as listener:
             async with TaskGroup() as group:
                 while True:
                     try:

@@ -11,7 +11,7 @@ import msgspec
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.ha.etcd_process import EtcdOptions
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import FatalError
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.files import sync_folder
 from edgekube.lib.filesystem.mirrored import read_mirrored, write_mirrored
@@ -46,7 +46,7 @@ SETTINGS = (
 """The options that a joining server inherits from the cluster, unless its own flags set them."""
 
 
-class MembershipError(EdgekubeError):
+class MembershipError(FatalError):
     """The server cannot join or stay in the control plane. The message explains what to do."""
 
 

@@ -3,7 +3,6 @@
 The package docstring gives an overview.
 """
 
-import asyncio
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -43,6 +42,7 @@ from edgekube.hub.uplink.receiver import MessageHandler, Uplink
 from edgekube.hub.uplink.summaries import SummaryCollector
 from edgekube.hub.uplink.volume_reports import VolumeReportWriter
 from edgekube.lib.clock import Clock
+from edgekube.lib.supervisor import Component, Restart, supervise
 from edgekube.transport.base import Transport
 from edgekube.transport.topics import Topics
 from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelChanged
@@ -211,13 +211,13 @@ class Hub:
 
     async def run(self) -> None:
         """Run all parts of the hub (the server component that talks to agents) until canceled."""
-        async with self._tasks.open() as group:
-            for controller in self.controllers:
-                group.create_task(controller.run(), name=controller.name)
-            group.create_task(self._cron_pods.announce_synced(), name="hub-cron-synced")
-            group.create_task(self._epochs.run(), name="hub-hello")
-            group.create_task(self._supervisor.run(), name="hub-supervisor")
-            await asyncio.Event().wait()
+        async with self._tasks.open():
+            await supervise(
+                *self.controllers,
+                Component("cron-synced", self._cron_pods.announce_synced, restart=Restart.ON_FAILURE),
+                Component("hello", self._epochs.run),
+                Component("sessions", self._supervisor.run),
+            )
 
     def _register_handlers(self, resync: ResyncHandler, request_server: NodeRequestServer) -> None:
         register = self.uplink.register

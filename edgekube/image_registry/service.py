@@ -19,9 +19,9 @@ from edgekube.image_registry.gateway import RegistryGateway
 from edgekube.image_registry.process import DATA, RegistryProcess
 from edgekube.image_registry.replication import CopyReconciler, ImageCopier, peer_methods
 from edgekube.image_registry.storage import ImageStorage
-from edgekube.lib.aio import keep_running
 from edgekube.lib.problems import Problems
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.supervisor import Component, supervise
+from edgekube.lib.tasks import time_limit
 from edgekube.security.rotation_service import OtherServers
 
 log = logging.getLogger(__name__)
@@ -88,15 +88,17 @@ class ImageRegistry:
 
     async def run(self) -> None:
         """Run the registry on demand, copy missing images and delete unneeded data, until canceled."""
-        try:
-            async with TaskGroup() as group:
-                group.create_task(keep_running(self._registry.run, "image-registry"), name="image-registry")
-                group.create_task(keep_running(self._deltas.run, "image-deltas"), name="image-deltas")
-                group.create_task(self._copies.run(), name="image-copies")
-                group.create_task(self._replace_lost_content(), name="image-repair")
-                group.create_task(keep_running(self._collect_garbage, "image-cleanup"), name="image-cleanup")
-        finally:
-            self._storage.close()
+        await supervise(
+            Component("registry", self._registry.run),
+            Component("deltas", self._deltas.run),
+            Component("copies", self._copies.run),
+            Component("repair", self._replace_lost_content),
+            Component("cleanup", self._collect_garbage),
+        )
+
+    def close(self) -> None:
+        """Stop the storage's thread. The registry cannot run again afterward."""
+        self._storage.close()
 
     def check_copies(self) -> None:
         """Check this server's copies again. Call this when a server has joined or left."""

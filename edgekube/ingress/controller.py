@@ -48,7 +48,7 @@ from edgekube.ingress.plan import (
 from edgekube.ingress.rejected import RefusedIngresses
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import supervise
 
 log = logging.getLogger(__name__)
 
@@ -162,20 +162,18 @@ class IngressController:
             IngressStatus(client, self.ingresses, self.classes, addresses=addresses, events=self._events),
             workers=STATUS_WORKERS,
         )
-
-    async def run(self) -> None:
-        """Create the IngressClass if needed, and then run the control loops until canceled."""
-        await ensure_class(self._client)
         controller: Controller[str] = Controller("ingress", self)
         for reader in (self.ingresses, self.classes, self.services, self.slices, self.secrets):
             controller.watch(reader, lambda _: [_KEY])
         controller.queue.add(_KEY)
         self._status.watch(self.ingresses, lambda found: [key_of(found)])
         self._status.watch(self.classes, lambda _: [key_of(found) for found in self.ingresses])
-        async with TaskGroup() as group:
-            group.create_task(self._broadcaster.run(), name="events")
-            group.create_task(controller.run(), name="ingress")
-            group.create_task(self._status.run(), name="ingress-status")
+        self._controller = controller
+
+    async def run(self) -> None:
+        """Create the IngressClass if needed, and then run the control loops until canceled."""
+        await ensure_class(self._client)
+        await supervise(self._broadcaster, self._controller, self._status)
 
     async def reconcile(self, key: str) -> float:
         """Update the proxy's routing table, and return the delay in seconds until the next run."""

@@ -37,6 +37,7 @@ class EventHandlers:
     ) -> None:
         self._cache = cache
         self._queue = queue
+        self._is_subscribed = False
         self._should_schedule = should_schedule
         self.storage_changed = asyncio.Event()
         """Set when a claim, volume, storage class or pod changes. It wakes the volume binder."""
@@ -69,8 +70,10 @@ class EventHandlers:
 
     async def start(self) -> None:
         """Subscribe to the informers and wait until they have synced."""
-        for reader, handler in self._readers:
-            reader.subscribe(handler)  # type: ignore[arg-type] # each handler matches its reader's type
+        if not self._is_subscribed:
+            self._is_subscribed = True
+            for reader, handler in self._readers:
+                reader.subscribe(handler)  # type: ignore[arg-type] # each handler matches its reader's type
         for reader, _ in self._readers:
             await reader.synced.wait()
 

@@ -112,6 +112,10 @@ class SchedulingQueue:
             self._event.clear()
             await self._event.wait()
 
+    def in_flight(self) -> list[PodInfo]:
+        """Return the pods that `get` has returned and whose attempt has no result yet."""
+        return [self._entries[uid].info for uid in self._in_flight]
+
     def mark_scheduled(self, uid: str) -> None:
         """Record a successful scheduling attempt, and remove the pod from the queue."""
         self._record_attempt(uid, "scheduled")

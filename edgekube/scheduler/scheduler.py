@@ -20,6 +20,7 @@ from edgekube.control.informer import Informers
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.problems import expected_if
 from edgekube.lib.rate_limit import FloodGate
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import TaskGroup
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.scheduler.cache import SchedulerCache
@@ -85,8 +86,14 @@ class Scheduler:
     async def run(self) -> None:
         """Schedule pods until the task is canceled."""
         await self._event_handlers.start()
+        await supervise(Component("events", self._sink.run), Component("pods", self._schedule_pods))
+
+    async def _schedule_pods(self) -> None:
+        # The previous run may have ended in the middle of some attempts.
+        self._slots = asyncio.Semaphore(MAX_BINDINGS)
+        for pod in self.queue.in_flight():
+            self._handle_failure(pod)
         async with TaskGroup() as group:
-            group.create_task(self._sink.run(), name="scheduler-events")
             while True:
                 pod = await self.queue.get()
                 await self._slots.acquire()

@@ -31,7 +31,7 @@ from edgekube.config.paths import CERTIFICATES_PATH, ServerPaths
 from edgekube.controllers import service_account_tokens
 from edgekube.lib import pki
 from edgekube.lib.aio import race
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, FatalError
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.tasks import time_limit
 from edgekube.security import ca_rotation, server_files
@@ -52,7 +52,7 @@ STALL_SECONDS = 120.0
 STALLED = "CertificateRotationStalled"
 
 
-class RestartRequested(Exception):
+class RestartRequested(FatalError):
     """The server must restart its components, because it has entered another phase of a rotation."""
 
 
@@ -226,7 +226,7 @@ class RotationService:
         """
         self._is_running = True
         progressed_at = time.monotonic()
-        while True:
+        while not self._needs_restart:
             if self._rotation.phase is Phase.COMPLETE:
                 await self._changed.wait()
                 progressed_at = time.monotonic()
@@ -244,8 +244,7 @@ class RotationService:
                 self._problems.clear(STALLED)
             elif time.monotonic() - progressed_at > STALL_SECONDS:
                 self._problems.report(_stalled_problem(obstacle))
-            if self._needs_restart:
-                raise RestartRequested
+        raise RestartRequested
 
     async def _step(self) -> str:
         """Enter the next phase if possible. Return the fault that prevents it, or "" if there is none."""

@@ -17,7 +17,7 @@ from typing import Protocol
 import msgspec
 
 from edgekube.api.resource import Durability
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, FatalError
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -108,7 +108,7 @@ class StoreUnavailable(StoreError):
     """
 
 
-class StoreDamaged(StoreUnavailable):
+class StoreDamaged(StoreUnavailable, FatalError):
     """Stored data was lost or changed, so the store must be restored from a backup."""
 
 

@@ -225,13 +225,9 @@ class MqttTransport:
             self.connected_host = address[1]
             self.last_error = ""
             self._notify_state(ConnectionState.CONNECTED)
-            subscriber = asyncio.create_task(
-                self._subscribe_new_filters(client, subscribed), name="mqtt-filters"
-            )
             try:
-                return await self._wait_closed(client, address)
+                return await self._wait_closed(client, address, subscribed=subscribed)
             finally:
-                subscriber.cancel()
                 self._client = None
                 self.connected_host = ""
                 self._cancel_publishes()
@@ -245,7 +241,9 @@ class MqttTransport:
             if not publish_timeout.expired():
                 publish_timeout.reschedule(now)
 
-    async def _wait_closed(self, client: aiomqtt.Client, address: Address) -> Address | None:
+    async def _wait_closed(
+        self, client: aiomqtt.Client, address: Address, *, subscribed: set[str]
+    ) -> Address | None:
         """Wait until the connection to the MQTT broker should be replaced.
 
         An exception is raised if the connection breaks.
@@ -267,6 +265,7 @@ class MqttTransport:
             await client.unsubscribe("-", timeout=math.inf)
 
         return await race(
+            self._subscribe_new_filters(client, subscribed),
             lost(),
             reconnect_requested(),
             self._watch.wait_for_failover(address, lambda: self._addresses, ping=ping),
@@ -329,11 +328,8 @@ class MqttTransport:
         while True:
             await self._filters_changed.wait()
             self._filters_changed.clear()
-            try:
-                await self._subscribe(client, subscribed)
-            except aiomqtt.MqttError as error:
-                log.info("cannot subscribe to MQTT topics: %s", error)
-                return
+            await self._subscribe(client, subscribed)
+            _raise_if_cancelled()
 
     async def _publish_will(self, client: aiomqtt.Client) -> None:
         """Publish the will message explicitly, because the broker discards it on a clean disconnect."""

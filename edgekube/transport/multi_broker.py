@@ -100,10 +100,11 @@ class MultiBrokerTransport:
         if route and route.broker in self._connected and _topic_prefix(message) in route.topic_prefixes:
             transports = [self._connected[route.broker]]
         if self._group is not None and self._is_entitled():
-            for sent in asyncio.as_completed(
-                [self._group.create_task(_send(transport, message, qos)) for transport in transports]
-            ):
-                if await sent:
+            pending = {self._group.create_task(_send(transport, message, qos)) for transport in transports}
+            while pending:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                # The end of `run` cancels these tasks, which must not cancel the caller.
+                if any(not sent.cancelled() and sent.result() for sent in done):
                     return
         raise Disconnected(message.topic)
 

@@ -69,6 +69,7 @@ class _StreamMultiplexer:
                 await asyncio.Event().wait()
             finally:
                 self._group = None
+                self._resets.clear()
 
     def _add_stream(self, key: tuple[str, str], topic: str) -> FramedStream:
         framed_stream = FramedStream(topic, self._send, lambda: self._remove_stream(key))

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
 
-from edgekube.api.errors import Cause, InternalError, Invalid
+from edgekube.api.errors import Cause, InternalError, Invalid, StatusError
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.resource import Key
 from edgekube.api.validation.networking.service import addressing
@@ -33,6 +33,7 @@ from edgekube.apiserver.registry.service_fields import (
 )
 from edgekube.lib.clock import utcnow
 from edgekube.lib.json_types import JsonObject
+from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
 
@@ -99,8 +100,12 @@ class ServiceAddressAllocation:
         while True:
             await asyncio.sleep(REPAIR_SECONDS)
             cutoff = time.monotonic() - LEAK_GRACE_SECONDS
-            current = tuple(await services())
-            await self.address_registry.repair(current, utcnow(), timedelta(seconds=LEAK_GRACE_SECONDS))
+            try:
+                current = tuple(await services())
+                await self.address_registry.repair(current, utcnow(), timedelta(seconds=LEAK_GRACE_SECONDS))
+            except (StatusError, StoreUnavailable) as error:
+                log.warning("cannot check for unused cluster IPs and node ports: %s", error)
+                continue
             addresses = [address for service in current for address in addresses_of(service)]
             leaked = self.ranges.retain(addresses, cutoff)
             ports = self.allocated_ports.retain(

@@ -128,6 +128,7 @@ class CrdController:
 
     async def run(self) -> None:
         """Watch and reconcile the CustomResourceDefinitions until cancelled."""
+        self._cleaning.clear()
         async with TaskGroup() as group:
             while True:
                 try:

@@ -20,7 +20,8 @@ from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.lib.aio import Signal
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.supervisor import Component, LoopGroup
+from edgekube.lib.tasks import time_limit
 from edgekube.store.base import Record, Store
 
 Path = tuple[str, str]
@@ -114,7 +115,7 @@ class WatchCaches:
         self.quarantine_changed = Signal()
         self._caches: dict[Path, WatchCache] = {}
         self._last_written: dict[Path, int] = {}
-        self._group: TaskGroup | None = None
+        self._group: LoopGroup | None = None
         self._tasks: dict[Path, asyncio.Task[None]] = {}
         self._decoders: dict[Path, _EntryDecoders] = {}
         for resource in resources:
@@ -162,8 +163,8 @@ class WatchCaches:
             self._collect_quarantined()
         self._decoders.pop(path, None)
 
-    def _start(self, path: Path, cache: WatchCache, group: TaskGroup) -> None:
-        self._tasks[path] = group.create_task(cache.run(), name=f"cache-{path[1]}.{path[0]}")
+    def _start(self, path: Path, cache: WatchCache, group: LoopGroup) -> None:
+        self._tasks[path] = group.start(Component(f"{path[1]}.{path[0]}".removesuffix("."), cache.run))
 
     def __iter__(self) -> Iterator[tuple[str, WatchCache]]:
         for (group, plural), cache in tuple(self._caches.items()):
@@ -246,7 +247,7 @@ class WatchCaches:
 
     async def run(self) -> None:
         """Keep all caches synchronized with the store until canceled."""
-        async with TaskGroup() as group:
+        async with LoopGroup() as group:
             self._group = group
             for path, cache in tuple(self._caches.items()):
                 self._start(path, cache, group)

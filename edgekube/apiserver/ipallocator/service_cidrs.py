@@ -110,6 +110,7 @@ class ServiceCidrController:
 
     async def run(self) -> None:
         """Watch and reconcile the ServiceCIDRs until cancelled."""
+        self._finalizing.clear()
         async with TaskGroup() as group:
             while True:
                 try:

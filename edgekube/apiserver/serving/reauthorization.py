@@ -139,6 +139,8 @@ class Reauthorizer:
     async def run(self, caches: WatchCaches) -> None:
         """Close each long-running API request whose user has lost access, until canceled."""
         changed = asyncio.Event()
+        if self._running:
+            changed.set()  # Permissions may have changed since the previous run.
         async with TaskGroup() as group:
             group.create_task(self._review_periodically())
             for resource in _GRANTING:

@@ -4,6 +4,8 @@ The add-ons serve Ingresses, apply the files in the `manifests` directory, and s
 labels on the server's own Node.
 """
 
+import asyncio
+import logging
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -11,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION
+from edgekube.api.errors import StatusError
 from edgekube.api.helpers.node_labels import CONTROL_PLANE_LABELS
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key, key_of
@@ -28,14 +31,17 @@ from edgekube.controllers.manifests import ManifestDeployer
 from edgekube.ingress.controller import Proxy, remove_class
 from edgekube.ingress.haproxy import ProxyOptions
 from edgekube.lib import pki
-from edgekube.lib.aio import Signal, keep_running, race
+from edgekube.lib.aio import Signal, race
 from edgekube.lib.problems import Problems
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, Restart, supervise
 from edgekube.network.sysctl import has_ipv6
 
 if TYPE_CHECKING:
     from edgekube.ingress.haproxy_process import HaProxy
 
+log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 5.0
 ROLE_LABELS = dict.fromkeys(CONTROL_PLANE_LABELS, "true")
 INGRESS_RUN = Path("/run/edgekube-ingress")
 
@@ -73,7 +79,7 @@ class IngressProxy:
     async def _run_until_released(self) -> None:
         proxy = self._proxy
         assert proxy is not None
-        await race(keep_running(proxy.run, "haproxy"), self._changed.until(lambda: self._proxy is not proxy))
+        await race(proxy.run(), self._changed.until(lambda: self._proxy is not proxy))
 
 
 class Addons:
@@ -115,17 +121,22 @@ class Addons:
 
         `address` is a function that returns this server's current IP address.
         """
-        async with TaskGroup() as group:
-            group.create_task(self._events.run(), name="addon-events")
-            group.create_task(self._roles.run(), name="node-role")
-            group.create_task(keep_running(self._manifests.run, "manifests"), name="manifests")
-            if components.INGRESS in self._options.disable:
-                remove = partial(remove_class, self._client, address())
-                group.create_task(keep_running(remove, "ingress"), name="ingress")
-            else:
-                group.create_task(
-                    keep_running(partial(self._ingress.run, address), "ingress"), name="ingress"
-                )
+        await supervise(
+            Component("events", self._events.run),
+            self._roles,
+            Component("manifests", self._manifests.run),
+            Component("ingress", partial(self._run_ingress, address), restart=Restart.ON_FAILURE),
+        )
+
+    async def _run_ingress(self, address: Callable[[], str]) -> None:
+        while True:
+            try:
+                if components.INGRESS in self._options.disable:
+                    return await remove_class(self._client, address())
+                await self._ingress.run(address)
+            except* StatusError as errors:
+                log.warning("cannot set up the ingress controller, retrying: %s", errors.exceptions[0])
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def reconcile(self, key: Key) -> None:
         """Add the control plane role labels to the Node that runs on this server's machine."""

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from edgekube.api.errors import StatusError
 from edgekube.client.base import Unreachable
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.network.base import HostAddresses
 from edgekube.node.status.address import AddressPreference, NodeAddressLoop
 
@@ -22,8 +22,6 @@ class ServerAddressFollower:
     If the address changes several times in quick succession, only the latest one is applied.
     """
 
-    name = "residence"
-
     def __init__(self, address: str, move: Callable[[str], Awaitable[None]]) -> None:
         self._address = address
         self._move = move
@@ -35,9 +33,7 @@ class ServerAddressFollower:
         follow = NodeAddressLoop(
             host, AddressPreference(), self._on_address_change, initial=(self._address, ""), ipv6=ipv6
         )
-        async with TaskGroup() as group:
-            group.create_task(follow.run(), name="own-address")
-            group.create_task(self._apply_changes(), name="moving")
+        await supervise(Component("watch", follow.run), Component("move", self._apply_changes))
 
     def _on_address_change(self, address: str, _other: str) -> None:
         self._address = address
@@ -46,10 +42,12 @@ class ServerAddressFollower:
     async def _apply_changes(self) -> None:
         while True:
             await self._moved.wait()
-            self._moved.clear()
+            address = self._address
             try:
-                await self._move(self._address)
+                await self._move(address)
             except (StatusError, Unreachable) as error:
-                log.warning("cannot change the server's address to %s, retrying: %s", self._address, error)
-                self._moved.set()
+                log.warning("cannot change the server's address to %s, retrying: %s", address, error)
                 await asyncio.sleep(RETRY_SECONDS)
+            else:
+                if address == self._address:
+                    self._moved.clear()

@@ -3,7 +3,7 @@
 import logging
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -63,10 +63,9 @@ from edgekube.dashboards.history_file import HistoryFile
 from edgekube.image_registry.service import ImageRegistry
 from edgekube.joining.server.discovery import serve_discovery
 from edgekube.joining.server.handler import JoinHandler
-from edgekube.lib.aio import keep_running
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, Restart, Runnable, supervise
 from edgekube.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.security import authority_history, credentials
 from edgekube.security.certificate_renewal import CertificateRenewal, load_server_certificate
@@ -103,7 +102,7 @@ class ReplicaHooks:
 class ControlPlane:
     """The components that every server runs, whether or not it is the elected leader.
 
-    The caller must run the `informers` attribute, and the `run_broker` method for the MQTT broker.
+    `run` lists them. The caller must also run the `api` attribute and the `run_broker` method.
     """
 
     def __init__(
@@ -211,9 +210,13 @@ class ControlPlane:
         self.api.upstreams.add_subresource(
             LOCAL_VOLUMES, BACKUPS_SUBRESOURCE, upstream=self.backups.serve_node, reads_body=True
         )
+        self._page = DashboardPage(self.api, options, secret=secret, address=self._address_for_users)
+        self.api.routes.add(*self._page.routes())
+        self._address_follower = ServerAddressFollower(options.advertise, self._move_to)
+        self._sockets: list[socket.socket] = []
 
     def _routes(self, encryption: SecretsEncryption) -> Sequence[Route]:
-        """Return the routes that every server has. `start` adds those whose handlers it creates."""
+        """Return the routes that every server has."""
         scheduled = self._scheduled
         for_administrators = partial(Route, allow=Audience.ADMINISTRATORS)
         return (
@@ -235,7 +238,7 @@ class ControlPlane:
         """Create the leader-only components after this server has been elected leader.
 
         Args:
-            informers: The informers for these components. Running the Leader also runs them.
+            informers: The informers for these components. The caller must run them.
             transport: The MQTT connection on which the server receives messages from nodes.
             downward: The MQTT connection on which the server sends messages to nodes.
         """
@@ -306,51 +309,21 @@ class ControlPlane:
         """Create the objects that every cluster has. The API server must be ready."""
         await _create_default_objects(self.manager, self.options, self.secret)
 
-    async def start(self, group: TaskGroup, echo: BrokerEcho) -> None:
-        """Start the HTTP server and this server's background work as tasks in `group`.
-
-        The API server must already be ready.
+    async def prepare(self, echo: BrokerEcho) -> None:
+        """Load the state that `run` needs, and open the API port. The API server must already be ready.
 
         Args:
-            group: The task group.
             echo: The test of this server's MQTT broker.
+
+        Raises:
+            OSError: The port is in use.
         """
         options = self.options
         # The certificate may have been renewed while the server waited for etcd.
         load_server_certificate(self._context, self.paths)
         await self.access.load(self.manager)
         await self._quarantine.update()
-        group.create_task(self._quarantine.run(), name="quarantine")
-        group.create_task(self.api.serve(listening_sockets(options), self._context), name="http")
-        group.create_task(self.access.controller.run(), name="board-access")
-        group.create_task(single_heap.keep_trimmed(), name="heap")
-        renewal = self._renewal
-        group.create_task(renewal.run(), name="renewal")
-        group.create_task(self.rotation.run(), name="ca-rotation")
-        group.create_task(self.images.run(), name="images")
-        group.create_task(self.backups.run(), name="backups")
-        group.create_task(
-            serve_discovery(self.joining, lambda: renewal.options, api=self.api.handler.answer),
-            name="discovery",
-        )
-
-        def address_for_users() -> str:
-            return options.published_address or renewal.options.advertise
-
-        group.create_task(self._addons.run(address_for_users), name="addons")
-        page = DashboardPage(self.api, options, secret=self.secret, address=address_for_users)
-        self.api.routes.add(*page.routes())
-        group.create_task(page.run(), name=page.name)
-        if not options.is_advertise_fixed:
-            group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
-        repair = partial(keep_files_repaired, self.paths, self.problems)
-        group.create_task(keep_running(repair, "file-repair"), name="file-repair")
-        if options.snapshot_schedule:
-            scheduled = partial(
-                self._scheduled.run, options.snapshot_schedule, has_node=lambda: len(self._nodes) > 0
-            )
-            group.create_task(keep_running(scheduled, "snapshots"), name="snapshots")
-        group.create_task(self.health.run(self.manager), name="health")
+        self._sockets = listening_sockets(options)
         self.health.mark_started(
             broker=echo.check,
             broker_log=self.paths.broker / "mosquitto.log",
@@ -358,15 +331,72 @@ class ControlPlane:
         )
         log.info("serving %s:%d", options.advertise, options.port)
 
-    async def run_broker(self) -> None:
-        """Run Mosquitto until canceled, unless an external MQTT broker is used.
+    async def run(self, *additional: Runnable) -> None:
+        """Run the server's components until canceled. Call `prepare` first.
 
-        Call this object's `start` method first.
+        Args:
+            additional: The components that differ between a single server and one of several.
         """
+        with closing(self.images):
+            await supervise(
+                Component("http", self._serve_http),
+                Component("secrets-encryption", self._encryption.run),
+                Component("quarantine", self._quarantine.run),
+                Component("board-access", self.access.controller.run),
+                Component("certificate-renewal", self._renewal.run),
+                Component("ca-rotation", self.rotation.run),
+                Component("images", self.images.run),
+                Component("backups", self.backups.run),
+                Component("addons", partial(self._addons.run, self._address_for_users)),
+                Component("file-repair", partial(keep_files_repaired, self.paths, self.problems)),
+                Component("health", partial(self.health.run, self.manager)),
+                # Each of these five returns if its feature is turned off or unavailable.
+                Component("discovery", self._serve_discovery, restart=Restart.ON_FAILURE),
+                Component(self._page.name, self._page.run, restart=Restart.ON_FAILURE),
+                Component("address", self._follow_address, restart=Restart.ON_FAILURE),
+                Component("snapshots", self._take_snapshots, restart=Restart.ON_FAILURE),
+                Component("heap", single_heap.keep_trimmed, restart=Restart.ON_FAILURE),
+                *additional,
+                self.informers,
+            )
+
+    async def run_broker(self) -> None:
+        """Run Mosquitto until canceled, unless an external MQTT broker is used. Call `prepare` first."""
         if not self.options.broker:
-            async with TaskGroup() as group:
-                group.create_task(self.broker.run(), name="broker")
-                group.create_task(limit_connections(self.options.broker_port), name="broker-connections")
+            limit = partial(limit_connections, self.options.broker_port)
+            await supervise(
+                Component("mosquitto", self.broker.run),
+                Component("connection-limit", limit, restart=Restart.ON_FAILURE),
+            )
+
+    def _address_for_users(self) -> str:
+        return self.options.published_address or self._renewal.options.advertise
+
+    async def _serve_http(self) -> None:
+        # The API server closes its sockets when it stops, so a restart needs new ones.
+        sockets = self._sockets or listening_sockets(self.options)
+        self._sockets = []
+        await self.api.serve(sockets, self._context)
+
+    async def _serve_discovery(self) -> None:
+        await serve_discovery(self.joining, lambda: self._renewal.options, api=self.api.handler.answer)
+
+    async def _take_snapshots(self) -> None:
+        if schedule := self.options.snapshot_schedule:
+            await self._scheduled.run(schedule, has_node=lambda: len(self._nodes) > 0)
+
+    async def _follow_address(self) -> None:
+        if not self.options.is_advertise_fixed:
+            async with LinuxHostAddresses() as host:
+                await self._address_follower.run(host)
+
+    async def _move_to(self, address: str) -> None:
+        """Update the certificates, join settings and API endpoints after the server's address has changed."""
+        self._renewal.set_address(address)
+        options = self._renewal.options
+        self.joining.facts = cluster_facts(options)
+        await advertise(self.manager, [address], port=options.port)
+        log.info("serving %s:%d", address, options.port)
 
 
 async def _standby_health() -> str:
@@ -375,20 +405,6 @@ async def _standby_health() -> str:
     Servers other than the elected leader use this health check, because they do not run those components.
     """
     return ""
-
-
-async def _follow_address(renewal: CertificateRenewal, joining: JoinHandler, client: Client) -> None:
-    """Update the certificates, join settings and API endpoints when the server's address changes."""
-
-    async def move(address: str) -> None:
-        renewal.set_address(address)
-        options = renewal.options
-        joining.facts = cluster_facts(options)
-        await advertise(client, [address], port=options.port)
-        log.info("serving %s:%d", address, options.port)
-
-    async with LinuxHostAddresses() as host:
-        await ServerAddressFollower(renewal.options.advertise, move).run(host)
 
 
 async def _create_default_objects(client: Client, options: ServerOptions, secret: Credentials) -> None:

@@ -3,6 +3,7 @@
 import shlex
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from edgekube.control.events import EventBroadcaster
 from edgekube.dashboards.servers import plan_server_problems
 from edgekube.lib.aio import SharedCall
 from edgekube.lib.problems import READ_LOG, HealthCheck, Problem, Problems, disk_remedy
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.store.base import Store
 from edgekube.store.write_monitor import WriteMonitor
 
@@ -93,9 +94,9 @@ class ServerHealthMonitor:
         recorder = events.recorder("edgekube-server")
         # A server is not an API object, so its events refer to the namespace of the system components.
         about = core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="kube-system"))
-        async with TaskGroup() as group:
-            group.create_task(self.store.run(self._problems, self._not_writable), name="write-monitor")
-            group.create_task(events.run(), name="repair-events")
+        async with LoopGroup() as group:
+            group.start(Component("writes", partial(self.store.run, self._problems, self._not_writable)))
+            group.start(Component("events", events.run))
             while True:
                 await self._problems.changed.until(lambda: self._problems.has_repairs)
                 for repair in self._problems.take_repairs():

@@ -25,13 +25,12 @@ from edgekube.control import queue_metrics
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.controllers.all_controllers import build_controllers
-from edgekube.controllers.context import Runnable
 from edgekube.dashboards.history_file import HistoryFile
 from edgekube.hub.hub import Hub
 from edgekube.hub.requests.authority import AuthorityHandler
 from edgekube.lib import pki
 from edgekube.lib.metrics import MetricFamily
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Runnable, supervise
 from edgekube.scheduler import metrics as scheduler_metrics
 from edgekube.scheduler.scheduler import Scheduler
 from edgekube.security.credentials import Credentials
@@ -96,8 +95,8 @@ def build_hub(
 class Leader:
     """The components that a server runs while it is the elected leader.
 
-    The caller must run the two MQTT connections. `transport` receives messages from nodes, and `downward`
-    sends messages to them.
+    The caller must run the informers and the two MQTT connections. `transport` receives messages from nodes,
+    and `downward` sends messages to them.
     """
 
     def __init__(
@@ -135,22 +134,19 @@ class Leader:
         self.dashboards = Dashboards(api, informers, options=options, history_file=history_file)
         hub.requests.register(HISTORY_REQUEST, self.dashboards.history.fill_in)
         hub.summaries.subscribe(self.dashboards.controller.observe_summary)
-        self.parts: list[Runnable] = [
+        self._components: list[Runnable] = [
             *controllers,
             self._scheduler,
             hub,
             relay,
             self.dashboards,
             backups,
-            informers,
         ]
 
     async def run(self) -> None:
         """Run the controllers, the scheduler and the other leader-only components until canceled."""
         self._health.begin()
-        async with TaskGroup() as group:
-            for part in self.parts:
-                group.create_task(part.run(), name=part.name)
+        await supervise(*self._components)
 
     def collect_metrics(self) -> Iterable[MetricFamily]:
         """Yield the metrics of the work queues and the scheduler."""

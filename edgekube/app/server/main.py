@@ -19,7 +19,7 @@ from edgekube.config.paths import ServerPaths, create_private_directories
 from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
 from edgekube.provision import upgrade_status
 from edgekube.provision.health_socket import HealthFiles, HealthPublisher
 from edgekube.provision.service_notify import ServiceNotifier, is_listening
@@ -95,7 +95,7 @@ async def serve(options: ServerOptions, problems: Problems) -> None:
                 return
 
     with exclusive_use(paths), refusing_damaged_store(paths):
-        await race(run_components(), ingress.run())
+        await race(run_components(), supervise(Component("ingress-proxy", ingress.run)))
 
 
 async def _serve(
@@ -150,14 +150,15 @@ async def _run_standalone(
         options, secret, encryption=encryption, gateway=gateway, problems=problems, ingress=ingress
     )
     leader = plane.build_leader(plane.informers, transport=transport, downward=downward)
-    async with TaskGroup() as group:
-        group.create_task(plane.api.run(), name="api")
-        group.create_task(encryption.run(), name="secrets-encryption")
+    async with LoopGroup() as group:
+        group.start(Component("api", plane.api.run))
         await plane.api.ready.wait()
         await plane.create_default_objects()
-        await plane.start(group, echo)
-        group.create_task(plane.run_broker(), name="broker")
-        group.create_task(transport.run(), name="transport")
-        group.create_task(downward.run(), name="transport-down")
-        group.create_task(gateway.run(), name="streams")
-        group.create_task(leader.run(), name="lead")
+        await plane.prepare(echo)
+        await plane.run(
+            Component("broker", plane.run_broker, restart=Restart.ON_FAILURE),
+            Component("transport", transport.run),
+            Component("transport-down", downward.run),
+            Component("streams", gateway.run),
+            Component("leader", leader.run),
+        )

@@ -56,14 +56,14 @@ class QuarantineReporter:
 
     async def update(self) -> None:
         """Report or clear the problem according to the objects that are quarantined now."""
-        self._reported = self._caches.quarantined
-        if not self._reported:
+        if quarantined := self._caches.quarantined:
+            message = describe(quarantined)
+            self._problems.report(
+                await asyncio.to_thread(restore_problem, self._paths, message, reason=QUARANTINED)
+            )
+        else:
             self._problems.clear(QUARANTINED)
-            return
-        message = describe(self._reported)
-        self._problems.report(
-            await asyncio.to_thread(restore_problem, self._paths, message, reason=QUARANTINED)
-        )
+        self._reported = quarantined
 
     async def run(self) -> None:
         """Update the problem whenever an object enters or leaves the quarantine, until canceled."""

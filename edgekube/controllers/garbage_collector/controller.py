@@ -27,7 +27,8 @@ from edgekube.controllers.garbage_collector.graph import (
 )
 from edgekube.controllers.metadata_informers import MetadataInformers
 from edgekube.controllers.partial_object import PartialObject
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.supervisor import Component, LoopGroup
+from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
@@ -75,8 +76,8 @@ class GarbageCollector:
             if informer is not None and resource.group_resource not in self._shared:
                 self._shared[resource.group_resource] = informer
                 self._subscribe(informer)
-        async with TaskGroup() as group:
-            group.create_task(self._informers.run(), name="garbage-collector-informers")
+        async with LoopGroup() as group:
+            group.start(Component("informers", self._informers.run))
             await self._informers.started.wait()
             await _wait_for_sync([*self._shared.values(), *self._informers])
             await self._loop.run()

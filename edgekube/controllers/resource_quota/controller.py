@@ -23,7 +23,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.metadata_informers import MetadataInformers
 from edgekube.controllers.partial_object import PartialObject
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, supervise
 
 SETTLE_SECONDS = 0.5
 RESYNC_SECONDS = 300.0
@@ -61,9 +61,7 @@ class ResourceQuotaReconciler:
 
     async def run(self) -> None:
         """Run the controller and its additional informers until the task is canceled."""
-        async with TaskGroup() as group:
-            group.create_task(self._informers.run(), name="quota-informers")
-            await self._loop.run()
+        await supervise(Component("informers", self._informers.run), Component("workers", self._loop.run))
 
     async def reconcile(self, key: Key) -> float | None:
         """Recalculate the usage of one ResourceQuota."""

@@ -86,17 +86,19 @@ class NodeRequestServer:
         group = self._tasks.group
         if group is not None and key not in self._in_progress and self._limit.take(node):
             self._in_progress.add(key)
-            group.create_task(self._serve(key, request), name=f"hub-request-{node}")
+            task = group.create_task(self._serve(key, request), name=f"hub-request-{node}")
+            # A `finally` block would not run if the task is canceled before it starts.
+            task.add_done_callback(lambda _: self._release(key))
+
+    def _release(self, key: tuple[str, str, int]) -> None:
+        self._in_progress.discard(key)
+        self._limit.free(key[0])
 
     async def _serve(self, key: tuple[str, str, int], request: Request) -> None:
         node, epoch, _ = key
-        try:
-            await self._nodes.synced.wait()
-            if self._nodes.get(Key("", node)) is None:
-                reply = Reply(request.id, f"there is no node {node}", b"")
-            else:
-                reply = await self._router.handle(node, request)
-        finally:
-            self._in_progress.discard(key)
-            self._limit.free(node)
+        await self._nodes.synced.wait()
+        if self._nodes.get(Key("", node)) is None:
+            reply = Reply(request.id, f"there is no node {node}", b"")
+        else:
+            reply = await self._router.handle(node, request)
         self._messenger.reply(node, reply, epoch=epoch)

@@ -15,7 +15,6 @@ from edgekube.config.options import ServerOptions
 from edgekube.joining.messages import JoinPending
 from edgekube.joining.server.handler import JoinHandler
 from edgekube.lib import pki
-from edgekube.lib.aio import keep_running
 from edgekube.lib.net.hosts import is_loopback, url_host
 from edgekube.lib.tasks import TaskGroup
 
@@ -46,11 +45,6 @@ async def serve_discovery(joining: JoinHandler, options: Callable[[], ServerOpti
         return
     while is_loopback(options().advertise):  # noqa: ASYNC110 - wait for DHCP
         await asyncio.sleep(UNPLUGGED_SCAN_SECONDS)
-    # A failure to read an interface must not stop the server.
-    await keep_running(partial(_respond, joining, options, api=api), "discovery")
-
-
-async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions], *, api: Api) -> None:
     # Import these lazily, because a server without a LAN does not need them.
     await asyncio.to_thread(import_module, "edgekube.transport.coap.responder")
     from edgekube.board.interfaces import lan_interfaces  # noqa: PLC0415

@@ -17,7 +17,8 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from edgekube.api.resource import Durability
-from edgekube.lib.aio import SharedCall, Signal, cancel_and_wait, keep_running, race
+from edgekube.lib.aio import SharedCall, Signal, cancel_and_wait, race
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import time_limit
 from edgekube.store.base import (
     Compacted,
@@ -298,7 +299,7 @@ class EtcdStore:
         revision = await self._fetch_revision()
         if self._watch_task is None:
             self._history.restart(revision)
-            watch = keep_running(self._keep_watching, "etcd-watch")
+            watch = supervise(Component("etcd-watch", self._keep_watching))
             self._watch_task = asyncio.create_task(watch, name="etcd-watch")
         await self._wait_for_revision(revision)
         return revision

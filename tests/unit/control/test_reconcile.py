@@ -148,3 +148,19 @@ async def test_error_from_a_task_group_of_a_reconciler_leaves_no_reference_cycle
             await asyncio.sleep(1)
     assert len(reconciler.calls) == 2
     assert not cycles
+
+
+async def test_key_whose_reconcile_was_interrupted_is_reconciled_by_the_next_run():
+    keys = []
+
+    class Hanging:
+        async def reconcile(self, key):
+            keys.append(key)
+            await asyncio.Event().wait()
+
+    controller = Controller("test", Hanging())
+    controller.queue.add(POD)
+    for _ in range(2):
+        async with running(controller.run()):
+            await asyncio.sleep(1)
+    assert keys == [POD, POD]

@@ -104,6 +104,7 @@ async def test_no_layer_is_deleted_while_the_list_of_pushed_images_is_incomplete
         assert blob.exists()
         async with running(informers.run()):
             await until(lambda: not blob.exists())
+    registry.close()
 
 
 @pytest.mark.extended

@@ -13,7 +13,6 @@ from edgekube.app.server.dashboards.mqtt import MqttDashboards
 from edgekube.client.typed import Client
 from edgekube.config.options import ServerOptions
 from edgekube.control.informer import Informers
-from edgekube.controllers.context import Runnable
 from edgekube.dashboards.api_publisher import ApiPublisher, differs_in_metrics_only
 from edgekube.dashboards.boards import BoardController
 from edgekube.dashboards.history import UsageHistory
@@ -23,9 +22,8 @@ from edgekube.dashboards.interruptions import InterruptionLog
 from edgekube.dashboards.metrics import collect_metrics, collect_volume_metrics, collect_workload_metrics
 from edgekube.dashboards.volumes import VolumeSummaryController
 from edgekube.dashboards.workloads import WorkloadController
-from edgekube.lib.aio import keep_running
 from edgekube.lib.metrics import MetricFamily
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Runnable, supervise
 
 MQTT_USER = "system:edgekube-mqtt"
 
@@ -43,6 +41,7 @@ class Dashboards:
     ) -> None:
         self._api = api
         self._history_file = history_file
+        self._is_restored = False
         self.controller = BoardController(informers)
         boards = self.controller.boards
         storage = api.services.registry.storage
@@ -85,16 +84,17 @@ class Dashboards:
         )
 
     async def run(self) -> None:
-        """Run all dashboard components until canceled. Their failures do not stop the server."""
+        """Run all dashboard components until canceled."""
         self._api.collectors.append(self._metrics)
         self._api.services.histories[BOARDS] = self.history.encode
         try:
-            async with self._history_file.recording, TaskGroup() as group:
-                saved = await asyncio.to_thread(self._history_file.load)
-                self.history.restore(saved.usage)
-                self._log.restore(saved, was_server_down=not self._history_file.was_written)
-                for part in self._parts:
-                    group.create_task(keep_running(part.run, part.name), name=part.name)
+            async with self._history_file.recording:
+                if not self._is_restored:
+                    saved = await asyncio.to_thread(self._history_file.load)
+                    self._is_restored = True
+                    self.history.restore(saved.usage)
+                    self._log.restore(saved, was_server_down=not self._history_file.was_written)
+                await supervise(*self._parts)
         finally:
             self._api.collectors.remove(self._metrics)
             del self._api.services.histories[BOARDS]

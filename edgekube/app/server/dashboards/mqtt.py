@@ -37,9 +37,9 @@ from edgekube.dashboards.mqtt.settings import (
     InvalidSettings,
 )
 from edgekube.dashboards.mqtt.topics import NODE, ROLLOUT, VOLUME, WORKLOADS, DashboardTopics
-from edgekube.lib.aio import Loop, keep_running
 from edgekube.lib.clock import format_time
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.supervisor import Component, LoopGroup
+from edgekube.lib.tasks import time_limit
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
 
@@ -108,7 +108,7 @@ class MqttDashboards:
             for kind in (BROKER_TYPE, USER_TYPE)
         )
         self._bridges: dict[str, _Bridge] = {}
-        self._group = TaskGroup()
+        self._group = LoopGroup()
         self._controller: Controller[str] = Controller(self.name, self)
         self._controller.watch(self._brokers, lambda secret: (secret.metadata.name,))
         self._controller.watch(self._users, lambda _: (BUILTIN_BROKER,))
@@ -122,7 +122,10 @@ class MqttDashboards:
         # Assistant.
         for cache in (self._nodes, *self._caches.values()):
             await cache.synced.wait()
-        async with TaskGroup() as self._group:
+        # These connections have ended with the previous run.
+        for key in self._bridges:
+            self._controller.queue.add(key)
+        async with LoopGroup() as self._group:
             await self._controller.run()
 
     async def reconcile(self, key: str) -> float | None:
@@ -206,17 +209,19 @@ class MqttDashboards:
                 else ("Connecting", config.url)
             )
 
-        loops: list[Loop] = [
-            partial(self._report_state_changes, sources, state),
-            partial(self._follow_server_problems, publisher),
-            publisher.run,
-            transport.run,
+        name = key or "built-in"
+        loops = [
+            Component(f"{name}/state", partial(self._report_state_changes, sources, state)),
+            Component(f"{name}/server-problems", partial(self._follow_server_problems, publisher)),
+            Component(f"{name}/publisher", publisher.run),
+            Component(f"{name}/transport", transport.run),
         ]
-        loops += (broker.run,) if broker else ()
+        if broker:
+            loops.append(Component(f"{name}/broker", broker.run))
         self._bridges[key] = _Bridge(
             publisher,
-            self._group.create_task(keep_running(commands.run, self.name)),
-            [self._group.create_task(keep_running(each, self.name)) for each in loops],
+            self._group.start(Component(f"{name}/commands", commands.run)),
+            [self._group.start(each) for each in loops],
         )
 
     async def _follow_server_problems(self, publisher: RetainedPublisher) -> None:

@@ -39,9 +39,9 @@ from edgekube.dashboards.web.gateway import PageGateway
 from edgekube.dashboards.web.stored_sessions import StoredSessions
 from edgekube.dashboards.web.upstream import ApiUpstream
 from edgekube.lib import pki
-from edgekube.lib.aio import keep_running
 from edgekube.lib.net.hosts import socket_family, url_host
 from edgekube.lib.process.machine_memory import machine_memory_bytes
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.security.certificate_renewal import load_server_certificate
 from edgekube.security.credentials import Credentials
@@ -156,9 +156,9 @@ class DashboardPage:
         This runs until canceled.
         """
         if self._options.dashboard_port:
-            async with TaskGroup() as group:
-                group.create_task(self._sessions.informer.run())
-                await keep_running(self._serve_on_demand, self.name)
+            await supervise(
+                Component("sessions", self._sessions.informer.run), Component("http", self._serve_on_demand)
+            )
 
     async def _serve_on_demand(self) -> None:
         await self._sessions.informer.synced.wait()

@@ -16,8 +16,7 @@ from edgekube.config.options import ServerOptions
 from edgekube.control.informer import Informers
 from edgekube.ha.health import can_any_write
 from edgekube.ha.member_manager import Roster
-from edgekube.lib.aio import keep_running
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.supervisor import Component, LoopGroup, Restart
 from edgekube.network.neighbors import virtual_ip
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd.election import Election, ServerIdentity, Term
@@ -57,30 +56,30 @@ class Leadership:
             StoreError: The datastore became unavailable, which ends this server's leadership.
         """
         plane = self._plane
+        once_per_term = partial(Component, restart=Restart.WITH_PARENT)
         try:
             # Load the allocated Service IPs before other servers start to forward Service writes here.
             await plane.api.load_service_addresses()
             # This order lets the server follow the next leader while its own tasks are still stopping.
-            async with TaskGroup() as group, self._store.leading(term):
+            async with LoopGroup() as group, self._store.leading(term):
                 log.info(
                     "this server is now the leader of the control plane (election term %d)",
                     term.token.revision,
                 )
                 if address := plane.options.virtual_ip:
-                    group.create_task(
-                        keep_running(partial(virtual_ip.hold, address, term.is_valid), "--virtual-ip"),
-                        name="virtual-ip",
-                    )
-                group.create_task(self._advertise(), name="endpoints")
-                group.create_task(self._roster.run(), name="roster")
-                group.create_task(plane.api.repair_service_addresses(), name="addresses")
+                    group.start(Component("virtual-ip", partial(_hold_virtual_ip, address, term)))
+                group.start(Component("endpoints", self._advertise))
+                group.start(Component("roster", self._roster.run, restart=Restart.ON_FAILURE))
+                group.start(once_per_term("addresses", plane.api.repair_service_addresses))
                 await self._store.sync()
                 await plane.api.services.registry.storage.adopt_events()
                 upward, downward = self._brokers.open_hub(term)
-                leader = plane.build_leader(Informers(plane.manager), transport=upward, downward=downward)
-                group.create_task(self._brokers.run(upward), name="transport")
-                group.create_task(self._brokers.run(downward), name="transport-down")
-                group.create_task(leader.run(), name="lead")
+                informers = Informers(plane.manager)
+                leader = plane.build_leader(informers, transport=upward, downward=downward)
+                group.start(once_per_term("transport", partial(self._brokers.run, upward)))
+                group.start(once_per_term("transport-down", partial(self._brokers.run, downward)))
+                group.start(once_per_term("leader", leader.run))
+                group.start(informers)
                 await self._resign_if_unable_to_write()
         except* StatusError as errors:
             # An API error due to an unavailable store must end only the term, not the server.
@@ -121,6 +120,14 @@ class Leadership:
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 await election.changed.until_changed(lambda: (election.known, election.alive), (known, alive))
+
+
+async def _hold_virtual_ip(address: str, term: Term) -> None:
+    # A late renewal of the lease can make a term valid again before the election has ended it.
+    while True:
+        if term.is_valid():
+            await virtual_ip.hold(address, term.is_valid)
+        await asyncio.sleep(RETRY_SECONDS)
 
 
 def _servers_slice(servers: Sequence[ServerIdentity], options: ServerOptions) -> discovery_v1.EndpointSlice:

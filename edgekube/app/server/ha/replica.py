@@ -36,9 +36,10 @@ from edgekube.ha.routes import SERVER_ANNOTATION, server_routes
 from edgekube.ha.server_tokens import ServerTokens
 from edgekube.ha.shared_keys import SharedSecretsEncryption
 from edgekube.ha.state import MembershipError, MemberState, Phase, has_etcd_data, save_state
-from edgekube.lib.aio import Signal, keep_running, race
+from edgekube.lib.aio import Signal, race
 from edgekube.lib.problems import Problems
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
+from edgekube.lib.tasks import time_limit
 from edgekube.security.credentials import Credentials, renew
 from edgekube.security.shared_revocations import read_records
 from edgekube.store.base import StoreUnavailable
@@ -149,28 +150,31 @@ class Replica:
         """
         plane = self._plane
         options = self._options
-        async with TaskGroup() as group:
-            group.create_task(self._peers.run(self._peer_methods), name="peers")
-            group.create_task(self._check_generation(), name="generation")
+        self._peers.listen().close()  # A port that is in use ends the server now, instead of failing a loop.
+        async with LoopGroup() as group:
+            group.start(Component("peers", partial(self._peers.run, self._peer_methods)))
+            group.start(Component("generation", self._check_generation))
             for port in () if options.store else (options.etcd_port, options.etcd_port + 1):
-                group.create_task(limit_connections(port), name="etcd-connections")
+                limit = partial(limit_connections, port)
+                group.start(Component(f"connection-limit-{port}", limit, restart=Restart.ON_FAILURE))
             await self._wait_for_quorum()
             self.state = save_state(self._paths, self.state, phase=Phase.MEMBER, peer_port=options.peer_port)
-            group.create_task(Maintenance(self._store.durable.client).run(), name="maintenance")
-            group.create_task(self._election.observe(), name="servers")
+            group.start(Component("etcd-maintenance", Maintenance(self._store.durable.client).run))
+            group.start(Component("servers", self._election.observe))
             await self._encryption.check()
-            group.create_task(plane.api.run(), name="api")
+            group.start(Component("api", plane.api.run))
             await plane.api.ready.wait()
-            group.create_task(self._election.campaign(self._leadership.lead), name="election")
-            group.create_task(self._follow_leader(), name="follower")
-            await self._start_plane(group)
-            group.create_task(keep_running(self._follow_servers, "servers"), name="server-list")
-            group.create_task(self._encryption.run(), name="secrets-encryption")
-            group.create_task(self._tokens.run(), name="server-tokens")
-            group.create_task(plane.informers.run(), name="informers")
-            group.create_task(self._brokers.run_gateway(), name="streams")
-            group.create_task(self._end_stale_watches(), name="stale-watches")
-            group.create_task(self._run_broker_while_connected(), name="broker")
+            # The lease and the leader's components end together, before the election can start again.
+            group.start(Component("election", partial(self._election.campaign, self._leadership.lead)))
+            group.start(Component("follower", self._follow_leader))
+            await self._prepare_plane()
+            await plane.run(
+                Component("server-list", self._follow_servers),
+                Component("server-tokens", self._tokens.run),
+                Component("streams", self._brokers.run_gateway),
+                Component("stale-watches", self._end_stale_watches),
+                Component("broker", self._run_broker_while_connected),
+            )
 
     async def _readmit(
         self, peer: PeerConnection, joiner: joining.ServerJoinRequest, *, roster: Roster
@@ -203,13 +207,13 @@ class Replica:
             else:
                 return
 
-    async def _start_plane(self, group: TaskGroup) -> None:
+    async def _prepare_plane(self) -> None:
         while True:
             try:
                 await self._plane.create_default_objects()
                 await self._store.sync()
                 await self._plane.api.services.registry.storage.adopt_events()
-                await self._plane.start(group, self._brokers.echo)
+                await self._plane.prepare(self._brokers.echo)
             except (StatusError, StoreUnavailable) as error:
                 log.warning("cannot start the API server yet, retrying: %s", error)
                 await asyncio.sleep(1)
@@ -257,7 +261,7 @@ class Replica:
             if leader is None or leader == election.identity:
                 await changed
             else:
-                await race(changed, follow(leader), keep_running(record_history, "history"))
+                await race(changed, follow(leader), supervise(Component("history", record_history)))
 
     async def _follow_servers(self) -> None:
         """Update this server's configuration whenever the set of control plane servers changes.
@@ -286,6 +290,8 @@ class Replica:
         store = self._store
         election = self._election
         while True:
+            if self._is_isolated:
+                await self._wait_until_connected()
             await race(
                 self._plane.run_broker(),
                 _until_false(store.changed, lambda: store.has_leader, seconds=ISOLATION_SECONDS),
@@ -297,12 +303,16 @@ class Replica:
                 self._advice,
             )
             self._is_isolated = True
-            while not (store.has_leader and election.has_lease):
-                self._plane.api.http.end_watches()
-                await election.changed.until(lambda: election.has_lease)
-                await race(store.changed.until(lambda: store.has_leader), asyncio.sleep(ISOLATION_SECONDS))
-            log.info("the leader of the control plane is reachable again")
-            self._is_isolated = False
+
+    async def _wait_until_connected(self) -> None:
+        store = self._store
+        election = self._election
+        while not self._is_etcd_ready():
+            self._plane.api.http.end_watches()
+            await election.changed.until(lambda: election.has_lease)
+            await race(store.changed.until(lambda: store.has_leader), asyncio.sleep(ISOLATION_SECONDS))
+        log.info("the leader of the control plane is reachable again")
+        self._is_isolated = False
 
     async def _end_stale_watches(self) -> None:
         """Close API watches while etcd is unreachable, because they would miss changes."""

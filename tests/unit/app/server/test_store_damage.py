@@ -43,13 +43,13 @@ def paths(options):
 def server(options, monkeypatch):
     """Return a context manager that runs the server, and yields its control plane and its problems."""
     planes = []
-    start = ControlPlane.start
+    prepare = ControlPlane.prepare
 
     async def record(plane, *args):
-        await start(plane, *args)
+        await prepare(plane, *args)
         planes.append(plane)
 
-    monkeypatch.setattr(ControlPlane, "start", record)
+    monkeypatch.setattr(ControlPlane, "prepare", record)
 
     @asynccontextmanager
     async def run():

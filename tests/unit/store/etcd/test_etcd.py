@@ -201,7 +201,7 @@ async def test_etcd_watch_is_restarted_after_an_unexpected_error(stores, monkeyp
             raise failures.pop()
         return convert(event)
 
-    monkeypatch.setattr("edgekube.lib.aio.RESTART_DELAY_SECONDS", 0)
+    monkeypatch.setattr("edgekube.lib.supervisor.FIRST_DELAY_SECONDS", 0)
     monkeypatch.setattr(store, "_event", fail_once)
     record = await store.put("/a", b"value", expected=0)
     assert await store.get("/a") == record
