@@ -50,9 +50,7 @@ class BreakableSupervisor(Supervisor):
         loop.task.cancel()
 
         def is_reported() -> bool:
-            return any(
-                each.reason == "LoopFailed" and path in each.message for each in self._problems.current
-            )
+            return any(each.reason == "LoopFailed" and path in each.message for each in self.problems.current)
 
         def is_back() -> bool:
             return loop.starts > starts or (loop.task.done() and self.find(path) is not None)
