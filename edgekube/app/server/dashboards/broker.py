@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Iterator, Sequence
 
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.broker.mosquitto import Broker, BrokerOptions, limit_connections, render
+from edgekube.broker.mosquitto import Broker, BrokerFailed, BrokerOptions, limit_connections, render
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.dashboards.mqtt.settings import (
@@ -22,6 +22,7 @@ from edgekube.dashboards.mqtt.settings import (
     hash_password,
 )
 from edgekube.dashboards.mqtt.topics import ANSWERED_COMMANDS
+from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.process.helper_users import DASHBOARD_BROKER_USER
 from edgekube.lib.tasks import TaskGroup
@@ -132,7 +133,11 @@ class DashboardBroker(Broker):
             if not (self.options.bind and all(map(is_loopback, self.options.bind))):
                 group.create_task(limit_connections(self.options.port, MAX_CONNECTIONS_PER_HOST))
             group.create_task(self._follow_certificate())
-            await super().run()
+            try:
+                await super().run()
+            except BrokerFailed as error:
+                # The cluster works without this broker, so the error must not be fatal to the server.
+                raise EdgekubeError(str(error)) from error
 
     async def _follow_certificate(self) -> None:
         known = self.options.certificate.read_bytes()
