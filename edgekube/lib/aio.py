@@ -1,4 +1,4 @@
-"""asyncio helpers to cancel work on an event, race tasks, restart loops and share calls.
+"""asyncio helpers to cancel work on an event, race tasks and share calls.
 
 A failed task refers to its exception, whose traceback refers to the function that has awaited the task. The
 helpers delete their variables for tasks before they raise, so that this does not form a reference cycle.
@@ -6,7 +6,6 @@ helpers delete their variables for tasks before they raise, so that this does no
 
 import asyncio
 import contextlib
-import logging
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
@@ -14,9 +13,6 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from edgekube.lib.tasks import time_limit
 
-log = logging.getLogger(__name__)
-
-RESTART_DELAY_SECONDS = 5.0
 T = TypeVar("T")
 Loop = Callable[[], Coroutine[Any, Any, None]]
 
@@ -49,19 +45,6 @@ async def cancel_and_wait(*tasks: "asyncio.Task[Any]") -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-
-
-async def keep_running(loop: Loop, name: str) -> None:
-    """Run a long-lived loop, and restart it after a delay whenever it raises an exception.
-
-    This keeps one bad object from stopping the whole program. `name` identifies the loop in the log.
-    """
-    while True:
-        try:
-            return await loop()
-        except Exception:
-            log.exception("%s failed, restarting in %.0f s", name, RESTART_DELAY_SECONDS)
-        await asyncio.sleep(RESTART_DELAY_SECONDS)
 
 
 async def open_in_thread(

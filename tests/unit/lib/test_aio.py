@@ -10,7 +10,6 @@ import pytest
 from edgekube.lib.aio import (
     DaemonThreads,
     cancel_and_wait,
-    keep_running,
     open_in_thread,
     race,
     run_until_event,
@@ -37,20 +36,6 @@ async def test_exception_of_the_awaited_work_leaves_no_reference_cycle(call):
             await call()
         await asyncio.sleep(0)
     assert not cycles
-
-
-@pytest.mark.looptime
-async def test_supervised_async_loop_is_restarted_after_an_error(caplog):
-    start_times = []
-
-    async def loop():
-        start_times.append(asyncio.get_running_loop().time())
-        if len(start_times) < 3:
-            raise ValueError(start_times)
-
-    await keep_running(loop, "loop")
-    assert start_times == [0, 5, 10]
-    assert caplog.messages == ["loop failed, restarting in 5 s"] * 2
 
 
 async def test_blocking_call_that_hangs_times_out_and_is_not_started_in_a_second_thread():

@@ -8,7 +8,6 @@ import pytest
 
 from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.control.reconcile import Controller
-from edgekube.lib.aio import keep_running
 from edgekube.lib.problems import EXPECTED, Problems, retry_in
 from edgekube.lib.repeated_errors import RepeatedErrors
 from tests.support.tasks import running
@@ -68,9 +67,12 @@ async def test_hourly_error_is_reported_only_if_it_announces_its_retry(extra, co
 
 async def test_loop_that_keeps_failing_is_reported_with_its_exception():
     async def loop():
-        raise ExceptionGroup("tasks failed", [KeyError("name")])
+        error = ExceptionGroup("tasks failed", [KeyError("name")])
+        while True:
+            logging.getLogger("edgekube.stats").error("stats failed, restarting in 5 s", exc_info=error)
+            await asyncio.sleep(5)
 
-    async with observed(keep_running(loop, "stats")) as problems:
+    async with observed(loop()) as problems:
         await asyncio.sleep(150)
         assert problems.current[0].message.endswith("stats failed, restarting in 5 s: KeyError: 'name'")
 
