@@ -1,9 +1,8 @@
 """edgekube is a Kubernetes implementation for fleets of Raspberry Pis and other ARM boards.
 
-A server runs the control plane: the API server (`apiserver`) with its `store`, the `scheduler`, the
-`controllers`, and the `hub`, which exchanges messages with the nodes over MQTT. Each node runs an agent,
-which starts pods (`node`) and implements Services (`proxy`). `app` assembles these parts into the two
-processes, and `cli` provides the `edgekube` command.
+The packages are grouped by where they run. The `server` runs the control plane around the `apiserver`. The
+`agent` runs pods on each node. They exchange the messages in `protocol`, and reach their machine through
+`host`. `cli` provides the `edgekube` command, and `install` sets up machines.
 
 Read docs/development/code-map.md first.
 """

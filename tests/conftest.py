@@ -16,11 +16,11 @@ from hypothesis.internal.conjecture import providers
 
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.client.typed import Client
+from edgekube.host.network import netns
 from edgekube.lab.disk import Disk
 from edgekube.lib import time_budget
-from edgekube.network import netns
-from edgekube.store.memory import MemoryStore
 
 # pytest only explains failed assertions in helper modules that are registered before they are imported.
 pytest.register_assert_rewrite("tests.support")

@@ -15,7 +15,7 @@ from edgekube.apiserver.admission.limit_ranger import LimitRanger
 from edgekube.apiserver.admission.node_taints import TaintNodesByCondition
 from edgekube.apiserver.admission.node_volumes import StrandedVolumesWarning
 from edgekube.apiserver.admission.pod_node import PodResize, PodTopologyLabels
-from edgekube.apiserver.admission.pod_updates import PodUpdateAnnotations
+from edgekube.apiserver.admission.pod_rollouts import PodUpdateAnnotations
 from edgekube.apiserver.admission.pods import DefaultTolerationSeconds, ServiceAccount
 from edgekube.apiserver.admission.podsecurity.plugin import PodSecurity
 from edgekube.apiserver.admission.policy.mutating import MutatingAdmissionPolicies

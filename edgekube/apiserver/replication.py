@@ -25,9 +25,9 @@ from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.endpoints.handler import ApiHandler, Serve
 from edgekube.apiserver.endpoints.request_context import ApiServices
 from edgekube.apiserver.endpoints.request_filters import failure
-from edgekube.store.base import StoreUnavailable
-from edgekube.store.peers import PeerConnection, PeerMethods
-from edgekube.store.replicated import ReplicatedStore
+from edgekube.apiserver.store.base import StoreUnavailable
+from edgekube.apiserver.store.peers import PeerConnection, PeerMethods
+from edgekube.apiserver.store.replicated import ReplicatedStore
 
 READS = frozenset({"get", "list", "watch"})
 HEALTH_RESOURCES = frozenset({"componentstatuses", "serverproblems"})

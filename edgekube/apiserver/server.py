@@ -62,16 +62,16 @@ from edgekube.apiserver.registry.strategies.leases import renew_held_leases
 from edgekube.apiserver.registry.versions import VersionRegistry
 from edgekube.apiserver.serving.listener import Listener
 from edgekube.apiserver.serving.server import HttpServer
+from edgekube.apiserver.store.base import Store, StoreError
 from edgekube.apiserver.upstreams import SummarySource, UpstreamRouter
 from edgekube.client.base import ApiTransport
-from edgekube.control.object_errors import ObjectErrors
+from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.lib.clock import utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import Collector, MetricFamily, Sample, build_info
 from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
 from edgekube.lib.time_budget import TimeBudget
-from edgekube.store.base import Store, StoreError
-from edgekube.transport.base import StreamGateway
+from edgekube.protocol.base import StreamGateway
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

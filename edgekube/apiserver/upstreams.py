@@ -27,7 +27,7 @@ from edgekube.apiserver.serving.upgrade import requested_protocol
 from edgekube.lib.aio import abort
 from edgekube.lib.net.metered_server import observing_response
 from edgekube.lib.tasks import time_limit
-from edgekube.transport.base import StreamGateway
+from edgekube.protocol.base import StreamGateway
 
 SummarySource = Callable[[str], bytes | Awaitable[bytes | None] | None]
 """Returns the latest statistics of a node as kubelet summary JSON, or None if it has not sent any."""

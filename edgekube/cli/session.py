@@ -14,7 +14,7 @@ from edgekube.client import kubeconfig
 from edgekube.client.discovery import ApiResource, Discovery, UnknownResource
 from edgekube.client.errors import KubeconfigError
 from edgekube.client.rest import JSON, RestClient
-from edgekube.provision import fixed_settings
+from edgekube.install import fixed_settings
 
 LOCAL = Path("/var/lib/edgekube/server/admin.kubeconfig")
 """The admin kubeconfig of a server on this machine. It is used if the user has no other kubeconfig."""

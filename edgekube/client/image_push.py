@@ -28,7 +28,7 @@ from edgekube.client.rest import RestClient
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import decode_json
-from edgekube.runtime.image_layout import ImageLayout, LayoutBlob
+from edgekube.lib.oci.image_layout import ImageLayout, LayoutBlob
 
 CHUNK_BYTES = 2 << 20
 """The size of one upload request. The API server accepts bodies of up to 3 MiB."""

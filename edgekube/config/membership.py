@@ -15,6 +15,7 @@ from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
 from edgekube.lib.filesystem.mirrored import copy_of
 
+PEM_HEADER = b"-----BEGIN CERTIFICATE-----"
 JOIN_PATH = "/edgekube/v1/join"
 AUTHORITY_PATH = "/edgekube/v1/ca"
 ANOTHER_BOARD = "another board"

@@ -13,10 +13,10 @@ from typing import Any
 from edgekube.api import quantity
 from edgekube.api.edge.reserved_ports import KUBELET
 from edgekube.api.helpers.node_labels import HOSTNAME, forbidden_labels
+from edgekube.config.eviction_settings import BadThreshold, EvictionSettings, parse_amount
+from edgekube.config.kubelet import ImageGcSettings
 from edgekube.lib.formats.duration import parse_option_duration
 from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
-from edgekube.node.common.config import ImageGcSettings
-from edgekube.node.common.eviction_settings import BadThreshold, EvictionSettings, parse_amount
 
 SHARED_DISK_FLAGS = ("--eviction-hard", "memory.available<50Mi", "--image-gc-high-threshold", "100")
 """Agent flags for nodes that run in a sandbox.
@@ -140,7 +140,7 @@ def sysctls(text: str) -> tuple[str, ...]:
     Raises:
         ValueError: A pattern is not namespaced, so it would affect the whole machine.
     """
-    from edgekube.node.pod.sysctls import IPC, NET  # noqa: PLC0415 - loads the API's types
+    from edgekube.api.helpers.sysctls import IPC, NET  # noqa: PLC0415 - loads the API's types
 
     found = tuple(part.replace("/", ".") for part in _split_list(text))
     for pattern in found:

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 from edgekube.client import kubeconfig
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.install.local import sandbox
+from edgekube.install.local.up import Api, ProgressReporter, UpError, agent_paths
 from edgekube.lib.architecture import goarch
 from edgekube.lib.net.hosts import socket_family, url_host
-from edgekube.machine import sandbox
-from edgekube.machine.up import Api, ProgressReporter, UpError, agent_paths
 
 if TYPE_CHECKING:
     from edgekube.lab import Lab
@@ -148,7 +148,7 @@ def place_image(folder: Path) -> None:
     The agent loads images from that directory. The archive is reproducible, so it has the same bytes every
     time.
     """
-    from edgekube.runtime.image_archive import write_archive  # noqa: PLC0415 - only the demo builds images
+    from edgekube.host.runtime.image_archive import write_archive  # noqa: PLC0415 - only the demo builds images
 
     busybox = shutil.which("busybox") or "/bin/busybox"
     if not Path(busybox).exists():

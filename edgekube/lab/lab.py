@@ -15,6 +15,8 @@ from edgekube.client.errors import KubeconfigError
 from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.options import family_flags
 from edgekube.config.paths import SERVERS_PATH, ServerPaths
+from edgekube.install.local import host_network, sandbox
+from edgekube.install.local.up import Api, UpError, listen, wait_for
 from edgekube.lab import link_setup
 from edgekube.lab.disk import Disk
 from edgekube.lab.machine_links import SWITCH, MachineLinks
@@ -23,8 +25,6 @@ from edgekube.lab.state import MachineState, StateFile
 from edgekube.lab.topology import NODE_INTERFACE, LabError, LabOptions, Role, virtual_ip
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.net.hosts import url_host
-from edgekube.machine import host_network, sandbox
-from edgekube.machine.up import Api, UpError, listen, wait_for
 
 PROGRAM = (sys.executable, "-m", "edgekube.cli.main")
 FIRST_SERVER_NAME = "server1"

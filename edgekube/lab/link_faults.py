@@ -13,11 +13,11 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from edgekube.install.local import sandbox
 from edgekube.lab import relay
 from edgekube.lab.link_setup import batch, run_in
 from edgekube.lab.state import MachineState
 from edgekube.lab.topology import LabError, LinkPair, bridge
-from edgekube.machine import sandbox
 
 LOSS_STEPS = 100_000
 """The resolution of the nftables loss rule, which is a thousandth of a percent."""

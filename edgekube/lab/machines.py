@@ -17,12 +17,12 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+from edgekube.install.local import sandbox
 from edgekube.lab import power
 from edgekube.lab.disk import Disk
 from edgekube.lab.state import LabState, StateFile, initial_state
 from edgekube.lab.topology import LabError, LabMachine, LabOptions, Role, lab_machines
 from edgekube.lib.filesystem import mounts
-from edgekube.machine import sandbox
 
 MAX_PARALLEL = 8
 """The maximum number of machines that are started or stopped in parallel."""

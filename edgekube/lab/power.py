@@ -21,10 +21,10 @@ import time
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from edgekube.install.local.sandbox import thaw_killed
 from edgekube.lab.disk import Disk
 from edgekube.lab.topology import LabError
 from edgekube.lib.libc import libc
-from edgekube.machine.sandbox import thaw_killed
 
 EXIT_TIMEOUT_SECONDS = 30.0
 PROC = Path("/proc")

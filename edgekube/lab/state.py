@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.install.local.sandbox import MachineRef
 from edgekube.lab.topology import DISK_BYTES, LabError, LabOptions
 from edgekube.lib.filesystem.files import write_atomic
-from edgekube.machine.sandbox import MachineRef
 
 FILE = "lab.json"
 

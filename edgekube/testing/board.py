@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from edgekube.api.edge.labels import BOARD_MODEL
-from edgekube.board.base import BoardFacts, BoardStats, PreflightFailure
+from edgekube.host.board.base import BoardFacts, BoardStats, PreflightFailure
 
 FACTS = BoardFacts(
     hostname="board",

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Address
 
-from edgekube.cloud.base import (
+from edgekube.server.cloud.base import (
     AddressUnavailable,
     BadCloudConfig,
     CloudError,

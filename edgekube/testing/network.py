@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from ipaddress import IPv4Network, ip_address, ip_network
 
-from edgekube.network.base import (
+from edgekube.host.network.base import (
     UNLIMITED,
     Attachment,
     Backend,
@@ -22,7 +22,7 @@ from edgekube.network.base import (
     Peer,
     TrafficCounters,
 )
-from edgekube.network.pods.ipam import next_free_address
+from edgekube.host.network.pods.ipam import next_free_address
 
 
 class MemoryPodNetwork:

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 
-from edgekube.network.base import NetworkError, Transport
-from edgekube.network.policy import AllowRule, DesiredPolicies, Direction, IsolatedPod, PodPort
+from edgekube.host.network.base import NetworkError, Transport
+from edgekube.host.network.policy import AllowRule, DesiredPolicies, Direction, IsolatedPod, PodPort
 
 
 class MemoryPolicyRules:

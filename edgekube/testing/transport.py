@@ -10,10 +10,10 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from edgekube.transport.base import ConnectionState, Disconnected, Message, QoS
-from edgekube.transport.delivery import MessageDelivery
-from edgekube.transport.options import TransportOptions
-from edgekube.transport.topics import matches
+from edgekube.protocol.base import ConnectionState, Disconnected, Message, QoS
+from edgekube.protocol.delivery import MessageDelivery
+from edgekube.protocol.options import TransportOptions
+from edgekube.protocol.topics import matches
 
 RECONNECT_SECONDS = 0.05
 """The delay between connection attempts."""

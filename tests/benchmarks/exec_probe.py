@@ -16,9 +16,9 @@ from functools import partial
 
 import psutil
 
-from edgekube.runtime.exec_sync import exec_in_session
-from edgekube.runtime.podman import open_runtime
-from edgekube.runtime.spec import ContainerSpec
+from edgekube.host.runtime.exec_sync import exec_in_session
+from edgekube.host.runtime.podman import open_runtime
+from edgekube.host.runtime.spec import ContainerSpec
 from tests.benchmarks.sandboxed_cluster import load_summary, percentiles
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image
 

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from edgekube.client import kubeconfig
 from edgekube.client.rest import RestClient
+from edgekube.install.local.up import Api, UpError
 from edgekube.lab import demo
 from edgekube.lib.process.namespaces import Namespace, enter_namespace
-from edgekube.machine.up import Api, UpError
 from tests.benchmarks import method
 from tests.benchmarks.comparison import counters, publish
 from tests.benchmarks.comparison.edgekube_cluster import EdgekubeCluster

@@ -22,7 +22,7 @@ import psutil
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
-from edgekube.machine import sandbox
+from edgekube.install.local import sandbox
 from tests.benchmarks import method
 from tests.benchmarks.sandboxed_cluster import cluster, connected, pod, resident, wait_for_service_account
 

@@ -23,11 +23,11 @@ from functools import partial
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.config.paths import NODE_RUN
-from edgekube.runtime.kubernetes_defaults import NodeDefaults
-from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
-from edgekube.runtime.podman.runtime import open_runtime
-from edgekube.runtime.podman.translate import create_body
-from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec
+from edgekube.host.runtime.kubernetes_defaults import NodeDefaults
+from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
+from edgekube.host.runtime.podman.runtime import open_runtime
+from edgekube.host.runtime.podman.translate import create_body
+from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec
 from tests.benchmarks import method
 from tests.benchmarks.sandboxed_cluster import (
     SCRIPT,

@@ -14,9 +14,9 @@ import time
 from datetime import datetime
 from pathlib import Path
 
+from edgekube.host.runtime.image_archive import write_archive
+from edgekube.install.local import sandbox
 from edgekube.lab import demo
-from edgekube.machine import sandbox
-from edgekube.runtime.image_archive import write_archive
 from tests.benchmarks.sandboxed_cluster import cluster, load_summary, percentiles
 
 PODS = f"""

@@ -22,9 +22,9 @@ from edgekube.client import kubeconfig
 from edgekube.client.https import HttpsTransport
 from edgekube.client.typed import Client
 from edgekube.config.options import UpOptions
+from edgekube.install.local import sandbox
+from edgekube.install.local.up import down, up
 from edgekube.lab import demo
-from edgekube.machine import sandbox
-from edgekube.machine.up import down, up
 from tests.support.pods import build_pod
 
 NAMESPACE = "default"

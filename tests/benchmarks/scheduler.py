@@ -19,15 +19,15 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.apiserver.store.memory import MemoryStore
+from edgekube.client.control.informer import Informers
 from edgekube.client.typed import Client
-from edgekube.control.informer import Informers
-from edgekube.scheduler.cache import SchedulerCache
-from edgekube.scheduler.equivalence_cache import EquivalenceCache
-from edgekube.scheduler.node_info import pod_info
-from edgekube.scheduler.plugins import Plugins
-from edgekube.scheduler.schedule_pod import schedule_pod
-from edgekube.scheduler.scheduler import Scheduler
-from edgekube.store.memory import MemoryStore
+from edgekube.server.scheduler.cache import SchedulerCache
+from edgekube.server.scheduler.equivalence_cache import EquivalenceCache
+from edgekube.server.scheduler.node_info import pod_info
+from edgekube.server.scheduler.plugins import Plugins
+from edgekube.server.scheduler.schedule_pod import schedule_pod
+from edgekube.server.scheduler.scheduler import Scheduler
 from tests.support.pods import build_pod
 
 

@@ -22,9 +22,9 @@ from edgekube.client import kubeconfig
 from edgekube.client.base import Unreachable
 from edgekube.client.https import HttpsTransport
 from edgekube.client.typed import Client
-from edgekube.controllers.nodes.health import is_node_ready
+from edgekube.host.network import netns
 from edgekube.lib.process import open_files
-from edgekube.network import netns
+from edgekube.server.controllers.nodes.health import is_node_ready
 from tests.benchmarks import method, simulated_nodes
 from tests.benchmarks.sandboxed_cluster import cpu_seconds, memory_mib, wait_for_service_account
 from tests.support import waiting

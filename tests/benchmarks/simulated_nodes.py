@@ -19,18 +19,18 @@ from functools import cache
 
 import msgspec
 
+from edgekube.agent.kubelet.static_pods.system_pods import DNS, METRICS, system_pod
+from edgekube.agent.link import NodeLink, desired_state, desired_state_writer
+from edgekube.agent.state.reporter import NodeEvent
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.lib import pki
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time
-from edgekube.node.link import NodeLink, desired_state, desired_state_writer
-from edgekube.node.static_pods.system_pods import DNS, METRICS, system_pod
-from edgekube.node_state.reporter import NodeEvent
-from edgekube.transport import digest
-from edgekube.transport.base import ConnectionState, Disconnected, Message
-from edgekube.transport.options import TransportOptions
-from edgekube.transport.topics import Topics
+from edgekube.protocol import digest
+from edgekube.protocol.base import ConnectionState, Disconnected, Message
+from edgekube.protocol.options import TransportOptions
+from edgekube.protocol.topics import Topics
 
 CLUSTER = "edgekube"
 STATS_SECONDS = 60

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import psutil
 
+from edgekube.agent.kubelet.shutdown import MARKER
 from edgekube.api.kinds import core_v1 as core
 from edgekube.config.paths import NODE_RUN
-from edgekube.node.shutdown import MARKER
-from edgekube.runtime.cgroups import Cgroups
+from edgekube.host.runtime.cgroups import Cgroups
 from tests.benchmarks import method
 from tests.benchmarks.sandboxed_cluster import (
     cluster,

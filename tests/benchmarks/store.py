@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.api.resource import Durability
-from edgekube.store.sqlite import SqliteStore
+from edgekube.apiserver.store.sqlite import SqliteStore
 
 
 @dataclass

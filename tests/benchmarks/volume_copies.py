@@ -27,7 +27,7 @@ import psutil
 from edgekube.lab.disk import Disk
 from edgekube.lib.libc import libc
 from tests.benchmarks.method import compare
-from tests.support.node.standby import Pair
+from tests.support.kubelet.standby import Pair
 
 MB = 10**6
 ROWS_PER_MB = 1000

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.agent.network.services.address_announcer import announced_addresses
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.network import netns, sysctl
-from edgekube.network.neighbors import arp, ndp
-from edgekube.network.neighbors.address_claims import PacketKind
-from edgekube.network.neighbors.announce import AddressAnnouncer, MemoryLan
-from edgekube.network.neighbors.packet_socket import DualStackSocket, dual_stack_socket
-from edgekube.proxy.services.address_announcer import announced_addresses
+from edgekube.host.network import netns, sysctl
+from edgekube.host.network.neighbors import arp, ndp
+from edgekube.host.network.neighbors.address_claims import PacketKind
+from edgekube.host.network.neighbors.announce import AddressAnnouncer, MemoryLan
+from edgekube.host.network.neighbors.packet_socket import DualStackSocket, dual_stack_socket
 from tests.support import waiting
 from tests.support.network.interfaces import wait_for_carrier
 

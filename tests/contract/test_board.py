@@ -8,8 +8,8 @@ import re
 
 import pytest
 
-from edgekube.board.base import Board, PreflightFailure
-from edgekube.board.linux import LinuxBoard, ProcessTraits
+from edgekube.host.board.base import Board, PreflightFailure
+from edgekube.host.board.linux import LinuxBoard, ProcessTraits
 from edgekube.testing.board import FakeBoard
 from tests.support.boards import file_trees
 

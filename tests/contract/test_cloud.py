@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.cloud.base import (
+from edgekube.server.cloud.base import (
     AddressUnavailable,
     BadCloudConfig,
     CloudError,
@@ -10,7 +10,7 @@ from edgekube.cloud.base import (
     LoadBalancer,
     VolumeRequest,
 )
-from edgekube.cloud.open import open_cloud
+from edgekube.server.cloud.open import open_cloud
 
 CONFIG = {"fake": {"size": "2"}, "edge": {"pool.default": "198.51.100.1-198.51.100.2"}, "edge-nodes": {}}
 NODES = (CloudNode(name="n1", addresses=("192.0.2.1",)), CloudNode(name="n2", addresses=("192.0.2.2",)))

@@ -11,15 +11,15 @@ from contextlib import closing
 
 import pytest
 
-from edgekube.network.base import ForwardingRule, Frontend
-from edgekube.network.firewall.linux import LinuxFirewall
-from edgekube.network.foreign_rules import Field, Hook, Match, Rule, Verdict
-from edgekube.network.nftables.conntrack import SYSCTLS
-from edgekube.network.nftables.foreign import _match
-from edgekube.network.nftables.service_layout import ClusterCidrs
-from edgekube.network.nftables.service_rules import NftablesServiceRules
-from edgekube.proxy.routing.blocking_chains import find_blocking_chains, sample_packets
-from edgekube.proxy.routing.network_problems import CONNTRACK_FULL, NetworkProblemDetector
+from edgekube.agent.network.routing.blocking_chains import find_blocking_chains, sample_packets
+from edgekube.agent.network.routing.network_problems import CONNTRACK_FULL, NetworkProblemDetector
+from edgekube.host.network.base import ForwardingRule, Frontend
+from edgekube.host.network.firewall.linux import LinuxFirewall
+from edgekube.host.network.foreign_rules import Field, Hook, Match, Rule, Verdict
+from edgekube.host.network.nftables.conntrack import SYSCTLS
+from edgekube.host.network.nftables.foreign import _match
+from edgekube.host.network.nftables.service_layout import ClusterCidrs
+from edgekube.host.network.nftables.service_rules import NftablesServiceRules
 from tests.support.network.firewall import FirewallUnderTest, paste
 from tests.support.network.node_namespace import TCP, names
 

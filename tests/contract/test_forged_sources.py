@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.network import netns
-from edgekube.network.base import Frontend
+from edgekube.host.network import netns
+from edgekube.host.network.base import Frontend
 from tests.support.network.node_namespace import TCP, names
 
 pytestmark = pytest.mark.attack("LAN host", "spoofs the IP address of a pod")

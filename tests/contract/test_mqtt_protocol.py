@@ -19,15 +19,15 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.node.identity import node_user
-from edgekube.board.clock import FakeClock
-from edgekube.broker.mosquitto import HUB, HUB_DOWN
+from edgekube.client.control.informer import Informers
 from edgekube.client.typed import Client
-from edgekube.control.informer import Informers
-from edgekube.hub.hub import Hub
-from edgekube.transport import tunnel_messages, wire
-from edgekube.transport.base import Message
-from edgekube.transport.sequence import encode
-from edgekube.transport.topics import Topics
+from edgekube.host.board.clock import FakeClock
+from edgekube.protocol import tunnel_messages, wire
+from edgekube.protocol.base import Message
+from edgekube.protocol.sequence import encode
+from edgekube.protocol.topics import Topics
+from edgekube.server.broker.mosquitto import HUB, HUB_DOWN
+from edgekube.server.hub.hub import Hub
 from tests.support import independent_node
 from tests.support.independent_node import IndependentNode, Kind, RequestFailed
 from tests.support.mqtt import ONE, MqttLab
@@ -306,7 +306,10 @@ def imported_packages(source):
 
 
 def test_standalone_mqtt_test_client_imports_only_paho_msgpack_and_the_standard_library():
-    assert imported_packages("def f():\n import edgekube.hub\n from . import mqtt") == {"edgekube", "."}
+    assert imported_packages("def f():\n import edgekube.server.hub\n from . import mqtt") == {
+        "edgekube",
+        ".",
+    }
     packages = imported_packages(Path(independent_node.__file__).read_text())
     assert packages - sys.stdlib_module_names == {"msgpack", "paho"}
     assert "importlib" not in packages

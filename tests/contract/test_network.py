@@ -15,10 +15,11 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.agent.network.services.proxy import ServiceProxy
+from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
-from edgekube.lib.process.namespaces import is_namespace
-from edgekube.network import netns
-from edgekube.network.base import (
+from edgekube.host.network import netns
+from edgekube.host.network.base import (
     ANY_IPV4,
     AddressesExhausted,
     Backend,
@@ -29,12 +30,11 @@ from edgekube.network.base import (
     Peer,
     Transport,
 )
-from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.nftables.service_chains import chain_of
-from edgekube.network.peer_routes import RoutingMode
-from edgekube.network.pods.linux import LinuxPodNetwork
-from edgekube.node_state.cluster_cache import ClusterCache
-from edgekube.proxy.services.proxy import ServiceProxy
+from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.nftables.service_chains import chain_of
+from edgekube.host.network.peer_routes import RoutingMode
+from edgekube.host.network.pods.linux import LinuxPodNetwork
+from edgekube.lib.process.namespaces import is_namespace
 from edgekube.testing.network import MemoryPodNetwork, MemoryServiceRules
 from tests.support.network.distribution import assert_even
 from tests.support.network.node_namespace import (

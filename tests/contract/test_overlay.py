@@ -19,13 +19,21 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.network import netns
-from edgekube.network.base import ANY_IPV4, Attachment, Backend, ForwardingRule, Frontend, NetworkError, Peer
-from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.netlink.host_addresses import LinuxHostAddresses
-from edgekube.network.netlink.rtnetlink import Rtnetlink
-from edgekube.network.peer_routes import RoutingMode, mac_of
-from edgekube.network.pods.linux import LinuxPodNetwork
+from edgekube.host.network import netns
+from edgekube.host.network.base import (
+    ANY_IPV4,
+    Attachment,
+    Backend,
+    ForwardingRule,
+    Frontend,
+    NetworkError,
+    Peer,
+)
+from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
+from edgekube.host.network.netlink.rtnetlink import Rtnetlink
+from edgekube.host.network.peer_routes import RoutingMode, mac_of
+from edgekube.host.network.pods.linux import LinuxPodNetwork
 from tests.support.network.interfaces import skip_duplicate_address_detection, wait_for_carrier
 from tests.support.network.node_namespace import TCP, Servers, ask, connected, nftables
 

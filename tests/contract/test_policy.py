@@ -12,11 +12,11 @@ from contextlib import closing
 
 import pytest
 
-from edgekube.network import netns
-from edgekube.network.base import ForwardingRule, Frontend, NetworkError
-from edgekube.network.nftables.conntrack import delete_pod_flows
-from edgekube.network.nftables.policy_rules import NftablesPolicyRules
-from edgekube.network.policy import (
+from edgekube.host.network import netns
+from edgekube.host.network.base import ForwardingRule, Frontend, NetworkError
+from edgekube.host.network.nftables.conntrack import delete_pod_flows
+from edgekube.host.network.nftables.policy_rules import NftablesPolicyRules
+from edgekube.host.network.policy import (
     AllowRule,
     DesiredPolicies,
     Direction,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.network.base import ForwardingRule, Frontend
+from edgekube.host.network.base import ForwardingRule, Frontend
 from tests.support.network.node_namespace import TCP, names
 
 NODE = "10.50.0.1"

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.runtime.base import (
+from edgekube.host.runtime.base import (
     ContainerEvent,
     ContainerInfo,
     ContainerNotFound,
@@ -27,9 +27,9 @@ from edgekube.runtime.base import (
     ProcessSession,
     RuntimeUnavailable,
 )
-from edgekube.runtime.image_archive import write_archive
-from edgekube.runtime.podman import open_runtime
-from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
+from edgekube.host.runtime.image_archive import write_archive
+from edgekube.host.runtime.podman import open_runtime
+from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 from edgekube.testing.runtime import FakeRuntime
 from tests.support import waiting
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image

@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 
-from edgekube.network.base import (
+from edgekube.host.network.base import (
     ANY_IPV4,
     ANY_IPV6,
     Backend,
@@ -19,9 +19,9 @@ from edgekube.network.base import (
     NetworkError,
     Transport,
 )
-from edgekube.network.netlink.messages import NetfilterSocket, attribute, text
-from edgekube.network.nftables.service_layout import ClusterCidrs
-from edgekube.network.nftables.service_rules import NftablesServiceRules
+from edgekube.host.network.netlink.messages import NetfilterSocket, attribute, text
+from edgekube.host.network.nftables.service_layout import ClusterCidrs
+from edgekube.host.network.nftables.service_rules import NftablesServiceRules
 
 pytestmark = pytest.mark.root
 

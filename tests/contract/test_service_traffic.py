@@ -18,11 +18,11 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.agent.network.services.host_ports import plan_host_ports
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.network import netns, sysctl
-from edgekube.network.base import ANY_IPV4, Backend, ForwardingRule, Frontend
-from edgekube.network.nftables.service_chains import chain_of, internal_chain_of
-from edgekube.proxy.services.host_ports import plan_host_ports
+from edgekube.host.network import netns, sysctl
+from edgekube.host.network.base import ANY_IPV4, Backend, ForwardingRule, Frontend
+from edgekube.host.network.nftables.service_chains import chain_of, internal_chain_of
 from edgekube.testing.network import MemoryServiceRules
 from tests.support.network.distribution import assert_even
 from tests.support.network.node_namespace import SCTP, TCP, UDP, connected, names, nftables
@@ -300,7 +300,7 @@ async def test_udp_clients_move_to_the_current_backends_for_every_service_type(e
 WRITER_SCRIPT = """
 import asyncio, sys
 from tests.support.network.node_namespace import IPV6, nftables
-from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
+from edgekube.host.network.base import Backend, ForwardingRule, Frontend, Transport
 
 async def main():
     rules = nftables(IPV6)

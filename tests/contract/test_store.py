@@ -22,7 +22,7 @@ from hypothesis.stateful import (
 )
 
 from edgekube.api.resource import Durability
-from edgekube.store.base import (
+from edgekube.apiserver.store.base import (
     Compacted,
     FutureRevision,
     KeyExists,
@@ -30,10 +30,10 @@ from edgekube.store.base import (
     RevisionMismatch,
     StoreUnavailable,
 )
-from edgekube.store.encryption import EncryptedStore, ValueCipher
-from edgekube.store.memory import MemoryStore
-from edgekube.store.sqlite import SqliteStore
-from edgekube.store.write_monitor import WriteMonitor
+from edgekube.apiserver.store.encryption import EncryptedStore, ValueCipher
+from edgekube.apiserver.store.memory import MemoryStore
+from edgekube.apiserver.store.sqlite import SqliteStore
+from edgekube.apiserver.store.write_monitor import WriteMonitor
 from tests.support.etcd_cluster import running_etcd
 from tests.support.memory import reference_cycles
 

@@ -21,12 +21,12 @@ import pytest
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from edgekube.broker.mosquitto import Broker
 from edgekube.lib import pki
+from edgekube.protocol import mqtt
+from edgekube.protocol.base import ConnectionState, Disconnected, Message, QoS
+from edgekube.protocol.options import TransportOptions
+from edgekube.server.broker.mosquitto import Broker
 from edgekube.testing import transport as memory
-from edgekube.transport import mqtt
-from edgekube.transport.base import ConnectionState, Disconnected, Message, QoS
-from edgekube.transport.options import TransportOptions
 from tests.support.mqtt import ONE, TWO, WAIT, MqttLab, inbox, running, take
 from tests.support.ports import free_port
 
@@ -421,7 +421,7 @@ async def test_tcp_keepalive_is_enabled_on_both_ends_of_an_mqtt_connection(tmp_p
 
 
 async def test_mqtt_client_fails_over_from_an_unresponsive_broker_to_a_working_one(tmp_path, monkeypatch):
-    monkeypatch.setattr("edgekube.transport.failover.RESPONSE_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr("edgekube.protocol.failover.RESPONSE_TIMEOUT_SECONDS", 0.05)
     first = MqttLab(tmp_path)
     second = copy.copy(first)
     second.folder = shutil.copytree(tmp_path, tmp_path / "second")

@@ -16,9 +16,9 @@ from paho.mqtt.properties import VariableByteIntegers
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.app.server.broker_access import BoardAccess
-from edgekube.control.informer import Informers
-from edgekube.transport.base import Message
+from edgekube.client.control.informer import Informers
+from edgekube.protocol.base import Message
+from edgekube.server.app.broker_access import BoardAccess
 from tests.support.mqtt import ONE, TWO, WAIT, MqttLab, inbox, running, take
 
 pytestmark = pytest.mark.attack("stolen board", "sends malformed MQTT packets")
@@ -159,7 +159,7 @@ async def test_updating_mqtt_broker_access_rules_calls_fsync_outside_the_event_l
 async def test_node_removal_restarts_the_mqtt_broker_if_the_broker_is_unresponsive(
     lab, api_client, monkeypatch
 ):
-    monkeypatch.setattr("edgekube.app.server.broker_access.END_SESSION_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr("edgekube.server.app.broker_access.END_SESSION_TIMEOUT_SECONDS", 0.2)
     os.kill(stopped := lab.broker.pid, signal.SIGSTOP)
     informers = Informers(api_client)
     access = BoardAccess(lab.broker, informers, (lab.authority,), lambda _user: None)

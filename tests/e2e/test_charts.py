@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lab import demo
 from edgekube.lib.architecture import goarch
-from edgekube.runtime.image_archive import write_archive
 from tests.support.helm import ONE_THREAD
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually

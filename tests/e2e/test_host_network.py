@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.install.local import sandbox
 from edgekube.lab import demo
-from edgekube.machine import sandbox
 from tests.support.e2e.harness import BIN
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lib.architecture import goarch
-from edgekube.runtime.image_archive import write_archive
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]

@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
+from edgekube.install.local import sandbox
 from edgekube.lib import pki
-from edgekube.machine import sandbox
 from tests.support.e2e.harness import BIN
 from tests.support.e2e.manifests import IDLE_COMMAND, IMAGE
 from tests.support.waiting import eventually

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION
+from edgekube.install.local import sandbox
+from edgekube.install.local.up import UpError, down, listen, up
 from edgekube.lib import pki
-from edgekube.machine import sandbox
-from edgekube.machine.up import UpError, down, listen, up
 from tests.support.e2e.harness import BIN, free_port, running_cluster
 from tests.support.waiting import eventually
 
@@ -157,7 +157,7 @@ def test_child_processes_do_not_inherit_api_server_listening_socket(cluster):
                 holders.add((process / "cmdline").read_bytes().decode().replace("\0", " "))
     assert any("edgekube.cli.main server" in line for line in holders)
     others = [
-        line for line in holders if " server " not in line and "edgekube.machine.supervisor" not in line
+        line for line in holders if " server " not in line and "edgekube.install.local.supervisor" not in line
     ]
     assert not others
 

@@ -17,10 +17,10 @@ from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.app.server import leader
 from edgekube.lib import pki
 from edgekube.lib.clock import utcnow
 from edgekube.lib.process.programs import run_program
+from edgekube.server.app import leader
 from tests.support.pushed_images import Server, server_starter
 from tests.support.waiting import until
 

@@ -51,7 +51,7 @@ TRACEBACK = "Traceback (most recent call last)"
 
 HEADER = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}) ([DIWEC]) (.*)")
 JOURNAL_LINE = re.compile(r"\bedgekube[\w-]*\[\d+\]: (.*)")
-PROCESS_STARTED = re.compile(r"edgekube\.(app\.server\.control_plane|proxy\.dns\.server): serving ")
+PROCESS_STARTED = re.compile(r"edgekube\.(server\.app\.control_plane|agent\.network\.dns\.server): serving ")
 VARYING = re.compile(r'(?<=-)\w{5}(?=")|\b[0-9a-f]{14,}\b|(?<![\w.-])\d+(\.\d+)?(?![\w.-])')
 """The parts of a message that differ between retries: generated names, counters, durations and ports."""
 

@@ -19,17 +19,17 @@ from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.user import AUTHENTICATED, MASTERS, User
 from edgekube.apiserver.server import ApiServerConfig
-from edgekube.app.server.config import tls_context
-from edgekube.app.server.dashboards.leader import Dashboards
 from edgekube.cli import main
+from edgekube.client.control.informer import Informers
 from edgekube.config.listeners import listening_sockets
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.control.informer import Informers
-from edgekube.dashboards.history_file import HistoryFile
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import format_time
-from edgekube.security import credentials
+from edgekube.server.app.config import tls_context
+from edgekube.server.app.dashboards.leader import Dashboards
+from edgekube.server.health.history_file import HistoryFile
+from edgekube.server.security import credentials
 from tests.support import waiting
 from tests.support.ports import free_port
 

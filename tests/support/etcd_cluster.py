@@ -10,10 +10,10 @@ import signal
 import subprocess
 from datetime import UTC, datetime
 
-from edgekube.ha.etcd_process import EtcdOptions, command, peer_url
+from edgekube.apiserver.store.etcd import EtcdStore
+from edgekube.apiserver.store.etcd.client import EtcdClient, TlsFiles
 from edgekube.lib import pki
-from edgekube.store.etcd import EtcdStore
-from edgekube.store.etcd.client import EtcdClient, TlsFiles
+from edgekube.server.ha.etcd_process import EtcdOptions, command, peer_url
 
 PORT = 12379
 CLIENT_TIMEOUT_SECONDS = 60.0

@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 
 from edgekube.lib.architecture import goarch
-from edgekube.runtime.image_layout import build_layout
+from edgekube.lib.oci.image_layout import build_layout
 
 DATA_BYTES = 1 << 20
 

@@ -5,11 +5,11 @@ from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from types import MappingProxyType
 
-from edgekube.broker.mosquitto import Broker, BrokerOptions
 from edgekube.lib import pki
-from edgekube.transport import mqtt
-from edgekube.transport.base import ConnectionState
-from edgekube.transport.options import TransportOptions
+from edgekube.protocol import mqtt
+from edgekube.protocol.base import ConnectionState
+from edgekube.protocol.options import TransportOptions
+from edgekube.server.broker.mosquitto import Broker, BrokerOptions
 from tests.support.ports import free_port
 
 WAIT = 20

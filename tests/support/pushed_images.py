@@ -15,17 +15,17 @@ from edgekube.api.kinds.core_v1 import NAMESPACES, PODS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.app.server import main
-from edgekube.app.server.control_plane import ControlPlane
 from edgekube.client.image_push import push_layout, wait_for_copies
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.rest import RestClient
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import SERVERS_PATH
+from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.oci.image_layout import build_layout
 from edgekube.lib.problems import Problems
-from edgekube.runtime.image_archive import write_archive
-from edgekube.runtime.image_layout import build_layout
+from edgekube.server.app import main
+from edgekube.server.app.control_plane import ControlPlane
 from tests.support.ports import free_port
 from tests.support.waiting import until
 

@@ -7,7 +7,7 @@ import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
 
-from edgekube.network.netns import run_inside
+from edgekube.host.network.netns import run_inside
 from tests.support.waiting import eventually
 
 REGISTRY = "registry.test"

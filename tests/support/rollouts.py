@@ -8,7 +8,7 @@ from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
 from edgekube.api.resource import Key
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH
-from edgekube.runtime.base import ContainerPhase
+from edgekube.host.runtime.base import ContainerPhase
 from tests.support import waiting
 from tests.support.simulated_cluster import template
 

@@ -23,14 +23,14 @@ from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.apiserver.serving.listener import listen_context
+from edgekube.client.control.informer import Informers
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
-from edgekube.control.informer import Informers
-from edgekube.controllers.all_controllers import build_controllers
-from edgekube.controllers.context import ControllerOptions
 from edgekube.lib import pki
 from edgekube.lib.aio import abort
 from edgekube.lib.clock import format_time
-from edgekube.scheduler.scheduler import Scheduler
+from edgekube.server.controllers.all_controllers import build_controllers
+from edgekube.server.controllers.context import ControllerOptions
+from edgekube.server.scheduler.scheduler import Scheduler
 from tests.support import waiting
 from tests.support.apiserver.bootstrapped_store import bootstrapped_store
 

@@ -12,6 +12,11 @@ from functools import partial
 
 import msgspec
 
+from edgekube.agent.kubelet.assembly import KubeletAssembly
+from edgekube.agent.kubelet.kubelet import KubeletHooks
+from edgekube.agent.kubelet.offline.autonomy import Autonomy
+from edgekube.agent.kubelet.offline.fencing import FenceDependencies
+from edgekube.agent.link import NodeLink
 from edgekube.api.edge.offline_policy import FENCING_LABEL, WHEN_OFFLINE
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
@@ -19,30 +24,25 @@ from edgekube.api.kinds.batch_v1 import CRON_JOBS
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.node.identity import node_user
-from edgekube.board.clock import FakeClock
+from edgekube.client.control.informer import Informers
 from edgekube.client.typed import Client
-from edgekube.control.informer import Informers
-from edgekube.controllers.all_controllers import build_controllers
-from edgekube.controllers.context import ControllerOptions
-from edgekube.dashboards.boards import BoardController
-from edgekube.dashboards.history import UsageHistory
-from edgekube.hub.hub import Hub
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.host.board.clock import FakeClock
+from edgekube.host.runtime.base import ContainerPhase
 from edgekube.lib.aio import cancel_and_wait
-from edgekube.node.assembly import KubeletAssembly
-from edgekube.node.common.config import KubeletConfig
-from edgekube.node.kubelet import KubeletHooks
-from edgekube.node.link import NodeLink
-from edgekube.node.offline.autonomy import Autonomy
-from edgekube.node.offline.fencing import FenceDependencies
-from edgekube.runtime.base import ContainerPhase
-from edgekube.scheduler.scheduler import Scheduler
+from edgekube.protocol.base import Message
+from edgekube.protocol.topics import Topics
+from edgekube.protocol.wire import HISTORY_REQUEST
+from edgekube.server.controllers.all_controllers import build_controllers
+from edgekube.server.controllers.context import ControllerOptions
+from edgekube.server.health.boards import BoardController
+from edgekube.server.health.history import UsageHistory
+from edgekube.server.hub.hub import Hub
+from edgekube.server.scheduler.scheduler import Scheduler
 from edgekube.testing.board import FakeBoard
 from edgekube.testing.network import MemoryPodNetwork
 from edgekube.testing.runtime import FakeMachine, FakeRuntime
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
-from edgekube.transport.base import Message
-from edgekube.transport.topics import Topics
-from edgekube.transport.wire import HISTORY_REQUEST
 from tests.support import cluster_logs, waiting
 
 TOPICS = Topics("c")

@@ -2,13 +2,13 @@
 
 from contextlib import asynccontextmanager
 
+from edgekube.apiserver.store.sqlite import SqliteStore
 from edgekube.config.options import ServerOptions
 from edgekube.lib.problems import Problems
-from edgekube.security import credentials
-from edgekube.security.secrets_encryption import SecretsEncryption
-from edgekube.snapshots.recovery import recover_files
-from edgekube.snapshots.restore import pre_restore_file
-from edgekube.store.sqlite import SqliteStore
+from edgekube.server.security import credentials
+from edgekube.server.security.secrets_encryption import SecretsEncryption
+from edgekube.server.snapshots.recovery import recover_files
+from edgekube.server.snapshots.restore import pre_restore_file
 
 SECRET = "/registry/core/secrets/a/s"
 

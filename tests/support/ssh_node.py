@@ -13,12 +13,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from edgekube.agent.kubelet.ssh import serve_ssh
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
-from edgekube.node.common.config import KubeletConfig
-from edgekube.node.ssh import serve_ssh
-from edgekube.transport.base import ERROR
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.protocol.base import ERROR
 from tests.support.served_api import Cluster, add_node, serving
 from tests.support.streaming_node import connected
 

@@ -10,10 +10,10 @@ import json
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
+from edgekube.protocol.base import ERROR, STDERR, STDIN, STDOUT, Message
+from edgekube.protocol.streams import NodeStreamGateway, StreamServer
+from edgekube.protocol.topics import Topics
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
-from edgekube.transport.base import ERROR, STDERR, STDIN, STDOUT, Message
-from edgekube.transport.streams import NodeStreamGateway, StreamServer
-from edgekube.transport.topics import Topics
 from tests.support.served_api import tasks_of
 
 TOPICS = Topics("c")

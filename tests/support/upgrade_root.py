@@ -16,14 +16,14 @@ from pathlib import Path
 
 import psutil
 
+from edgekube.host.service import upgrade_status
 from edgekube.lab import power
 from edgekube.lab.disk import Disk
-from edgekube.provision import upgrade_status
 from tests.support.machines.images import run
 from tests.support.paths import REPO_ROOT
 
 PREFIX = "usr/lib/edgekube"
-SCRIPT = f"{PREFIX}/lib/site-packages/edgekube/provision/upgrade.sh"
+SCRIPT = f"{PREFIX}/lib/site-packages/edgekube/install/upgrade.sh"
 UNITS = "etc/systemd/system"
 FOLDERS = (
     *(
@@ -105,7 +105,7 @@ def build_package(
         "usr/bin/edgekube": PROGRAM.format(version=version, install=install, check=check),
         f"{PREFIX}/BUILD": f"{version}\n",
         f"{PREFIX}/only-{version}/module.py": version,
-        SCRIPT: (REPO_ROOT / "edgekube/provision/upgrade.sh").read_text(),
+        SCRIPT: (REPO_ROOT / "edgekube/install/upgrade.sh").read_text(),
     }
     for name, text in files.items():
         _write_program(root / name, text)

@@ -15,7 +15,7 @@ from email.utils import formatdate
 from pathlib import Path
 
 from edgekube.cli.progress import Progress
-from edgekube.provision.steps import ProvisionError, output_of
+from edgekube.install.steps import ProvisionError, output_of
 from tools.deb import manual, sbom
 from tools.deb.runtime import (
     ARCHITECTURES,

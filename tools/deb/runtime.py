@@ -19,8 +19,8 @@ from pathlib import Path
 
 from packaging.markers import Marker
 
-from edgekube.provision.apt import AptDownloader, debian_sources
-from edgekube.provision.steps import output_of
+from edgekube.install.apt import AptDownloader, debian_sources
+from edgekube.install.steps import output_of
 from tools.lock import Pin, read_pins
 
 RELEASE = "bookworm"

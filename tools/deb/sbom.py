@@ -29,7 +29,7 @@ STATICALLY_LINKED_IN_WHEELS = {"cffi": ("libffi",), "pyyaml": ("libyaml",)}
 
 Cross-compiled modules use Debian's shared libraries instead.
 """
-WEB_LIBRARIES = "edgekube/dashboards/web/static/vendor"
+WEB_LIBRARIES = "edgekube/server/dashboards/web/static/vendor"
 
 
 def describe(

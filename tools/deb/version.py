@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from edgekube.provision.steps import output_of
+from edgekube.install.steps import output_of
 
 PACKAGED = ("edgekube", "firmware_config", "requirements", "tools/deb", "pyproject.toml")
 """The parts of a checkout that determine the package's contents."""

@@ -1,6 +1,6 @@
 """Generate the reference pages for the MQTT topics of dashboards and for the problems of workloads.
 
-The tables come from `edgekube.dashboards`. The text around them is in the templates beside this module.
+The tables come from `edgekube.server.health`. The text around them is in the templates beside this module.
 
   python -m tools.generate.dashboards    Write both pages.
 """
@@ -21,11 +21,11 @@ import msgspec
 
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.types import meta_v1
-from edgekube.dashboards import workload_remedies
-from edgekube.dashboards.mqtt import home_assistant, messages
-from edgekube.dashboards.mqtt.plan import plan_board
-from edgekube.dashboards.mqtt.topics import DashboardTopics
-from edgekube.dashboards.remedies import CONDITIONS, describe
+from edgekube.server.dashboards.mqtt import home_assistant, messages
+from edgekube.server.dashboards.mqtt.plan import plan_board
+from edgekube.server.dashboards.mqtt.topics import DashboardTopics
+from edgekube.server.health import workload_remedies
+from edgekube.server.health.remedies import CONDITIONS, describe
 
 TOP = Path(__file__).parents[2]
 JSON_TYPES = {"StrType": "string", "IntType": "integer", "BoolType": "boolean"}

@@ -15,7 +15,7 @@ from pathlib import Path
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 
-from edgekube.provision.steps import ProvisionError, output_of
+from edgekube.install.steps import ProvisionError, output_of
 from tools.deb.runtime import ARCHITECTURES, PREFIX
 from tools.release import repository
 

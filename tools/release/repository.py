@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from email.utils import formatdate
 from pathlib import Path
 
-from edgekube.provision import bundle, signatures
-from edgekube.provision.steps import ProvisionError, output_of
+from edgekube.install import bundle, signatures
+from edgekube.install.steps import ProvisionError, output_of
 
 INSTALLER = "install-edgekube.sh"
 PUBLIC_KEY = "edgekube.gpg"

@@ -4,7 +4,7 @@ import json
 
 PROGRAM = "/usr/bin/edgekube"
 ROLLBACK_LINK = "/etc/systemd/system/multi-user.target.wants/edgekube-rollback.service"
-"""This link exists from the start of an upgrade until its end. See edgekube/provision/upgrade.sh."""
+"""This link exists from the start of an upgrade until its end. See edgekube/install/upgrade.sh."""
 
 
 def converge(module, words, stdin=None):

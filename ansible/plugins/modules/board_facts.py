@@ -69,7 +69,7 @@ def fingerprint(path):
     """Return the hash of the first CA of the cluster whose CA is in `path`, or "" if the file is missing.
 
     Unlike the current CA, the first one is the same on hosts that have and have not followed a CA rotation.
-    The history file lists the newest CA first (see `edgekube.security.authority_history`).
+    The history file lists the newest CA first (see `edgekube.config.joining.authority_history`).
     """
     current = read(path).partition("# crc32:")[0].strip()
     if not current:

@@ -75,7 +75,7 @@ ARGUMENTS = {
     "require_login": {"type": "bool", "default": False},
     "archive": {"type": "path"},
 }
-UPGRADE_SCRIPT = Path("/usr/lib/edgekube/lib/site-packages/edgekube/provision/upgrade.sh")
+UPGRADE_SCRIPT = Path("/usr/lib/edgekube/lib/site-packages/edgekube/install/upgrade.sh")
 SLICE = Path("/etc/systemd/system/edgekube.slice")
 APT = ("apt-get", "--yes", "-oDPkg::Lock::Timeout=300")
 ENVIRONMENT = {"DEBIAN_FRONTEND": "noninteractive", "EDGEKUBE_SKIP_INSTALL": "1", "LC_ALL": "C.UTF-8"}

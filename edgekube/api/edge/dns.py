@@ -5,7 +5,7 @@ from edgekube.api.resource import Key
 DNS_CONFIG = Key("kube-system", "edgekube-dns")
 """The ConfigMap with the stub domains and upstream DNS servers, which every node receives.
 
-See `proxy.dns.upstreams` for its format.
+See `agent.network.dns.upstreams` for its format.
 """
 DNS_LISTEN_PORT = 253
 """The port on which the node's DNS server listens.

@@ -10,7 +10,7 @@ import re
 
 import msgspec
 
-from edgekube.api.edge.pod_updates import in_place_update_of, update_of
+from edgekube.api.edge.pod_rollouts import in_place_update_of, update_of
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.types import core_v1, meta_v1
 

@@ -10,7 +10,7 @@ VisitPVSecretNames in pkg/api/v1/persistentvolume/util.go.
 
 from collections.abc import Iterator
 
-from edgekube.api.edge.pod_updates import update_of
+from edgekube.api.edge.pod_rollouts import update_of
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 

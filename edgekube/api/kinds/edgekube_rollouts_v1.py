@@ -8,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from edgekube.api.edge.pod_updates import MaintenanceWindow
+from edgekube.api.edge.pod_rollouts import MaintenanceWindow
 from edgekube.api.resource import Resource
 from edgekube.api.types import meta_v1
 

@@ -31,9 +31,9 @@ from edgekube.apiserver.registry.service_fields import (
     needs_node_ports,
     ports_of,
 )
+from edgekube.apiserver.store.base import StoreUnavailable
 from edgekube.lib.clock import utcnow
 from edgekube.lib.json_types import JsonObject
-from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
 

@@ -23,9 +23,9 @@ from edgekube.apiserver.endpoints import virtual_resources
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.control.object_errors import ObjectErrors
+from edgekube.apiserver.store.base import StoreUnavailable
+from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.lib.json_types import JsonObject
-from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
 

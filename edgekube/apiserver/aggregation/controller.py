@@ -21,12 +21,12 @@ from edgekube.apiserver.discovery.documents import ExtensionGroupVersion
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.control.object_errors import ObjectErrors
+from edgekube.apiserver.store.base import StoreUnavailable
+from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
 from edgekube.lib.tasks import TaskGroup
-from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
 

@@ -37,14 +37,14 @@ from edgekube.apiserver.registry.versions import (
     refuse_conversion,
 )
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.control.object_errors import ObjectErrors
+from edgekube.apiserver.store.base import StoreUnavailable
+from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.problems import expected_if
 from edgekube.lib.tasks import TaskGroup
 from edgekube.lib.workers import WorkerThreads
-from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
 

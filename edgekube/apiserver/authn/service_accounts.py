@@ -20,7 +20,7 @@ from edgekube.apiserver.authn import jwt
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.base.admission import ObjectReader
 from edgekube.apiserver.base.user import User, service_account
-from edgekube.control.recorded_times import RecordedTimes
+from edgekube.client.control.recorded_times import RecordedTimes
 from edgekube.lib.clock import Clock, parse_datetime
 
 KUBERNETES_CLAIM = "kubernetes.io"

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.resource import Key
-from edgekube.store.base import Record
+from edgekube.apiserver.store.base import Record
 
 METADATA = b'"metadata":'
 VERSION = b'"resourceVersion":"'

@@ -8,8 +8,8 @@ from edgekube.api.errors import StatusError
 from edgekube.api.resource import AnyResource
 from edgekube.api.types import meta_v1
 from edgekube.apiserver.cache.watch_caches import WatchCaches
-from edgekube.control.object_errors import ObjectErrors
-from edgekube.store.base import StoreUnavailable
+from edgekube.apiserver.store.base import StoreUnavailable
+from edgekube.client.control.object_errors import ObjectErrors
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,8 +26,8 @@ from edgekube.apiserver.cache.fanout import WatcherQueue
 from edgekube.apiserver.cache.pagination import ListPage, roll_back, select_page, select_page_cooperatively
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 from edgekube.apiserver.cache.watcher_index import WatcherIndex
+from edgekube.apiserver.store.base import Compacted, Record, Store, StoreEvent, StoreUnavailable
 from edgekube.lib.time_budget import TimeBudget
-from edgekube.store.base import Compacted, Record, Store, StoreEvent, StoreUnavailable
 
 log = logging.getLogger(__name__)
 

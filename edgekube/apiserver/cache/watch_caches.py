@@ -17,12 +17,12 @@ from edgekube.apiserver.cache import (
     field_selectors,
 )
 from edgekube.apiserver.cache.store_keys import prefix_of
+from edgekube.apiserver.store.base import Record, Store
 from edgekube.lib.aio import Signal
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
 from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.lib.tasks import time_limit
-from edgekube.store.base import Record, Store
 
 Path = tuple[str, str]
 FRESH_TIMEOUT_SECONDS = 10.0

@@ -26,7 +26,7 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.tasks import time_limit
-from edgekube.transport.base import STDIN, STDOUT, Stream, StreamClosed, StreamGateway, StreamRequest
+from edgekube.protocol.base import STDIN, STDOUT, Stream, StreamClosed, StreamGateway, StreamRequest
 
 CONNECT_TIMEOUT_SECONDS = 0.5
 MAX_PROBED_ENDPOINTS = 3

@@ -54,8 +54,8 @@ from edgekube.apiserver.endpoints.subresources import subresource_of
 from edgekube.apiserver.endpoints.verbs import VERBS
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.versions import ServedVersion
+from edgekube.apiserver.store.base import StoreUnavailable
 from edgekube.lib.formats.duration import parse_duration
-from edgekube.store.base import StoreUnavailable
 
 if TYPE_CHECKING:
     from edgekube.apiserver.endpoints.protobuf import ProtobufConverter

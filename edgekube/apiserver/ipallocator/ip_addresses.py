@@ -19,9 +19,9 @@ from edgekube.api.resource import Durability, Key
 from edgekube.apiserver.base.codec import encode
 from edgekube.apiserver.registry.service_fields import addresses_of
 from edgekube.apiserver.registry.storage import ObjectStorage
+from edgekube.apiserver.store.base import KeyExists, RevisionMismatch, StoreUnavailable
 from edgekube.lib.clock import format_time, parse_datetime
 from edgekube.lib.json_types import JsonObject
-from edgekube.store.base import KeyExists, RevisionMismatch, StoreUnavailable
 
 log = logging.getLogger(__name__)
 

@@ -1,8 +1,8 @@
 """Converts a node's statistics into the kubelet's four pages of Prometheus metrics.
 
-The input is a report from `node.metrics.report`, or the smaller summary that a node sends periodically. A
-metric whose field is missing has no sample. The names and labels of all metrics are defined here, so a node
-cannot invent a series.
+The input is a report from `agent.kubelet.metrics.report`, or the smaller summary that a node sends
+periodically. A metric whose field is missing has no sample. The names and labels of all metrics are defined
+here, so a node cannot invent a series.
 
 Samples of resource usage carry the time at which the node measured them, as they do in the kubelet.
 """
@@ -132,7 +132,7 @@ ACTIVITY: Sequence[tuple[str, Any, str, str]] = (
     ("process_cpu_seconds_total", "counter", "", "CPU time used by the agent."),
     ("process_resident_memory_bytes", "gauge", "", "Resident memory of the agent."),
 )
-"""The name, type, label name and help text of each metric in `node.metrics.activity`."""
+"""The name, type, label name and help text of each metric in `agent.kubelet.metrics.activity`."""
 # fmt: on
 
 

@@ -12,7 +12,7 @@ from aiohttp import web
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.streams.node_data import status_error
 from edgekube.lib.formats.decoding import MalformedData, decode_json
-from edgekube.transport.base import (
+from edgekube.protocol.base import (
     ERROR,
     NODE_CHECKS,
     NODE_CONFIG,

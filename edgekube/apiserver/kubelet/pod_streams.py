@@ -17,7 +17,7 @@ from edgekube.apiserver.endpoints.request_context import RequestContext
 from edgekube.apiserver.endpoints.request_filters import (
     access_of,
 )
-from edgekube.transport.base import StreamGateway
+from edgekube.protocol.base import StreamGateway
 
 KINDS = frozenset({"log", "exec", "attach", "portforward"})
 VERBS = {

@@ -11,7 +11,7 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json, has_more_v
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import CONTENT_TYPE, exposition
 from edgekube.lib.tasks import time_limit
-from edgekube.transport.base import ERROR, NODE_METRICS, Stream, StreamClosed, StreamRequest
+from edgekube.protocol.base import ERROR, NODE_METRICS, Stream, StreamClosed, StreamRequest
 
 SUMMARY_PAGE = "stats/summary"
 PAGES = (*metrics.PAGES, SUMMARY_PAGE)
@@ -25,7 +25,7 @@ OpenStream = Callable[[str, StreamRequest], Awaitable[Stream]]
 
 
 async def request_report(open_stream: OpenStream, node: str, *, page: str) -> JsonObject:
-    """Return a node's report for one of `PAGES`. See `node.metrics.report` for its format.
+    """Return a node's report for one of `PAGES`. See `agent.kubelet.metrics.report` for its format.
 
     Raises:
         StatusError: The node is offline, reported an error, or sent no valid report in time.

@@ -22,7 +22,7 @@ from edgekube.apiserver.streams import websocket_channels
 from edgekube.apiserver.streams.node_data import status_error
 from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
 from edgekube.lib.tasks import time_limit
-from edgekube.transport.base import (
+from edgekube.protocol.base import (
     ERROR,
     NODE_SSH,
     STDERR,

@@ -13,8 +13,8 @@ from weakref import WeakValueDictionary
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.registry import errors
+from edgekube.apiserver.store.base import RevisionMismatch
 from edgekube.lib.tasks import time_limit
-from edgekube.store.base import RevisionMismatch
 
 T = TypeVar("T")
 

@@ -39,9 +39,9 @@ from edgekube.apiserver.registry.strategy import durability_of, finish_create, p
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
 from edgekube.apiserver.registry.versions import VersionRegistry
 from edgekube.apiserver.registry.write_request import WriteRequest, WriteResult
+from edgekube.apiserver.store.base import KeyExists, RevisionMismatch
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
-from edgekube.store.base import KeyExists, RevisionMismatch
 
 NAME_TRIES = 8
 NOTHING_WRITTEN = (StatusError, KeyExists, RevisionMismatch, RecursionError)

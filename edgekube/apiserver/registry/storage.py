@@ -13,9 +13,9 @@ from edgekube.apiserver.cache import CacheEntry, WatchCache, with_revision
 from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.event_retention import EventRetention
+from edgekube.apiserver.store.base import KeyExists, Record, RevisionMismatch
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.time_budget import TimeBudget
-from edgekube.store.base import KeyExists, Record, RevisionMismatch
 
 
 class StoredObject(msgspec.Struct, frozen=True, gc=False):

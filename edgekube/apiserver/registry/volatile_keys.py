@@ -11,9 +11,9 @@ from edgekube.api.scheme import Scheme
 from edgekube.apiserver.base.codec import encode
 from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.apiserver.registry.strategies.leases import NODE_LEASES, renew_if_held
+from edgekube.apiserver.store.base import Record
+from edgekube.apiserver.store.volatile import VolatileKeys
 from edgekube.lib.clock import utcnow
-from edgekube.store.base import Record
-from edgekube.store.volatile import VolatileKeys
 
 
 def volatile_keys() -> VolatileKeys:

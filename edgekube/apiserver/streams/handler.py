@@ -26,7 +26,7 @@ from edgekube.apiserver.streams.spdy_transport import (
     negotiate_protocol,
     spdy_upgrade,
 )
-from edgekube.transport.base import Stream, StreamClosed, StreamGateway, StreamRequest
+from edgekube.protocol.base import Stream, StreamClosed, StreamGateway, StreamRequest
 
 DISCONNECT_CHECK_SECONDS = 1.0
 """The interval between checks of whether a log client is still connected."""

@@ -4,7 +4,7 @@ import msgspec
 
 from edgekube.api.errors import StatusError, from_tree
 from edgekube.lib.formats.decoding import MalformedData, decode_json
-from edgekube.transport.base import ERROR, STDOUT, Stream
+from edgekube.protocol.base import ERROR, STDOUT, Stream
 
 
 class _Status(msgspec.Struct):

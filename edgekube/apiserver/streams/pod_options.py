@@ -11,7 +11,7 @@ from edgekube.api.types import core_v1
 from edgekube.apiserver.base.request import truthy
 from edgekube.lib.clock import parse_datetime
 from edgekube.lib.formats.integers import parse_unsigned
-from edgekube.transport.base import StreamRequest
+from edgekube.protocol.base import StreamRequest
 
 
 def request_of(kind: str, pod: core_v1.Pod, query: MultiMapping[str]) -> StreamRequest:

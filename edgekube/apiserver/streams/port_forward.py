@@ -24,7 +24,7 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.tasks import TaskGroup
-from edgekube.transport.base import STDIN, Stream, StreamClosed
+from edgekube.protocol.base import STDIN, Stream, StreamClosed
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport
 from edgekube.apiserver.streams.websocket_channels import SUCCESS, failure_text
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.tasks import time_limit
-from edgekube.transport.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Stream, StreamClosed, StreamRequest
+from edgekube.protocol.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Stream, StreamClosed, StreamRequest
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from aiohttp import WSMsgType, web
 from edgekube.api.errors import InternalError
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES
 from edgekube.lib.formats.decoding import MalformedData, decode_json
-from edgekube.transport.base import ERROR, RESIZE, STDIN, Stream, StreamClosed
+from edgekube.protocol.base import ERROR, RESIZE, STDIN, Stream, StreamClosed
 
 V5 = "v5.channel.k8s.io"
 V4 = "v4.channel.k8s.io"

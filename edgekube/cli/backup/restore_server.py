@@ -47,7 +47,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Replace the state of the server on this machine with a backup."""
-    from edgekube.backups import destination as backups  # noqa: PLC0415 - needs Linux
+    from edgekube.server.backups import destination as backups  # noqa: PLC0415 - needs Linux
 
     destination = read_destination(options)
     key = read_secret(options.key_file)

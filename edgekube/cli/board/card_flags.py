@@ -11,10 +11,10 @@ from pathlib import Path
 
 from edgekube.cli.parsing import UsageError, node_name
 from edgekube.cli.progress import Progress
+from edgekube.install import bundle
+from edgekube.install.firmware.card import CardSettings
+from edgekube.install.firmware.wifi import Wifi
 from edgekube.lib.filesystem.files import read_user_text
-from edgekube.provision import bundle
-from edgekube.provision.firmware.card import CardSettings
-from edgekube.provision.firmware.wifi import Wifi
 
 FLAGS = (
     "name",
@@ -202,14 +202,14 @@ def _role(options: argparse.Namespace) -> str:
     if options.token_file or options.insecure_join:
         return "agent"
     if options.role or options.server:
-        from edgekube.joining.trust import TOKEN_REQUIRED  # noqa: PLC0415 - slow to import
+        from edgekube.config.joining.trust import TOKEN_REQUIRED  # noqa: PLC0415 - slow to import
 
         raise UsageError(TOKEN_REQUIRED)
     return ""
 
 
 def _token(file: Path) -> str:
-    from edgekube.security.join_tokens import JoinToken  # noqa: PLC0415 - slow to import
+    from edgekube.config.joining.join_tokens import JoinToken  # noqa: PLC0415 - slow to import
 
     return str(JoinToken.read(file))
 

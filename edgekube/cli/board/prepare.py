@@ -12,13 +12,13 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from edgekube.board.boot_folder import is_boot_folder
-from edgekube.board.system_files import SystemFiles
 from edgekube.cli.board import card_flags
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
-from edgekube.provision.firmware import card, catalog, running_board
-from edgekube.provision.firmware.preparation import Preparation
+from edgekube.host.board.boot_folder import is_boot_folder
+from edgekube.host.board.system_files import SystemFiles
+from edgekube.install.firmware import card, catalog, running_board
+from edgekube.install.firmware.preparation import Preparation
 
 POLL_SECONDS = 0.3
 

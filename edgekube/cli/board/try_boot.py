@@ -8,17 +8,17 @@ import argparse
 import shlex
 from pathlib import Path
 
-from edgekube.board.boot_folder import find_boot_folder
-from edgekube.board.system_files import SystemFiles
 from edgekube.cli.board.prepare import apply_plan
 from edgekube.cli.hints import program
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, describe, duration
-from edgekube.provision.firmware import catalog, running_board, trial_gate
-from edgekube.provision.firmware import trial as trials
-from edgekube.provision.firmware.boot_config_edits import value_of
-from edgekube.provision.firmware.preparation import Preparation, remove_empty
-from edgekube.provision.steps import Step, plan_file
+from edgekube.host.board.boot_folder import find_boot_folder
+from edgekube.host.board.system_files import SystemFiles
+from edgekube.install.firmware import catalog, running_board, trial_gate
+from edgekube.install.firmware import trial as trials
+from edgekube.install.firmware.boot_config_edits import value_of
+from edgekube.install.firmware.preparation import Preparation, remove_empty
+from edgekube.install.steps import Step, plan_file
 
 BOOT_SECONDS = 180
 """The time allowed for booting, which is added to the timeout of the health check."""

@@ -124,7 +124,7 @@ def _serve(session: Session, options: argparse.Namespace, *, namespace: str, tit
     import threading  # noqa: PLC0415
     import webbrowser  # noqa: PLC0415
 
-    from edgekube.dashboards.web import local_server as laptop  # noqa: PLC0415
+    from edgekube.server.dashboards.web import local_server as laptop  # noqa: PLC0415
 
     config = session.client.config
     is_first = True

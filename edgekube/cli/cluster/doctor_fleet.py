@@ -17,10 +17,10 @@ from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds.edgekube_v1 import SERVER_NOT_RESPONDING, ServerProblem
 from edgekube.api.types import meta_v1
-from edgekube.board.base import PreflightFailure
 from edgekube.cli.cluster import etcd
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session, open_server_session, open_session
+from edgekube.host.board.base import PreflightFailure
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.troubleshooting import without_pointer

@@ -11,12 +11,12 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from edgekube.agent.kubelet.images.reference import invalid_reference_reason
 from edgekube.api.errors import Forbidden
 from edgekube.cli.parsing import UsageError, add_namespace, deadline_after, describe, duration
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.terminal import escape_controls
-from edgekube.node.images.reference import invalid_reference_reason
 
 ENGINES = ("docker", "podman")
 METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
@@ -93,7 +93,7 @@ def add_push(parser: argparse.ArgumentParser) -> None:
 def run_push(options: argparse.Namespace) -> int:
     """Push an image, and wait until a majority of the servers stores it."""
     from edgekube.client.image_push import push_layout, wait_for_copies  # noqa: PLC0415 - slow to import
-    from edgekube.runtime.image_layout import build_layout  # noqa: PLC0415
+    from edgekube.lib.oci.image_layout import build_layout  # noqa: PLC0415
 
     image = options.image
     if problem := "the name contains a digest" if "@" in image else invalid_reference_reason(image):

@@ -146,7 +146,7 @@ def _read(source: Path) -> str:
 def _merge(
     new: Mapping[str, Any], options: argparse.Namespace, *, source: Path, server: ServerPaths | None
 ) -> None:
-    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - needed only for merging
+    from edgekube.install.local import user_kubeconfig  # noqa: PLC0415 - needed only for merging
 
     context = user_kubeconfig.merge(
         new,

@@ -19,8 +19,14 @@ from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session, open_server_session
-from edgekube.dashboards.mqtt import settings
-from edgekube.dashboards.mqtt.settings import BROKER_PREFIX, BROKER_TYPE, NAMESPACE, USER_PREFIX, USER_TYPE
+from edgekube.server.dashboards.mqtt import settings
+from edgekube.server.dashboards.mqtt.settings import (
+    BROKER_PREFIX,
+    BROKER_TYPE,
+    NAMESPACE,
+    USER_PREFIX,
+    USER_TYPE,
+)
 
 SECRETS, EVENTS = (f"/api/v1/namespaces/{NAMESPACE}/{plural}" for plural in ("secrets", "events"))
 DEFAULT_NAME = "default"

@@ -200,7 +200,7 @@ def _create_for_server(session: Session, options: argparse.Namespace) -> object:
 def _create(session: Session, options: argparse.Namespace) -> object:
     import msgspec  # noqa: PLC0415 - only needed here
 
-    from edgekube.security.join_tokens import JoinToken, build_token_secret  # noqa: PLC0415 - only needed here
+    from edgekube.config.joining.join_tokens import JoinToken, build_token_secret  # noqa: PLC0415 - only needed here
 
     token = JoinToken.new(authority_hash(session))
     seconds = AGENT_TOKEN_SECONDS if options.ttl is None else options.ttl
@@ -218,8 +218,8 @@ def current_authority(session: Session) -> bytes:
     This is normally the CA in the caller's kubeconfig, which may belong to a proxy. If a rotation has
     replaced that CA, it is the server's current CA, because the former key may have been stolen.
     """
+    from edgekube.config.joining.authority_history import CERTIFICATE  # noqa: PLC0415 - only needed here
     from edgekube.config.membership import AUTHORITY_PATH  # noqa: PLC0415 - only needed here
-    from edgekube.security.authority_history import CERTIFICATE  # noqa: PLC0415 - only needed here
 
     own = session.client.config.authority
     with suppress(NotFound):

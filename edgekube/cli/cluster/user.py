@@ -160,7 +160,7 @@ def _check_name(name: str) -> None:
 
 
 def _add(session: Session, options: argparse.Namespace) -> None:
-    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - only needed here
+    from edgekube.install.local import user_kubeconfig  # noqa: PLC0415 - only needed here
 
     _check_new_user(session, options)
     name = options.name

@@ -9,7 +9,7 @@ from edgekube.cli.machine.host import NETWORK_HELP, NETWORKS, add_profile, need_
 from edgekube.cli.parsing import NODE_NAME, UsageError, describe, node_name
 from edgekube.config.options import AUTO, AgentOptions
 from edgekube.config.profiles import HARDENED, with_agent_profile
-from edgekube.network.netlink.lean_pyroute2 import load_lean_pyroute2
+from edgekube.host.network.netlink.lean_pyroute2 import load_lean_pyroute2
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -121,7 +121,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Run the agent until it receives SIGTERM."""
     load_lean_pyroute2()
-    from edgekube.app.agent import main as agent  # noqa: PLC0415
+    from edgekube.agent.app import main as agent  # noqa: PLC0415
 
     need_root("agent")
     start_logging(verbose=options.verbose)

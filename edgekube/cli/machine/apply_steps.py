@@ -5,9 +5,9 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from edgekube.board.base import REBOOT, PreflightFailure
-from edgekube.provision.steps import Step, UndoLog
-from edgekube.provision.systemd import RestartUnit
+from edgekube.host.board.base import REBOOT, PreflightFailure
+from edgekube.install.steps import Step, UndoLog
+from edgekube.install.systemd import RestartUnit
 
 
 def add_output(parser: argparse.ArgumentParser) -> None:

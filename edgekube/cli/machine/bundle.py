@@ -6,7 +6,7 @@ from pathlib import Path
 
 from edgekube.cli.parsing import UsageError, describe, dns_label
 from edgekube.cli.progress import Progress
-from edgekube.provision import bundle
+from edgekube.install import bundle
 
 
 def add(parser: argparse.ArgumentParser) -> None:

@@ -227,8 +227,8 @@ def _print_waiting(nodes: Sequence[str]) -> None:
 
 def run_rotate_ca(options: argparse.Namespace) -> int:
     """Start or finish a CA rotation, and wait for the servers."""
-    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - needed only on a server
-    from edgekube.security.authority_history import authorities  # noqa: PLC0415
+    from edgekube.config.joining.authority_history import authorities  # noqa: PLC0415
+    from edgekube.install.local import user_kubeconfig  # noqa: PLC0415 - needed only on a server
 
     paths = _local_server(options)
     options = argparse.Namespace(**vars(options) | {"kubeconfig": str(paths.kubeconfig)})

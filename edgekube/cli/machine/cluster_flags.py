@@ -10,7 +10,7 @@ from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 
 if TYPE_CHECKING:
-    from edgekube.provision.settings import Settings
+    from edgekube.install.settings import Settings
 
 BOARD_MODEL_FILE = Path("/proc/device-tree/model")
 """A file that exists on boards, but not on PCs and virtual machines."""
@@ -137,7 +137,7 @@ def local_installation(data_dir: Path | None) -> tuple[UpOptions, "Settings"]:
 
     None selects the default data directory. The settings are empty if systemd does not run the cluster.
     """
-    from edgekube.provision import settings, systemd  # noqa: PLC0415 - imported on use
+    from edgekube.install import settings, systemd  # noqa: PLC0415 - imported on use
 
     parser = argparse.ArgumentParser()
     add_cluster(parser)

@@ -8,13 +8,13 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from edgekube.board.base import PreflightFailure
 from edgekube.cli.cluster import doctor_fleet
 from edgekube.cli.hints import pasteable
 from edgekube.cli.machine import apply_steps
 from edgekube.cli.parsing import UsageError, describe
+from edgekube.host.board.base import PreflightFailure
+from edgekube.install.steps import Step
 from edgekube.lib.problems import ProblemError
-from edgekube.provision.steps import Step
 
 ROOT = Path("/")
 
@@ -77,7 +77,7 @@ def run(options: argparse.Namespace) -> int:
             "this command checks a Linux machine. Run it on the board, or check all boards from "
             "here: edgekube doctor --fleet"
         )
-    from edgekube.provision import fixes  # noqa: PLC0415 - Linux only
+    from edgekube.install import fixes  # noqa: PLC0415 - Linux only
 
     failures = check_machine(remember=not options.dry_run)
     steps: list[Step] = []
@@ -100,10 +100,10 @@ def check_machine(*, remember: bool = True) -> Sequence[PreflightFailure]:
     Raises:
         UsageError: The process does not run as root.
     """
-    from edgekube.board.preflight import Depth  # noqa: PLC0415
     from edgekube.cli.machine.host import need_root  # noqa: PLC0415
-    from edgekube.machine import preflight  # noqa: PLC0415 - Linux only
-    from edgekube.provision import settings  # noqa: PLC0415
+    from edgekube.host.board.preflight import Depth  # noqa: PLC0415
+    from edgekube.install import settings  # noqa: PLC0415
+    from edgekube.install.local import preflight  # noqa: PLC0415 - Linux only
 
     need_root("checking a board")
     return preflight.failures_of(settings.in_effect(), Depth.ALL, remember=remember)
@@ -116,7 +116,7 @@ def check_services(data_dir: Path | None) -> list[PreflightFailure]:
         data_dir: The data directory that was passed to `edgekube up`, or None for the default.
     """
     from edgekube.cli.machine.cluster_flags import local_installation  # noqa: PLC0415 - Linux only
-    from edgekube.machine import health  # noqa: PLC0415
+    from edgekube.install.local import health  # noqa: PLC0415
 
     try:
         cluster, installed = local_installation(data_dir)
@@ -150,7 +150,7 @@ def report(
     Returns:
         The exit code, which is 1 if a failure is fatal and 0 otherwise.
     """
-    from edgekube.board.preflight import CHECKS  # noqa: PLC0415 - Linux only
+    from edgekube.host.board.preflight import CHECKS  # noqa: PLC0415 - Linux only
 
     if options.output:
         apply_steps.print_json(steps, failures)

@@ -9,9 +9,9 @@ from edgekube.cli.machine.cluster_flags import add_cluster, existing_cluster
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import describe
 from edgekube.config.options import UpOptions
-from edgekube.machine import installation
-from edgekube.machine.uninstall import plan_uninstall
-from edgekube.provision import settings
+from edgekube.install import settings
+from edgekube.install.local import installation
+from edgekube.install.local.uninstall import plan_uninstall
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -39,7 +39,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Stop the cluster that `edgekube up` started on this machine."""
-    from edgekube.machine import up  # noqa: PLC0415
+    from edgekube.install.local import up  # noqa: PLC0415
 
     need_root("down")
     cluster = existing_cluster(options)

@@ -64,8 +64,8 @@ def own_address(*, ipv6: bool = False) -> str:
     """
     import asyncio  # noqa: PLC0415
 
-    from edgekube.network.netlink.host_addresses import LinuxHostAddresses  # noqa: PLC0415 - imported on use
-    from edgekube.node.status.address import AddressPreference, choose_address  # noqa: PLC0415
+    from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses  # noqa: PLC0415 - imported on use
+    from edgekube.host.network.node_address import AddressPreference, choose_address  # noqa: PLC0415
 
     async def read() -> str:
         async with LinuxHostAddresses() as host:

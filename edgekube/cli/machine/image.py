@@ -17,14 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
-from edgekube.cli.hints import pasteable
-from edgekube.cli.machine.host import need_root
-from edgekube.cli.output import print_table
-from edgekube.cli.parsing import UsageError, describe, dns_label
-from edgekube.cli.progress import Progress
-from edgekube.lib.architecture import architecture_mismatch, goarch
-from edgekube.lib.filesystem.files import private_folder, sync_folder
-from edgekube.node.images.protocol import (
+from edgekube.agent.kubelet.images.protocol import (
     AgentNotRunning,
     ImageCommandError,
     ImportArchive,
@@ -35,9 +28,16 @@ from edgekube.node.images.protocol import (
     Response,
     send_request,
 )
-from edgekube.provision import settings
-from edgekube.runtime.registry.reference import parse_reference
-from edgekube.runtime.saved_images import SavedImage, read_decompressed, read_images
+from edgekube.cli.hints import pasteable
+from edgekube.cli.machine.host import need_root
+from edgekube.cli.output import print_table
+from edgekube.cli.parsing import UsageError, describe, dns_label
+from edgekube.cli.progress import Progress
+from edgekube.install import settings
+from edgekube.lib.architecture import architecture_mismatch, goarch
+from edgekube.lib.filesystem.files import private_folder, sync_folder
+from edgekube.lib.oci.reference import parse_reference
+from edgekube.lib.oci.saved_images import SavedImage, read_decompressed, read_images
 
 SHORT_ID_LENGTH = 12
 CHUNK_BYTES = 1 << 20

@@ -79,9 +79,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run the ingress controller until it receives SIGTERM."""
-    from edgekube.app.agent import ingress  # noqa: PLC0415 - imported on use
-    from edgekube.ingress.haproxy import ProxyOptions  # noqa: PLC0415
-    from edgekube.network.sysctl import has_ipv6  # noqa: PLC0415
+    from edgekube.host.network.sysctl import has_ipv6  # noqa: PLC0415
+    from edgekube.server.ingress import main as ingress  # noqa: PLC0415 - imported on use
+    from edgekube.server.ingress.haproxy import ProxyOptions  # noqa: PLC0415
 
     for name in ("http", "https"):
         if not getattr(options, name).rpartition(":")[2].isdigit():

@@ -6,20 +6,20 @@ import sys
 import time
 from pathlib import Path
 
-from edgekube.board.base import PreflightFailure
 from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine import apply_steps, server_ha_flags, service_flags
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.cli.progress import Progress
+from edgekube.config.joining import trust
+from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.options import UpOptions
-from edgekube.joining import installed_trust, trust
-from edgekube.machine import installation, preflight, sandbox, up
-from edgekube.provision import settings, systemd, units
-from edgekube.provision.install import plan_install
-from edgekube.provision.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
-from edgekube.provision.steps import ProvisionError
-from edgekube.security.join_tokens import InvalidToken, JoinToken
+from edgekube.host.board.base import PreflightFailure
+from edgekube.install import installed_trust, settings, systemd, units
+from edgekube.install.install import plan_install
+from edgekube.install.local import installation, preflight, sandbox, up
+from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
+from edgekube.install.steps import ProvisionError
 
 
 def add(parser: argparse.ArgumentParser) -> None:

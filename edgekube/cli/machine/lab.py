@@ -355,13 +355,13 @@ def _unregister(directory: Path) -> None:
 def run_up(options: argparse.Namespace) -> int:
     """Start a lab and wait until its nodes are Ready."""
     from edgekube.cli.machine.up import connect_kubectl, print_demo_url, report_interruption  # noqa: PLC0415
+    from edgekube.install.local import host_network  # noqa: PLC0415 - imported on use
+    from edgekube.install.local.preflight import check  # noqa: PLC0415
     from edgekube.lab import (  # noqa: PLC0415
         Lab,
         LabOptions,
         demo,
     )
-    from edgekube.machine import host_network  # noqa: PLC0415 - imported on use
-    from edgekube.machine.preflight import check  # noqa: PLC0415
 
     directory = _selected_lab(options)
     _check_name(directory, options.name or NAME)
@@ -373,7 +373,7 @@ def run_up(options: argparse.Namespace) -> int:
     host_network.check_host(online=options.online, publish_address=publish_address)
     check(print)
     if options.servers > 1:
-        from edgekube.ha.etcd_process import find_program  # noqa: PLC0415
+        from edgekube.server.ha.etcd_process import find_program  # noqa: PLC0415
 
         find_program()
     demo.place_image(directory / "images")
@@ -433,8 +433,8 @@ def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
     """
     import shutil  # noqa: PLC0415 - imported on use
 
+    from edgekube.install.local import user_kubeconfig  # noqa: PLC0415
     from edgekube.lab import Lab, LabError  # noqa: PLC0415
-    from edgekube.machine import user_kubeconfig  # noqa: PLC0415
 
     try:
         lab = Lab.find(directory)

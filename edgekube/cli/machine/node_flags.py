@@ -9,10 +9,10 @@ from typing import Any
 from edgekube.api.quantity import format_binary
 from edgekube.cli.parsing import UsageError, argument_type, ip_address_text, port_number
 from edgekube.config import node_options
+from edgekube.config.eviction_settings import BadThreshold, EvictionSettings
+from edgekube.config.kubelet import ImageGcSettings, KubeletConfig
 from edgekube.config.node_options import NodeOptions
 from edgekube.lib.formats.duration import format_short_duration, parse_option_duration
-from edgekube.node.common.config import ImageGcSettings, KubeletConfig
-from edgekube.node.common.eviction_settings import BadThreshold, EvictionSettings
 
 DEFAULT = NodeOptions()
 Parse = Callable[[str], Any]

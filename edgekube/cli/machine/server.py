@@ -28,8 +28,8 @@ from edgekube.cli.parsing import (
 )
 from edgekube.config.options import BROKER_PORT, ServerOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.host.network.netlink.lean_pyroute2 import load_lean_pyroute2
 from edgekube.lib.net.hosts import local_address
-from edgekube.network.netlink.lean_pyroute2 import load_lean_pyroute2
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -297,11 +297,11 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Run the control plane until it receives SIGTERM."""
     load_lean_pyroute2()
-    from edgekube.app.server import main as server  # noqa: PLC0415
+    from edgekube.server.app import main as server  # noqa: PLC0415
 
     start_logging(verbose=options.verbose)
     if options.cluster_reset:
-        from edgekube.ha import migration  # noqa: PLC0415
+        from edgekube.server.ha import migration  # noqa: PLC0415
 
         migration.reset(ServerPaths(options.data_dir))
         print(

@@ -8,10 +8,10 @@ import sys
 from edgekube.cli.machine import service_flags
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, describe
-from edgekube.machine import installation
-from edgekube.provision import settings
-from edgekube.provision.settings import AGENT, SANDBOX, SERVER
-from edgekube.provision.steps import ProvisionError
+from edgekube.install import settings
+from edgekube.install.local import installation
+from edgekube.install.settings import AGENT, SANDBOX, SERVER
+from edgekube.install.steps import ProvisionError
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -42,7 +42,7 @@ def run(options: argparse.Namespace) -> int:
     """
     need_root("service")
     if options.name == "stop-pods":
-        from edgekube.machine.uninstall import stop_pods  # noqa: PLC0415 - imported on use
+        from edgekube.install.local.uninstall import stop_pods  # noqa: PLC0415 - imported on use
 
         current = settings.Settings()
         # Pods must be stopped at shutdown even if the settings file is damaged.
@@ -66,7 +66,7 @@ def run(options: argparse.Namespace) -> int:
     installation.record_start(options.name, arguments)
     if options.name == SANDBOX:
         from edgekube.cli.machine.cluster_flags import saved_cluster  # noqa: PLC0415
-        from edgekube.machine import sandbox_service  # noqa: PLC0415
+        from edgekube.install.local import sandbox_service  # noqa: PLC0415
 
         return sandbox_service.run(saved_cluster(str(current.values.get("cluster", ""))))
     # Replace the process, so that the long-running agent does not keep the YAML parser in memory.

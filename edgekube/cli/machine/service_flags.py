@@ -13,8 +13,8 @@ from edgekube.cli.help_page import entry_of
 from edgekube.cli.machine import agent, server
 from edgekube.cli.machine.host import NETWORK_HELP
 from edgekube.cli.parsing import BriefTitle, Parser, UsageError
-from edgekube.provision import fixed_settings
-from edgekube.provision.settings import (
+from edgekube.install import fixed_settings
+from edgekube.install.settings import (
     AGENT,
     K3S_SETTING_HINTS,
     SANDBOX,

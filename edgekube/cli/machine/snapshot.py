@@ -310,7 +310,7 @@ def _save(options: argparse.Namespace) -> int:
 def run_new_key(options: argparse.Namespace) -> int:
     """Create a snapshot key if the existing one is lost."""
     from edgekube.lib.filesystem.checked import DamagedFile  # noqa: PLC0415
-    from edgekube.security import server_files  # noqa: PLC0415 - needs Linux
+    from edgekube.server.security import server_files  # noqa: PLC0415 - needs Linux
 
     root = server_directory(options.data_dir, options.kubeconfig)
     try:
@@ -327,10 +327,10 @@ def restore_file(
     options: argparse.Namespace, file: Path | None, *, key_file: Path | None, source: str
 ) -> int:
     """Restore a snapshot, or an empty state if `file` is None. Messages refer to it as `source`."""
-    from edgekube.ha import migration  # noqa: PLC0415
     from edgekube.lib.filesystem.mirrored import remove_mirrored  # noqa: PLC0415
-    from edgekube.snapshots import restore  # noqa: PLC0415 - needs Linux
-    from edgekube.snapshots.server_lock import exclusive_use  # noqa: PLC0415
+    from edgekube.server.ha import migration  # noqa: PLC0415
+    from edgekube.server.snapshots import restore  # noqa: PLC0415 - needs Linux
+    from edgekube.server.snapshots.server_lock import exclusive_use  # noqa: PLC0415
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
     with ExitStack() as stack:
@@ -392,9 +392,9 @@ def restore_file(
 
 def run_undo(options: argparse.Namespace) -> int:
     """Return to the state from before the last restore."""
-    from edgekube.ha import migration  # noqa: PLC0415
-    from edgekube.snapshots import restore  # noqa: PLC0415 - needs Linux
-    from edgekube.snapshots.server_lock import exclusive_use  # noqa: PLC0415
+    from edgekube.server.ha import migration  # noqa: PLC0415
+    from edgekube.server.snapshots import restore  # noqa: PLC0415 - needs Linux
+    from edgekube.server.snapshots.server_lock import exclusive_use  # noqa: PLC0415
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
     with exclusive_use(paths, stop_server=options.restart):
@@ -423,8 +423,8 @@ def _start_server(paths: ServerPaths) -> int:
     """Start the server in the way in which it was last started, and wait for it."""
     from edgekube.cli.machine import up  # noqa: PLC0415 - needs Linux
     from edgekube.config import saved_options  # noqa: PLC0415
-    from edgekube.machine import installation  # noqa: PLC0415
-    from edgekube.provision import settings, systemd, units  # noqa: PLC0415
+    from edgekube.install import settings, systemd, units  # noqa: PLC0415
+    from edgekube.install.local import installation  # noqa: PLC0415
 
     root = paths.root.resolve()
     installed = settings.in_effect() if installation.is_installed() else settings.Settings()

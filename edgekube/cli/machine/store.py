@@ -59,7 +59,7 @@ def add_migrate(parser: argparse.ArgumentParser) -> None:
 
 def run_migrate(options: argparse.Namespace) -> int:
     """Migrate the cluster's state to etcd or SQLite, and print what the user must do next."""
-    from edgekube.ha import migration  # noqa: PLC0415 - needs Linux
+    from edgekube.server.ha import migration  # noqa: PLC0415 - needs Linux
 
     paths = ServerPaths(server_directory(options.data_dir, ""))
     if options.to == "etcd":

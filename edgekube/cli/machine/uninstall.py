@@ -10,10 +10,10 @@ from edgekube.cli.confirmation import confirm
 from edgekube.cli.machine import apply_steps, lab
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import describe
-from edgekube.machine import installation
-from edgekube.machine.uninstall import plan_program_removal, plan_uninstall
-from edgekube.provision import settings
-from edgekube.provision.steps import Action
+from edgekube.install import settings
+from edgekube.install.local import installation
+from edgekube.install.local.uninstall import plan_program_removal, plan_uninstall
+from edgekube.install.steps import Action
 
 
 def add(parser: argparse.ArgumentParser) -> None:

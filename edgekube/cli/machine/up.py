@@ -68,9 +68,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Start the cluster, point the user's kubectl at it, and print what to do next."""
+    from edgekube.install.local import up  # noqa: PLC0415 - imported on use
+    from edgekube.install.local.preflight import check  # noqa: PLC0415
     from edgekube.lab import demo  # noqa: PLC0415 - imported on use
-    from edgekube.machine import up  # noqa: PLC0415 - imported on use
-    from edgekube.machine.preflight import check  # noqa: PLC0415
 
     need_root("up")
     _check_agent_flags(options.agent_flag)
@@ -135,7 +135,7 @@ def connect_kubectl(data_dir: Path, *, automatically: bool) -> bool:
     Returns:
         True if the cluster is now the current context.
     """
-    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - imported on use
+    from edgekube.install.local import user_kubeconfig  # noqa: PLC0415 - imported on use
 
     merge = ("kubeconfig", "--merge", "--data-dir", str(data_dir))
     if not automatically:

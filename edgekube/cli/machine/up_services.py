@@ -13,10 +13,10 @@ from edgekube.cli.parsing import Parser, UsageError
 from edgekube.cli.progress import Progress
 from edgekube.config import saved_options
 from edgekube.config.options import UpOptions, family_flags
-from edgekube.machine import installation, preflight, sandbox, up
-from edgekube.provision import settings, systemd
-from edgekube.provision.install import plan_install
-from edgekube.provision.settings import BOTH, SANDBOX, Settings
+from edgekube.install import settings, systemd
+from edgekube.install.install import plan_install
+from edgekube.install.local import installation, preflight, sandbox, up
+from edgekube.install.settings import BOTH, SANDBOX, Settings
 
 
 def is_managed(cluster: UpOptions) -> bool:

@@ -1,6 +1,6 @@
 """Implement `edgekube upgrade`, which installs another version and rolls back unless it becomes healthy.
 
-The script `provision/upgrade.sh` does the work, because it must keep working when the new Python code is
+The script `install/upgrade.sh` does the work, because it must keep working when the new Python code is
 broken. This command starts the script and shows its progress. The script runs this command again, in the new
 version, to check the health of the machine.
 """
@@ -13,17 +13,18 @@ import time
 from importlib import resources
 from pathlib import Path
 
-from edgekube.board.system_files import SystemFiles
 from edgekube.cli.hints import program
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.config.paths import ServerPaths
-from edgekube.machine import installation
-from edgekube.provision import settings, upgrade_status
-from edgekube.provision.firmware import trial_gate
-from edgekube.provision.settings import SERVER
-from edgekube.provision.steps import ProvisionError, output_of
-from edgekube.provision.upgrade_status import UpgradeStatus
+from edgekube.host.board.system_files import SystemFiles
+from edgekube.host.service import upgrade_status
+from edgekube.host.service.upgrade_status import UpgradeStatus
+from edgekube.install import settings
+from edgekube.install.firmware import trial_gate
+from edgekube.install.local import installation
+from edgekube.install.settings import SERVER
+from edgekube.install.steps import ProvisionError, output_of
 
 DEFAULT_TIMEOUT_SECONDS = 300.0
 SETTLE_SECONDS = 30.0
@@ -104,7 +105,7 @@ def run(options: argparse.Namespace) -> int:
     # The script refuses a second upgrade, which must not replace the snapshot of the first one.
     if not options.no_snapshot and not upgrade_status.is_in_progress():
         _save_snapshot()
-    with resources.as_file(resources.files("edgekube.provision") / "upgrade.sh") as script:
+    with resources.as_file(resources.files("edgekube.install") / "upgrade.sh") as script:
         arguments = [str(options.source.absolute()), str(math.ceil(options.timeout))]
         command = ["sh", str(script), "start", *arguments, *(["--offline"] if options.offline else [])]
         if subprocess.run(command, check=False).returncode:  # noqa: S603 - the package's own script

@@ -132,7 +132,7 @@ def _checks_machine(options: argparse.Namespace) -> bool:
         or os.environ.get("KUBECONFIG")
     ):
         return False
-    from edgekube.provision.settings import CONFIG_FILE  # noqa: PLC0415 - Linux only
+    from edgekube.install.settings import CONFIG_FILE  # noqa: PLC0415 - Linux only
 
     # Unlike Path.exists, os.path.exists returns False for a path that this user may not read.
     is_installed = any(map(os.path.exists, (CONFIG_FILE, local_data_dir())))

@@ -1,7 +1,7 @@
 """Add the state of a cluster's nodes, volumes and workloads to the status report.
 
-The server diagnoses problems and their remedies (see `edgekube.dashboards`). It publishes them as objects of
-edgekube's own kinds Board, VolumeSummary and WorkloadProblem. This module only reads and arranges those
+The server diagnoses problems and their remedies (see `edgekube.server.health`). It publishes them as objects
+of edgekube's own kinds Board, VolumeSummary and WorkloadProblem. This module only reads and arranges those
 objects, as the web dashboard does.
 """
 
@@ -20,8 +20,8 @@ from edgekube.cli.cluster.doctor_fleet import server_problems
 from edgekube.cli.cluster.volume import list_summaries
 from edgekube.cli.session import Session
 from edgekube.cli.status.report import Count, Problem, StatusReport
-from edgekube.dashboards.remedies import AGENT_PROBLEM, STATES
 from edgekube.lib.clock import parse_time
+from edgekube.server.health.remedies import AGENT_PROBLEM, STATES
 
 MIN_GROUP_SIZE = 3
 """If at least this many nodes have the same problem, it is printed once."""

@@ -4,24 +4,24 @@ import time
 from pathlib import Path
 
 from edgekube import __version__
-from edgekube.board.base import PreflightFailure
-from edgekube.board.preflight import Depth
 from edgekube.cli.machine import service_flags
 from edgekube.cli.machine.cluster_flags import local_installation
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.status.report import Problem, StatusReport
+from edgekube.config.joining import status as join_status
 from edgekube.config.membership import forget_command
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
-from edgekube.joining import installed_trust
-from edgekube.joining import status as join_status
+from edgekube.host.board.base import PreflightFailure
+from edgekube.host.board.preflight import Depth
+from edgekube.host.service import upgrade_status
+from edgekube.install import fixed_settings, installed_trust, settings, systemd, units
+from edgekube.install.install import ObservedServices, outdated_units
+from edgekube.install.local import health, installation, preflight, sandbox, supervisor
+from edgekube.install.settings import AGENT, SANDBOX, SERVER, Settings
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.duration import format_age
 from edgekube.lib.problems import ProblemError
-from edgekube.machine import health, installation, preflight, sandbox, supervisor
-from edgekube.provision import fixed_settings, settings, systemd, units, upgrade_status
-from edgekube.provision.install import ObservedServices, outdated_units
-from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 
 INSTALL_COMMAND = "sudo edgekube install"
 NOT_RUNNING = frozenset({"ServiceStopped", "ServiceNotStarted", "Restarting", "NotJoined"})

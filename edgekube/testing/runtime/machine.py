@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from edgekube.runtime.base import (
+from edgekube.host.runtime.base import (
     ContainerEvent,
     ContainerInfo,
     ContainerNotFound,
@@ -22,8 +22,8 @@ from edgekube.runtime.base import (
     RegistryCredentials,
     RuntimeUnavailable,
 )
-from edgekube.runtime.cri_log import CriLogWriter
-from edgekube.runtime.spec import ContainerSpec
+from edgekube.host.runtime.cri_log import CriLogWriter
+from edgekube.host.runtime.spec import ContainerSpec
 from edgekube.testing.runtime.process import FakeProcess, ProcessContext
 from edgekube.testing.runtime.shell import Builtin, run
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from edgekube.runtime.base import (
+from edgekube.host.runtime.base import (
     POD_UID_LABEL,
     ContainerEvent,
     ContainerInfo,
@@ -25,10 +25,10 @@ from edgekube.runtime.base import (
     RuntimeInfo,
     RuntimeUnavailable,
 )
-from edgekube.runtime.exec_sync import exec_in_session
-from edgekube.runtime.registry.reference import parse_reference
-from edgekube.runtime.saved_images import read_images
-from edgekube.runtime.spec import ContainerSpec, ResourceLimits
+from edgekube.host.runtime.exec_sync import exec_in_session
+from edgekube.host.runtime.spec import ContainerSpec, ResourceLimits
+from edgekube.lib.oci.reference import parse_reference
+from edgekube.lib.oci.saved_images import read_images
 from edgekube.testing.runtime.machine import FakeContainer, FakeMachine, process_context
 from edgekube.testing.runtime.process import FakeProcess
 from edgekube.testing.runtime.shell import run

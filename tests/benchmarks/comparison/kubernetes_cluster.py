@@ -12,11 +12,11 @@ import socket
 from pathlib import Path
 
 from edgekube.client import kubeconfig
+from edgekube.host.runtime.image_archive import write_archive
+from edgekube.install.local.up import Api
 from edgekube.lab import demo
 from edgekube.lib.architecture import goarch
 from edgekube.lib.formats import yaml
-from edgekube.machine.up import Api
-from edgekube.runtime.image_archive import write_archive
 from tests.benchmarks.comparison.machines import NODE_NAME, SERVER_ADDRESS, Machine
 from tests.support import conda_forge
 from tests.support.machines.images import cached, run

@@ -13,9 +13,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from edgekube.install.local import sandbox
 from edgekube.lab import link_setup
 from edgekube.lab.disk import Disk
-from edgekube.machine import sandbox
 from tests.support.waiting import eventually
 
 SERVER_ADDRESS = "192.0.2.1"

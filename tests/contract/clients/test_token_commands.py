@@ -7,7 +7,7 @@ import pytest
 
 from edgekube.cli import main
 from edgekube.client import kubeconfig
-from edgekube.security.join_tokens import JoinToken
+from edgekube.config.joining.join_tokens import JoinToken
 from tests.support.stream_cluster import cluster
 
 __all__ = ["cluster"]

@@ -12,9 +12,9 @@ from edgekube.api.schema import Schemas
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.apiserver.store.base import Record
+from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.client.typed import Client
-from edgekube.store.base import Record
-from edgekube.store.memory import MemoryStore
 from tests.support.tasks import running
 
 CONTROLLER_MANAGER = User("system:kube-controller-manager", ("system:masters",))

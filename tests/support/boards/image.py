@@ -7,8 +7,8 @@ import lzma
 import shutil
 from pathlib import Path
 
+from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lab import demo
-from edgekube.runtime.image_archive import write_archive
 from tests.support.machines.images import Image, cached, remove, run
 from tools.deb.runtime import LIBRARIES
 

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from edgekube.board.linux import LinuxBoard, ProcessTraits
-from edgekube.board.preflight import EARLIEST_CLOCK
+from edgekube.host.board.linux import LinuxBoard, ProcessTraits
+from edgekube.host.board.preflight import EARLIEST_CLOCK
 
 NOW = EARLIEST_CLOCK + 1e6
 ARM = ProcessTraits(machine="aarch64", pointer_bits=64, page_size=4096, user=0)

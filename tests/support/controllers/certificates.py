@@ -8,8 +8,8 @@ from cryptography import x509
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.resource import Key
 from edgekube.api.types import certificates_v1, meta_v1
-from edgekube.controllers.certificates import signers
 from edgekube.lib import pki
+from edgekube.server.controllers.certificates import signers
 from tests.support import waiting
 
 CLIENT = ("digital signature", "client auth")

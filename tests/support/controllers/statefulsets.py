@@ -1,9 +1,9 @@
 """Builders of StatefulSets and their plans."""
 
 from edgekube.api.types import apps_v1, meta_v1
-from edgekube.controllers.controller_revisions import REVISION_LABEL
-from edgekube.controllers.statefulset.plan import ObservedStatefulSet, plan
 from edgekube.lib.clock import format_time
+from edgekube.server.controllers.controller_revisions import REVISION_LABEL
+from edgekube.server.controllers.statefulset.plan import ObservedStatefulSet, plan
 
 NOW = 1000.0
 

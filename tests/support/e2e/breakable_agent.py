@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from edgekube.cli.main import main
+from edgekube.host.service import health_socket
 from edgekube.lib import supervisor
 from edgekube.lib.aio import race
-from edgekube.provision import health_socket
 from tests.support.loops import BreakableSupervisor
 from tests.support.waiting import until
 

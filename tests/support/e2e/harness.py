@@ -20,10 +20,10 @@ import pytest
 from edgekube.client import kubeconfig
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.install.local import sandbox
+from edgekube.install.local.up import Api, UpError, down, up
 from edgekube.lab import Lab, LabOptions, demo, power
 from edgekube.lab.disk import Disk
-from edgekube.machine import sandbox
-from edgekube.machine.up import Api, UpError, down, up
 from tests.support import cluster_logs
 from tests.support.ports import free_port
 from tests.support.waiting import eventually

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import grpc
 
+from edgekube.agent.kubelet.plugins import csi_messages as csi
+from edgekube.agent.kubelet.plugins import device_messages as device
+from edgekube.agent.kubelet.plugins.dra_client import ClaimsRequest
 from edgekube.lib.formats.protobuf import Message, decode, encode, write_bytes
-from edgekube.node.plugins import csi_messages as csi
-from edgekube.node.plugins import device_messages as device
-from edgekube.node.plugins.dra_client import ClaimsRequest
 
 ROOT = Path("/var/lib/kubelet")
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from edgekube.client import kubeconfig
 from edgekube.config.paths import SERVERS_PATH
+from edgekube.host.network import netns
 from edgekube.lab.topology import virtual_ip
-from edgekube.network import netns
 from tests.support.e2e.harness import BIN, IMAGE
 from tests.support.waiting import eventually
 

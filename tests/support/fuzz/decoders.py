@@ -18,6 +18,12 @@ from types import SimpleNamespace
 import msgspec
 import yaml
 
+from edgekube.agent.kubelet.env import env_file
+from edgekube.agent.kubelet.local_volumes.backups import gateway
+from edgekube.agent.kubelet.local_volumes.standby import protocol
+from edgekube.agent.kubelet.local_volumes.standby.peers import key_digest
+from edgekube.agent.kubelet.local_volumes.standby.scan import invalidate
+from edgekube.agent.network.dns import forwarder, message
 from edgekube.api import cron, jsonpath, patch, quantity, selectors
 from edgekube.api.cel import CelError, compile_expression
 from edgekube.api.edge.backups import Retention
@@ -30,26 +36,20 @@ from edgekube.apiserver.base.request_info import parse_path
 from edgekube.apiserver.endpoints.list_watch import ContinueToken
 from edgekube.apiserver.serving.parsing import parse_target
 from edgekube.apiserver.streams.spdy import DICTIONARY, SpdyConnection, SpdyError, data
-from edgekube.backups.records import parse_records, plan_retention
+from edgekube.host.network.neighbors import arp, ndp
+from edgekube.host.runtime.image_archive import write_archive
+from edgekube.host.runtime.registry.client import RegistryRefusal, bearer_authorization, token_url
 from edgekube.lib import pki
 from edgekube.lib.formats.decoding import MalformedData
 from edgekube.lib.net.tls import certificate_der
+from edgekube.lib.oci.reference import parse_reference
+from edgekube.lib.oci.saved_images import read_decompressed, read_image_names
 from edgekube.lib.work_budget import WorkBudget
-from edgekube.network.neighbors import arp, ndp
-from edgekube.node.env import env_file
-from edgekube.node.local_volumes.backup import gateway
-from edgekube.node.local_volumes.standby import protocol
-from edgekube.node.local_volumes.standby.peers import key_digest
-from edgekube.node.local_volumes.standby.scan import invalidate
-from edgekube.proxy.dns import forwarder, message
-from edgekube.runtime.image_archive import write_archive
-from edgekube.runtime.registry.client import RegistryRefusal, bearer_authorization, token_url
-from edgekube.runtime.registry.reference import parse_reference
-from edgekube.runtime.saved_images import read_decompressed, read_image_names
-from edgekube.transport import wire
-from edgekube.transport.base import Message, StreamClosed, StreamRequest
-from edgekube.transport.framed_stream import Frame, FramedStream, FrameType, decode_frame
-from edgekube.transport.sequence import MalformedMessage, MessageDispatcher, decode, decode_body, encode
+from edgekube.protocol import wire
+from edgekube.protocol.base import Message, StreamClosed, StreamRequest
+from edgekube.protocol.framed_stream import Frame, FramedStream, FrameType, decode_frame
+from edgekube.protocol.sequence import MalformedMessage, MessageDispatcher, decode, decode_body, encode
+from edgekube.server.backups.records import parse_records, plan_retention
 from tests.support.apiserver.protobuf import encoded
 
 SEEDS = list(yaml.safe_load_all(Path(__file__).with_name("seeds.yaml").read_text()))

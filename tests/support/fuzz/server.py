@@ -14,9 +14,9 @@ from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.client.typed import Client
 from edgekube.lib import pki
-from edgekube.store.memory import MemoryStore
 
 ADMIN = User("admin", ("system:masters", "system:authenticated"))
 # The time to read from a watch before closing it.

@@ -1,5 +1,5 @@
 """Helpers for tests that connect a hub and nodes through an in-memory broker."""
 
-from edgekube.transport.topics import Topics
+from edgekube.protocol.topics import Topics
 
 TOPICS = Topics("c")

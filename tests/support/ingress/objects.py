@@ -4,7 +4,7 @@ import base64
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1, networking_v1
-from edgekube.ingress.plan import CONTROLLER, IngressInputs
+from edgekube.server.ingress.plan import CONTROLLER, IngressInputs
 
 WEB = Key("default", "web")
 

@@ -14,7 +14,7 @@ from tools.deb.version import PACKAGED
 
 BIN = Path(sys.executable).parent
 # The files that determine the content of a bundle, apart from the edgekube package itself.
-RECIPE = ("tools/deb/files/control", "edgekube/provision/bundle.py", "edgekube/provision/install.sh")
+RECIPE = ("tools/deb/files/control", "edgekube/install/bundle.py", "edgekube/install/install.sh")
 
 
 def current_package(architecture: str = "") -> Path:
@@ -48,7 +48,7 @@ def previous_package() -> Path:
 def broken_package(folder: Path) -> Path:
     """Return a package with a higher version whose server exits immediately."""
     crash = "def run(*_, **__):\n    return 1\n"
-    return changed_package(folder, "99", additions={"app/server/main.py": crash})
+    return changed_package(folder, "99", additions={"server/app/main.py": crash})
 
 
 def changed_package(folder: Path, version: str, *, additions: Mapping[str, str]) -> Path:

@@ -2,12 +2,12 @@
 
 import subprocess
 
+from edgekube.agent.network.routing.blocking_chains import sample_packets
+from edgekube.agent.network.routing.firewall import FirewallKeeper
+from edgekube.host.network.base import Transport
+from edgekube.host.network.firewall.linux import LinuxFirewall
+from edgekube.host.network.foreign_rules import ClusterTraffic
 from edgekube.lib.problems import Problem, Problems
-from edgekube.network.base import Transport
-from edgekube.network.firewall.linux import LinuxFirewall
-from edgekube.network.foreign_rules import ClusterTraffic
-from edgekube.proxy.routing.blocking_chains import sample_packets
-from edgekube.proxy.routing.firewall import FirewallKeeper
 from tests.support.network.node_namespace import IPV4, IpFamily
 
 

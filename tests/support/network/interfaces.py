@@ -7,8 +7,8 @@ of the carrier. An IPv6 address is tentative at first, even on `lo`, unless it i
 import subprocess
 from pathlib import Path
 
-from edgekube.network import netns
-from edgekube.network.pods.interfaces import enable_ipv6_without_dad
+from edgekube.host.network import netns
+from edgekube.host.network.pods.interfaces import enable_ipv6_without_dad
 from tests.support.waiting import eventually
 
 POLL_SECONDS = 0.005

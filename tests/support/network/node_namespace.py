@@ -14,13 +14,13 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv6Address, IPv6Network
 from pathlib import Path
 
-from edgekube.network import netns
-from edgekube.network.base import ANY_IPV6, Attachment, Backend, ForwardingRule, Frontend, Transport
-from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.nftables.service_layout import ClusterCidrs
-from edgekube.network.nftables.service_rules import NftablesServiceRules
-from edgekube.network.peer_routes import RoutingMode
-from edgekube.network.pods.linux import LinuxPodNetwork
+from edgekube.host.network import netns
+from edgekube.host.network.base import ANY_IPV6, Attachment, Backend, ForwardingRule, Frontend, Transport
+from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.nftables.service_layout import ClusterCidrs
+from edgekube.host.network.nftables.service_rules import NftablesServiceRules
+from edgekube.host.network.peer_routes import RoutingMode
+from edgekube.host.network.pods.linux import LinuxPodNetwork
 from tests.support.network.interfaces import skip_duplicate_address_detection, wait_for_carrier
 
 TCP = Transport.TCP

@@ -8,10 +8,10 @@ from ipaddress import ip_address, ip_network
 
 import msgspec
 
+from edgekube.agent.network.policies.plan import PolicyInputs, plan_policies
 from edgekube.api.types import core_v1, meta_v1, networking_v1
-from edgekube.network.base import Transport
-from edgekube.node_state.network_policy import PeerSlice, addresses_of, is_policy_target, peer_queries
-from edgekube.proxy.policies.plan import PolicyInputs, plan_policies
+from edgekube.host.network.base import Transport
+from edgekube.protocol.network_policy import PeerSlice, addresses_of, is_policy_target, peer_queries
 from edgekube.testing.network_policy import MemoryPolicyRules
 from tests.support.pods import build_pod
 

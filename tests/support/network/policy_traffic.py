@@ -13,11 +13,11 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address
 from pathlib import Path
 
-from edgekube.network import netns
-from edgekube.network.base import Transport
-from edgekube.network.nftables.policy_rules import NftablesPolicyRules
-from edgekube.network.pods.linux import LinuxPodNetwork
-from edgekube.network.policy import DesiredPolicies
+from edgekube.host.network import netns
+from edgekube.host.network.base import Transport
+from edgekube.host.network.nftables.policy_rules import NftablesPolicyRules
+from edgekube.host.network.pods.linux import LinuxPodNetwork
+from edgekube.host.network.policy import DesiredPolicies
 from edgekube.testing.network_policy import MemoryPolicyRules
 from tests.support.network.interfaces import skip_duplicate_address_detection, wait_for_carrier
 from tests.support.network.node_namespace import ADDRESSING, TCP, Node, Servers, node_in

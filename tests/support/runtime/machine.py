@@ -15,8 +15,8 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 
-from edgekube.runtime.image_archive import ArchiveEntry, write_archive
-from edgekube.runtime.podman.service import PodmanService, ServicePaths
+from edgekube.host.runtime.image_archive import ArchiveEntry, write_archive
+from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 
 IMAGE = "localhost/edgekube-test:1"
 APPLETS = (

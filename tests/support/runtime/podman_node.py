@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.runtime.base import (
+from edgekube.host.runtime.base import (
     ContainerInfo,
     ContainerPhase,
 )
-from edgekube.runtime.podman import PodmanRuntime, open_runtime
-from edgekube.runtime.spec import ContainerSpec
+from edgekube.host.runtime.podman import PodmanRuntime, open_runtime
+from edgekube.host.runtime.spec import ContainerSpec
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image
 
 SLEEP = ("sh", "-c", "trap 'exit 7' TERM; echo ready; sleep 1000 & wait")

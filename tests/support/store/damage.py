@@ -4,7 +4,7 @@ import asyncio
 
 from edgekube.api.resource import Key
 from edgekube.apiserver.cache.store_keys import path_of
-from edgekube.store.base import Record, StoreEvent
+from edgekube.apiserver.store.base import Record, StoreEvent
 
 
 async def damage(server, resource, name, namespace="default"):

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from edgekube.api.resource import Durability
-from edgekube.store.sqlite import SqliteStore
+from edgekube.apiserver.store.sqlite import SqliteStore
 
 
 async def write(store, index, durability):

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.host.network import netns
 from edgekube.lab.lab import PROGRAM
-from edgekube.network import netns
 from tests.support.e2e.harness import IMAGE, running_lab
 from tests.support.waiting import eventually
 from tests.system.adapters import dockerd

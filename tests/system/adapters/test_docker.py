@@ -4,11 +4,11 @@ import subprocess
 
 import pytest
 
-from edgekube.runtime import docker
-from edgekube.runtime.base import POD_UID_LABEL, ContainerRuntimeError, ImagePullError
-from edgekube.runtime.docker.translate import LOG_PATH
-from edgekube.runtime.image_archive import write_archive
-from edgekube.runtime.spec import ContainerSecurityContext, Mount
+from edgekube.host.runtime import docker
+from edgekube.host.runtime.base import POD_UID_LABEL, ContainerRuntimeError, ImagePullError
+from edgekube.host.runtime.docker.translate import LOG_PATH
+from edgekube.host.runtime.image_archive import write_archive
+from edgekube.host.runtime.spec import ContainerSecurityContext, Mount
 from tests.contract.test_runtime import *  # noqa: F403 - runs the contract tests here
 from tests.contract.test_runtime import RuntimeHarness, records, service_harness, until
 from tests.support.runtime.machine import IMAGE, make_image
@@ -79,7 +79,7 @@ async def test_docker_container_gets_the_ipc_namespace_and_the_defaults_of_kuber
 async def test_container_output_written_while_agent_is_stopped_is_logged_exactly_once(
     harness: RuntimeHarness, machine, tty, monkeypatch
 ):
-    monkeypatch.setattr("edgekube.runtime.docker.logs.FINISH_TIMEOUT_SECONDS", 100)
+    monkeypatch.setattr("edgekube.host.runtime.docker.logs.FINISH_TIMEOUT_SECONDS", 100)
     script = "echo first; until ls /go >/dev/null 2>&1; do sleep 0.1; done; seq 3000; echo $LONG"
     spec = harness.spec("sh", "-c", script, tty=tty, env={"LONG": "x" * 40_000})
     container = await harness.run(spec)

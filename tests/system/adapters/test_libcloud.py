@@ -4,8 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from edgekube.cloud.base import AddressUnavailable, BadCloudConfig, CloudError, CloudNode, InstanceMetadata
-from edgekube.cloud.open import open_cloud
+from edgekube.server.cloud.base import (
+    AddressUnavailable,
+    BadCloudConfig,
+    CloudError,
+    CloudNode,
+    InstanceMetadata,
+)
+from edgekube.server.cloud.open import open_cloud
 from tests.contract.test_cloud import (
     balancer,
     test_cloud_volume_create_attach_detach_and_delete_are_idempotent,  # noqa: F401 - uses `disks` below

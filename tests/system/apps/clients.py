@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import aiohttp
 
-from edgekube.network.netns import run_inside
+from edgekube.host.network.netns import run_inside
 from tests.support.e2e.harness import LabCluster
 from tests.support.waiting import eventually
 

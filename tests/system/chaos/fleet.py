@@ -9,10 +9,10 @@ import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from edgekube.host.runtime.base import ContainerInfo
+from edgekube.install.local.up import UpError, wait_for
 from edgekube.lab import Lab, LabOptions, demo
 from edgekube.lib.filesystem.key_value_log import KeyValueLog
-from edgekube.machine.up import UpError, wait_for
-from edgekube.runtime.base import ContainerInfo
 from tests.support.e2e.harness import LabCluster
 from tests.support.ports import free_port
 from tests.system.chaos import checker, workloads

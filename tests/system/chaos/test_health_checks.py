@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.machine.up import UpError
+from edgekube.install.local.up import UpError
 from tests.support.e2e.harness import running_cluster
 from tests.support.waiting import eventually
 

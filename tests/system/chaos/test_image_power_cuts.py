@@ -8,11 +8,11 @@ from random import Random
 
 import pytest
 
+from edgekube.host.runtime.base import ContainerRuntimeError
+from edgekube.host.runtime.image_archive import write_archive
+from edgekube.host.runtime.podman import open_runtime
 from edgekube.lab.disk import Disk
 from edgekube.lib.problems import Problems
-from edgekube.runtime.base import ContainerRuntimeError
-from edgekube.runtime.image_archive import write_archive
-from edgekube.runtime.podman import open_runtime
 from tests.support.runtime.machine import PodmanMachine
 from tests.support.runtime.podman_node import Node
 

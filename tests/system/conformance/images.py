@@ -16,8 +16,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from edgekube.host.runtime.image_archive import ArchiveEntry, write_archive
 from edgekube.lib import pki
-from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 
 ENV = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 NETWORK_TOOLS = ("bash", "curl", "dig", "getent", "ip", "iperf", "nc", "nslookup", "ss", "wget")

@@ -17,9 +17,9 @@ import time
 
 import pytest
 
-from edgekube.machine import sandbox
-from edgekube.machine.up import down, start_supervisor
-from edgekube.snapshots.folder import saved_snapshots
+from edgekube.install.local import sandbox
+from edgekube.install.local.up import down, start_supervisor
+from edgekube.server.snapshots.folder import saved_snapshots
 from tests.support import cluster_logs
 from tests.support.e2e.harness import running_cluster
 from tests.support.paths import REPO_ROOT

@@ -6,8 +6,8 @@ import json
 import shutil
 from pathlib import Path
 
+from edgekube.install.local.up import NotFoundError
 from edgekube.lib.errors import EdgekubeError
-from edgekube.machine.up import NotFoundError
 from tests.support.e2e.harness import BIN, IMAGE
 from tests.support.waiting import eventually
 

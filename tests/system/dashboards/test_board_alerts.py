@@ -6,7 +6,7 @@ import subprocess
 import pytest
 import yaml
 
-from edgekube.dashboards.metrics import collect_metrics, collect_volume_metrics, collect_workload_metrics
+from edgekube.server.health.metrics import collect_metrics, collect_volume_metrics, collect_workload_metrics
 from tests.support.paths import REPO_ROOT
 
 PROBLEM = "edgekube_node_problem"

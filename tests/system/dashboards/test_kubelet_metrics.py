@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.machine import sandbox
+from edgekube.install.local import sandbox
 from tests.support.e2e.harness import IMAGE, running_cluster
 from tests.support.waiting import eventually
 

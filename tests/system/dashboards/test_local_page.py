@@ -27,9 +27,9 @@ from edgekube.api.kinds.networking_v1 import INGRESSES
 from edgekube.api.kinds.policy_v1 import POD_DISRUPTION_BUDGETS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS
 from edgekube.api.resource import Key
-from edgekube.app.server.dashboards.page import DashboardPage
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import format_time
+from edgekube.server.app.dashboards.page import DashboardPage
 from tests.support.dashboards import (
     api_config,
     background,

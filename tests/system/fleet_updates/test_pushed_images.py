@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from edgekube.config.paths import AgentPaths
+from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lib.architecture import goarch
-from edgekube.runtime.image_archive import write_archive
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IDLE_COMMAND
 from tests.support.e2e.servers import CORE, ControlPlane

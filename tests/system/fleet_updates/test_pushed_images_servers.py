@@ -13,10 +13,10 @@ from edgekube.api.errors import NotFound
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.image_push import TooFewCopies
-from edgekube.image_registry.storage import ImageStorage
+from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.process.programs import run_program
-from edgekube.runtime.image_archive import write_archive
+from edgekube.server.images.storage import ImageStorage
 from tests.support.e2e.harness import BIN
 from tests.support.etcd_cluster import running_etcd
 from tests.support.pushed_images import layer_of, server_starter, small_layout

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from edgekube.api.edge.pod_updates import UPDATE_ANNOTATION, update_of
+from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, update_of
 from edgekube.api.edge.staged_rollouts import (
     POLICY_ANNOTATION,
     abort_patch,

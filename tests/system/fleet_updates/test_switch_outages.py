@@ -14,8 +14,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lib.architecture import goarch
-from edgekube.runtime.image_archive import write_archive
 from tests.support.e2e.harness import running_lab
 from tests.support.registry import REGISTRY, REGISTRY_MACHINE, REGISTRY_PORT, Registry
 from tests.support.waiting import eventually

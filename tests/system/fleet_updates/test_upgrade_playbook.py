@@ -10,8 +10,8 @@ import shutil
 import pytest
 import yaml
 
+from edgekube.host.service import upgrade_status
 from edgekube.lab import demo
-from edgekube.provision import upgrade_status
 from tests.support.machines.bundles import broken_package, changed_package, current_package, previous_package
 from tests.support.machines.images import RUNTIME, Image
 from tests.support.machines.laptop import Laptop, invocation, version_of
@@ -28,11 +28,11 @@ CRASH = "def run(_options):\n    raise RuntimeError('injected')\n"
 HANG = "def run(_options):\n    import time\n    time.sleep(9999)\n"
 # The port is closed, so the agent's own checks take the node for an offline one, which is no fault.
 WRONG_BROKER = (
-    "from edgekube.app.agent import assembly\n"
+    "from edgekube.agent.app import assembly\n"
     "assembly._brokers = lambda *_: ('mqtts://127.0.0.1:1',)\n"
     "assembly.BrokerList.set_joined = lambda *_: None\n"
 )
-NO_SSH = "import edgekube.node.ssh\nedgekube.node.ssh._read_host_keys = lambda _: []\n"
+NO_SSH = "import edgekube.agent.kubelet.ssh\nedgekube.agent.kubelet.ssh._read_host_keys = lambda _: []\n"
 
 
 @pytest.fixture(scope="module")
@@ -139,7 +139,7 @@ def test_node_returns_from_a_faulty_version_while_its_pod_keeps_running(
 ):
     old_version = version_of(NODE)
     process = pod_process()
-    package = changed_package(tmp_path, version, additions={"app/agent/main.py": code})
+    package = changed_package(tmp_path, version, additions={"agent/app/main.py": code})
     variables = {"airgap_dir": package.parent, "edgekube_timeout": seconds}
     run = remote_laptop.play("upgrade", *THROUGH_TUNNEL, f"--limit={NODE.name}", fails=True, **variables)
     output = " ".join(run.output.split())

@@ -4,8 +4,8 @@ import re
 import shutil
 from pathlib import Path
 
+from edgekube.host.runtime.image_archive import ArchiveEntry, write_archive
 from edgekube.lib.architecture import goarch
-from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 from tests.support import guides
 from tests.support.machines.images import run
 

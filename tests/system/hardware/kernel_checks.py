@@ -11,10 +11,10 @@ import tempfile
 import time
 from pathlib import Path
 
-from edgekube.board.health import HealthSensors
-from edgekube.board.peripherals import feature_labels, find_peripherals
-from edgekube.board.system_files import SystemFiles
-from edgekube.node.status.health_conditions import CHECKS, health_metrics
+from edgekube.agent.kubelet.status.health_conditions import CHECKS, health_metrics
+from edgekube.host.board.health import HealthSensors
+from edgekube.host.board.peripherals import feature_labels, find_peripherals
+from edgekube.host.board.system_files import SystemFiles
 from tests.support.paths import REPO_ROOT
 
 DEVICES = (

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.lib import pki
-from edgekube.security.join_tokens import JoinToken
 from tests.support.e2e.servers import Connection
 
 REVIEW = b'{"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}'

@@ -4,12 +4,12 @@ import asyncio
 import os
 from contextlib import suppress
 
-from edgekube.app.server.config import broker_options
-from edgekube.broker.mosquitto import Broker
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import race
-from edgekube.security import credentials
+from edgekube.server.app.config import broker_options
+from edgekube.server.broker.mosquitto import Broker
+from edgekube.server.security import credentials
 from tests.support.ports import free_port
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from edgekube.config.options import ServerOptions
-from edgekube.network import netns
-from edgekube.security import ca_rotation
+from edgekube.host.network import netns
+from edgekube.server.security import ca_rotation
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.servers import CORE, ControlPlane
 from tests.support.stolen_disk import MQTT_CONNECT, REFUSED_BY_TLS, StolenDisk
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 PORTS = ServerOptions()
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"
 PEER_CALL = b"\x00\x00\x00\x0d\x94\x01\xa6health\xc4\x01\xc0\xa0"
-"""A call of the method `health` in the format of `edgekube.store.peers`."""
+"""A call of the method `health` in the format of `edgekube.apiserver.store.peers`."""
 
 
 @pytest.fixture

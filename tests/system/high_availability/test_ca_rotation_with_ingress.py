@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from edgekube.machine import sandbox
+from edgekube.install.local import sandbox
 from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually

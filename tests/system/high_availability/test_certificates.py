@@ -23,7 +23,8 @@ ELECTED = "is now the leader"
 LIFETIME_SECONDS = 120
 PROGRAM = f"""
 from datetime import timedelta
-from edgekube.security import certificate_renewal, node_certificates
+from edgekube.server.security import certificate_renewal
+from edgekube.agent.joining import node_certificates
 from edgekube.cli.main import main
 from edgekube.lib import pki
 

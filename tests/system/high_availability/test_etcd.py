@@ -5,16 +5,16 @@ import contextlib
 
 import pytest
 
+from edgekube.apiserver.store.base import Compacted, StoreUnavailable
+from edgekube.apiserver.store.etcd import EtcdStore, members
+from edgekube.apiserver.store.etcd.client import EtcdClient
+from edgekube.apiserver.store.etcd.maintenance import COMPACTION_SECONDS, Maintenance
+from edgekube.apiserver.store.etcd.url import endpoint_of
+from edgekube.apiserver.store.open import open_store
+from edgekube.apiserver.store.sqlite import backup
 from edgekube.config.paths import ServerPaths
-from edgekube.ha import migration
-from edgekube.ha.state import MemberState, Phase, save_state
-from edgekube.store.base import Compacted, StoreUnavailable
-from edgekube.store.etcd import EtcdStore, members
-from edgekube.store.etcd.client import EtcdClient
-from edgekube.store.etcd.maintenance import COMPACTION_SECONDS, Maintenance
-from edgekube.store.etcd.url import endpoint_of
-from edgekube.store.open import open_store
-from edgekube.store.sqlite import backup
+from edgekube.server.ha import migration
+from edgekube.server.ha.state import MemberState, Phase, save_state
 from tests.support.etcd_cluster import running_etcd
 
 

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from edgekube.ha.etcd_process import EtcdOptions, command
+from edgekube.apiserver.store.etcd.client import TlsFiles
 from edgekube.lab import Lab, LabOptions
 from edgekube.lib import pki
-from edgekube.store.etcd.client import TlsFiles
+from edgekube.server.ha.etcd_process import EtcdOptions, command
 from tests.support.e2e.harness import BIN, LabCluster
 from tests.support.e2e.servers import ControlPlane
 from tests.support.waiting import eventually

@@ -10,9 +10,9 @@ import subprocess
 from datetime import UTC, datetime
 from pathlib import Path
 
+from edgekube.host.runtime.image_archive import ArchiveEntry, write_archive
 from edgekube.lib import pki
 from edgekube.lib.architecture import goarch
-from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 
 START_SCRIPT = r"""set -e
 echo "started $APP"

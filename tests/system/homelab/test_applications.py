@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.install.local import sandbox
+from edgekube.install.local.up import up
 from edgekube.lib.formats import yaml
-from edgekube.machine import sandbox
-from edgekube.machine.up import up
 from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import IDLE_COMMAND, claimed_volume, plugin, sleeper, volume_user
 from tests.support.paths import REPO_ROOT

@@ -5,7 +5,7 @@ A shell in a pod with the same hostPath mount stands in for Velero.
 
 import pytest
 
-from edgekube.machine.up import up
+from edgekube.install.local.up import up
 from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import volume_user
 from tests.support.waiting import eventually

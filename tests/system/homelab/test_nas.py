@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from edgekube.config.options import UpOptions
+from edgekube.install.local.up import up
 from edgekube.lab import demo
-from edgekube.machine.up import up
 from tests.support import cluster_logs
 from tests.support.e2e.harness import Cluster
 from tests.support.e2e.manifests import IDLE_COMMAND, claimed_volume, plugin, volume_user

@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from edgekube.network.base import ForwardingRule, Frontend
-from edgekube.network.firewall.linux import LinuxFirewall
+from edgekube.host.network.base import ForwardingRule, Frontend
+from edgekube.host.network.firewall.linux import LinuxFirewall
 from tests.support.network.firewall import FirewallUnderTest, paste
 from tests.support.network.node_namespace import IPV4, IPV6, TCP, UDP, node_in
 

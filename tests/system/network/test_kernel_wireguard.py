@@ -14,17 +14,17 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.host.network import netns
+from edgekube.host.network.base import Backend, ForwardingRule, Frontend, Transport
+from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.netlink.rtnetlink import Rtnetlink
+from edgekube.host.network.nftables.service_layout import ClusterCidrs
+from edgekube.host.network.nftables.service_rules import NftablesServiceRules
+from edgekube.host.network.pods.linux import LinuxPodNetwork
+from edgekube.host.network.wireguard.base import TunnelPeer
+from edgekube.host.network.wireguard.linux import open_tunnel
+from edgekube.host.network.wireguard.trap import PacketTrap
 from edgekube.lab.link_setup import NAT
-from edgekube.network import netns
-from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
-from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.netlink.rtnetlink import Rtnetlink
-from edgekube.network.nftables.service_layout import ClusterCidrs
-from edgekube.network.nftables.service_rules import NftablesServiceRules
-from edgekube.network.pods.linux import LinuxPodNetwork
-from edgekube.network.wireguard.base import TunnelPeer
-from edgekube.network.wireguard.linux import open_tunnel
-from edgekube.network.wireguard.trap import PacketTrap
 
 pytestmark = [pytest.mark.timeout(1500), pytest.mark.vm]
 
@@ -124,7 +124,7 @@ def udp_in(pod, port):
 
 
 def run_nodes(namespace, tmp_path):
-    command = [sys.executable, "-m", "edgekube.network.wireguard.relay", "8883"]
+    command = [sys.executable, "-m", "edgekube.host.network.wireguard.relay", "8883"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as relay, ThreadPoolExecutor(2) as pool:
         list(pool.map(Boards(tmp_path, namespace.name, relay).run, (1, 2)))
 

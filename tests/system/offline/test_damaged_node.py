@@ -8,8 +8,8 @@ import subprocess
 import pytest
 
 from edgekube.config.paths import AgentPaths
+from edgekube.install.local.up import down, start_supervisor, up
 from edgekube.lib.filesystem.mirrored import COPIES, copy_of
-from edgekube.machine.up import down, start_supervisor, up
 from tests.support.e2e.harness import BIN, running_cluster
 from tests.support.e2e.manifests import WEB
 from tests.support.file_damage import empty, flip_bit

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.node.offline import fence_guard
-from edgekube.node.offline.guard_process import AS_SERVICE
+from edgekube.agent.kubelet.offline import fence_guard
+from edgekube.agent.kubelet.offline.guard_process import AS_SERVICE
 from tests.support.machines.images import Image
 from tests.support.machines.nspawn import Lan
 

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from edgekube.dashboards.history_file import HistoryFile
+from edgekube.server.health.history_file import HistoryFile
 from tests.support.e2e.harness import running_lab
 from tests.support.waiting import eventually
 

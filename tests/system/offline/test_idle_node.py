@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from podman.api.uds import UDSSocket
 
+from edgekube.host.runtime.base import RuntimeUnavailable
+from edgekube.host.runtime.podman import PodmanService, ServicePaths, open_runtime
+from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.lib.aio import race
-from edgekube.runtime.base import RuntimeUnavailable
-from edgekube.runtime.podman import PodmanService, ServicePaths, open_runtime
-from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from tests.support.e2e.failing_pods import failing_pods, make_fail
 from tests.support.e2e.harness import IMAGE, running_cluster
 from tests.support.runtime.machine import PodmanMachine

@@ -15,9 +15,9 @@ from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.protocol.sequence import decode
+from edgekube.protocol.wire import MessageKind, Objects
 from edgekube.testing.transport import MemoryBroker
-from edgekube.transport.sequence import decode
-from edgekube.transport.wire import MessageKind, Objects
 from tests.support.simulated_cluster import TOPICS, now, simulated_cluster, until
 
 pytestmark = [pytest.mark.looptime, pytest.mark.timeout(3600)]

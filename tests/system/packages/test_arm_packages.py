@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.provision.apt import AptDownloader, debian_sources
+from edgekube.install.apt import AptDownloader, debian_sources
 from tests.support.machines.images import cached, run
 from tests.support.paths import REPO_ROOT
 
@@ -16,7 +16,7 @@ EMULATORS = {"arm64": "/usr/bin/qemu-aarch64-static", "armhf": "/usr/bin/qemu-ar
 # SQLite, msgspec, YAML and CEL.
 SCRIPT = """
 ip link set lo up
-$python -c 'import edgekube.app.agent.main, yaml._yaml; from edgekube.api.cel import compile_expression as cel; from edgekube.board.linux import LinuxBoard as B; B().stats(); print("runs on", B().facts().architecture, cel("6 * 7").evaluate({}))'
+$python -c 'import edgekube.agent.app.main, yaml._yaml; from edgekube.api.cel import compile_expression as cel; from edgekube.host.board.linux import LinuxBoard as B; B().stats(); print("runs on", B().facts().architecture, cel("6 * 7").evaluate({}))'
 edgekube="$python -m edgekube.cli.main"
 $edgekube server --data-dir data --advertise 127.0.0.1 --disable traefik 2> log &
 trap 'cat log >&2' EXIT

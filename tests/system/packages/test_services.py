@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.install.apt import AptDownloader, debian_sources
+from edgekube.install.bundle import write_index
 from edgekube.lab import demo
-from edgekube.provision.apt import AptDownloader, debian_sources
-from edgekube.provision.bundle import write_index
 from tests.support.layered_images import busybox_layer, data_of, digest, tar, write_image
 from tests.support.machines import cgroups
 from tests.support.machines.images import RUNTIME, Image, run

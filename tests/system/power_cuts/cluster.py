@@ -9,9 +9,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 
 from edgekube.api.helpers.conditions import is_condition_true
+from edgekube.install.local.up import NotFoundError, UpError
 from edgekube.lab import Lab, LabOptions
 from edgekube.lab.lab import PROGRAM
-from edgekube.machine.up import NotFoundError, UpError
 from tests.support.ports import free_port
 from tests.support.registry import Registry
 from tests.system.chaos.fleet import NoRecovery, wait_until_none

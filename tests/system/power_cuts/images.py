@@ -8,8 +8,8 @@ import tarfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lib.architecture import goarch
-from edgekube.runtime.image_archive import write_archive
 from tests.support.registry import REGISTRY
 
 FILE_COUNT = 32

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import pytest
 
 from edgekube.cli.output import print_table
-from edgekube.machine.up import UpError
+from edgekube.install.local.up import UpError
 from tests.support import cluster_logs
 from tests.system.chaos.fleet import NoRecovery, wait_until_none
 from tests.system.power_cuts.activities import ACTIVITIES

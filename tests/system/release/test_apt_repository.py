@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.provision import bundle, signatures
+from edgekube.install import bundle, signatures
 from tests.support.machines.images import Image, run
 from tests.support.machines.nspawn import LAPTOP, Lan
 from tests.support.paths import REPO_ROOT

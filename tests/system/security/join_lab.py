@@ -89,7 +89,7 @@ class Site(LabCluster):
         args = (
             sys.executable,
             "-m",
-            "edgekube.joining.node.enroll",
+            "edgekube.agent.joining.enroll",
             "--node-name",
             name,
             "--data-dir",

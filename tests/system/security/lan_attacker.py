@@ -10,10 +10,10 @@ import time
 
 import aiocoap
 
-from edgekube.board.interfaces import lan_interfaces
+from edgekube.host.board.interfaces import lan_interfaces
 from edgekube.lib import pki
-from edgekube.transport.coap import protocol
-from edgekube.transport.coap.responder import JoinResponder
+from edgekube.protocol.coap import protocol
+from edgekube.protocol.coap.responder import JoinResponder
 
 
 def flood(server, count, sources):

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.host.runtime.image_archive import ArchiveEntry, _busybox, _tar
 from edgekube.lib.architecture import goarch
 from edgekube.lib.filesystem.files import write_atomic
-from edgekube.runtime.image_archive import ArchiveEntry, _busybox, _tar
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 from tests.system.security.attack_helpers import server_memory

@@ -19,12 +19,12 @@ from pathlib import Path
 import pytest
 
 from edgekube.config import membership
-from edgekube.joining import status as join_status
-from edgekube.joining.server.quota import MAX_WAITING
+from edgekube.config.joining import status as join_status
+from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.lab import Lab, LabOptions, demo
 from edgekube.lib import pki
 from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
-from edgekube.security.join_tokens import JoinToken
+from edgekube.server.joining.quota import MAX_WAITING
 from tests.support import cluster_logs
 from tests.support.e2e.harness import free_port
 from tests.support.waiting import eventually

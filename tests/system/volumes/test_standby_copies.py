@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from edgekube.node.local_volumes.standby.store import CopyStore
+from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from tests.support.e2e.harness import IMAGE, running_lab
 from tests.support.waiting import eventually
 

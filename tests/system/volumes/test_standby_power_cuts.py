@@ -9,10 +9,10 @@ import time
 import psutil
 import pytest
 
+from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError
 from edgekube.lab.power import cut_power
 from edgekube.lib.filesystem.files import write_atomic
-from edgekube.node.local_volumes.standby.protocol import CopyError
-from tests.support.node.standby import Pair, describe, overwrite
+from tests.support.kubelet.standby import Pair, describe, overwrite
 from tests.support.waiting import until
 
 CUTS = 24
@@ -20,7 +20,14 @@ CUTS = 24
 
 @contextlib.asynccontextmanager
 async def standby_until_power_cut(pair, disk):
-    command = (sys.executable, "-m", "tests.support.node.standby", pair.folder, disk.folder, str(pair.port))
+    command = (
+        sys.executable,
+        "-m",
+        "tests.support.kubelet.standby",
+        pair.folder,
+        disk.folder,
+        str(pair.port),
+    )
     process = await asyncio.create_subprocess_exec(*command)
     agent = psutil.Process(process.pid)
     try:

@@ -9,9 +9,9 @@ import pytest
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.apiserver.store.base import Store
+from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.lib import pki
-from edgekube.store.base import Store
-from edgekube.store.memory import MemoryStore
 from tests.support.apiserver.api import ADMIN, JOE, Api, running
 from tests.support.apiserver.bootstrapped_store import bootstrapped_store
 from tests.support.apiserver.extension_server import extended, wardle  # noqa: F401 - fixtures

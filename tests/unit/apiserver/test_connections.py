@@ -20,8 +20,8 @@ from edgekube.apiserver.serving.connection_limits import BULKY_CONNECTIONS, Conn
 from edgekube.apiserver.serving.parsing import join_headers
 from edgekube.apiserver.serving.responses import _body_pieces
 from edgekube.apiserver.serving.server import MAX_HEAD_BYTES
+from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.lib.net.connection_limit import network_of
-from edgekube.store.memory import MemoryStore
 from tests.support.apiserver.connections import LONG_FIELDS, MAPS, listening, request
 
 pytestmark = pytest.mark.attack("LAN host", "exhausts connections with idle clients and slow uploads")

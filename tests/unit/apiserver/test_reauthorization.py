@@ -7,7 +7,7 @@ import time
 import aiohttp
 import pytest
 
-from edgekube.control.recorded_times import RecordedTimes
+from edgekube.client.control.recorded_times import RecordedTimes
 from tests.support.apiserver.api import JOE
 
 pytestmark = pytest.mark.attack("stolen board", "keeps a watch open after losing the permission")

@@ -3,8 +3,8 @@
 from functools import partial
 
 from edgekube.apiserver.replication import ReplicationMiddleware
-from edgekube.store.replicated import ReplicatedStore
-from edgekube.store.volatile import VolatileKeys
+from edgekube.apiserver.store.replicated import ReplicatedStore
+from edgekube.apiserver.store.volatile import VolatileKeys
 from tests.support.apiserver.api import Api, running
 
 MAPS = "/api/v1/namespaces/default/configmaps"

@@ -12,9 +12,9 @@ from edgekube.config import cluster_name, saved_options
 from edgekube.config.cluster_name import ClusterNameError
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import DEFAULT, ServerPaths
+from edgekube.install.local import sandbox
+from edgekube.install.local.up import up
 from edgekube.lib.errors import EdgekubeError
-from edgekube.machine import sandbox
-from edgekube.machine.up import up
 
 
 def options(command, *args):

@@ -5,16 +5,16 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.app.server.config import api_config
 from edgekube.cli.machine import agent, server
 from edgekube.cli.machine.service_flags import checked_arguments
 from edgekube.cli.parsing import UsageError
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.config.profiles import with_server_profile
-from edgekube.ha.state import MemberState, Phase, effective_options, settings_of
-from edgekube.provision.settings import Settings
-from edgekube.security import credentials
+from edgekube.install.settings import Settings
+from edgekube.server.app.config import api_config
+from edgekube.server.ha.state import MemberState, Phase, effective_options, settings_of
+from edgekube.server.security import credentials
 
 
 def options_from(**settings):

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from edgekube.cli.main import run
+from edgekube.install.local import sandbox
+from edgekube.install.local.up import UpError
 from edgekube.lab import Lab, LabError, LabOptions
-from edgekube.machine import sandbox
-from edgekube.machine.up import UpError
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
@@ -67,7 +67,9 @@ def supervisors(directory):
         with suppress(OSError):
             lines.append((process / "cmdline").read_bytes())
     return [
-        line for line in lines if b"edgekube.machine.supervisor" in line and str(directory).encode() in line
+        line
+        for line in lines
+        if b"edgekube.install.local.supervisor" in line and str(directory).encode() in line
     ]
 
 

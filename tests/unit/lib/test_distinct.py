@@ -7,7 +7,7 @@ import pytest
 
 from edgekube.api.selectors import FieldMatcher, FieldTerm
 from edgekube.lib.distinct import distinct, flat_key
-from edgekube.transport import wire
+from edgekube.protocol import wire
 
 COLLIDING = list(product(("aa", "\u6161"), repeat=8))
 

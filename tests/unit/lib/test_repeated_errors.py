@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from edgekube.api.errors import Forbidden, ServiceUnavailable
-from edgekube.control.reconcile import Controller
+from edgekube.client.control.reconcile import Controller
 from edgekube.lib.problems import EXPECTED, Problems, retry_in
 from edgekube.lib.repeated_errors import RepeatedErrors
 from tests.support.tasks import running

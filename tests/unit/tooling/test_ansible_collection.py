@@ -15,7 +15,7 @@ import yaml
 
 import edgekube
 from edgekube.cli.machine import service_flags
-from edgekube.security.authority_history import history_file
+from edgekube.config.joining.authority_history import history_file
 from tests.support.paths import REPO_ROOT
 
 COLLECTION = REPO_ROOT / "ansible"

@@ -87,7 +87,7 @@ def test_warning_is_reported_only_if_it_is_frequent_and_outlasts_the_test(
 
 @pytest.mark.parametrize(
     "later",
-    [(290, "edgekube.hub: a later message"), (101, "edgekube.app.server.control_plane: serving 10.0.0.1")],
+    [(290, "edgekube.hub: a later message"), (101, "edgekube.server.app.control_plane: serving 10.0.0.1")],
 )
 def test_check_does_not_wait_for_a_warning_that_has_stopped_or_whose_process_has_restarted(tmp_path, later):
     lines = {time: line(time, "an outage") for time in range(100)}

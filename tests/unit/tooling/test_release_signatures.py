@@ -9,8 +9,8 @@ import subprocess
 import pytest
 
 from edgekube.cli.main import run
-from edgekube.provision import bundle, signatures
-from edgekube.provision.steps import ProvisionError
+from edgekube.install import bundle, signatures
+from edgekube.install.steps import ProvisionError
 from tools.release import repository
 
 PACKAGE = "edgekube_1_all.deb"

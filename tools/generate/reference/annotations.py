@@ -4,8 +4,8 @@ import ast
 import re
 
 from edgekube.api.edge import devices
-from edgekube.controllers.nodes.health import CONDITION_TAINTS
-from edgekube.ingress import annotations as ingress
+from edgekube.server.controllers.nodes.health import CONDITION_TAINTS
+from edgekube.server.ingress import annotations as ingress
 from tools.generate.reference.pages import code, read_catalog, require_descriptions, table
 from tools.generate.reference.source import Source
 
@@ -30,7 +30,7 @@ def own_names(source: Source) -> dict[str, str]:
 
 
 def _hardware_labels(source: Source) -> dict[str, str]:
-    path = "board/peripherals.py"
+    path = "host/board/peripherals.py"
     function = source.texts[path].partition("def feature_labels(")[2].partition("\ndef ")[0]
     names = [name or f"{start}*" for name, start in FEATURE_LABEL.findall(function)]
     return {devices.resource_name(name): path for name in (*devices.KINDS, *names)}
@@ -46,7 +46,7 @@ def _ingress_names() -> dict[str, str]:
             pending += [pattern[: group.start()] + each + pattern[group.end() :] for each in choices]
         else:
             names += pattern.replace("\\", "").split("|")
-    return dict.fromkeys(names, "ingress/annotations.py")
+    return dict.fromkeys(names, "server/ingress/annotations.py")
 
 
 def blocks(source: Source) -> dict[str, str]:
@@ -62,7 +62,7 @@ def blocks(source: Source) -> dict[str, str]:
     found = {
         # The catalog selects which of Kubernetes' own keys are listed, but the code must still use them.
         **{name: "" for name, _ in described if "kubernetes.io/" in name and f'"{name}"' in everything},
-        **dict.fromkeys(CONDITION_TAINTS.values(), "controllers/nodes/health.py"),
+        **dict.fromkeys(CONDITION_TAINTS.values(), "server/controllers/nodes/health.py"),
         **own_names(source),
         **_hardware_labels(source),
         **_ingress_names(),

@@ -4,11 +4,11 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from edgekube.dashboards import remedies
-from edgekube.dashboards.volume_plan import VOLUMES
-from edgekube.dashboards.workload_remedies import WORKLOADS
+from edgekube.agent.kubelet.status import health_conditions, node_status, preflight_conditions
 from edgekube.lib.troubleshooting import FOLDER, SECTIONS, VOLUME_SECTIONS, WORKLOAD_SECTIONS
-from edgekube.node.status import health_conditions, node_status, preflight_conditions
+from edgekube.server.health import remedies
+from edgekube.server.health.volume_plan import VOLUMES
+from edgekube.server.health.workload_remedies import WORKLOADS
 from tools.generate.reference.pages import code, read_catalog, require_descriptions, table
 from tools.generate.reference.source import Argument, IncompleteReference, Source, passed_names
 
@@ -106,8 +106,8 @@ def blocks(source: Source, repository: Path) -> dict[str, str]:
         *health_conditions.CHECKS,
         *preflight_conditions.HEALTHY,
     )
-    problems |= dict.fromkeys(node_conditions, "node/status")
-    problems |= dict.fromkeys((*remedies.STATES, *remedies.CONDITIONS), "dashboards/remedies.py")
+    problems |= dict.fromkeys(node_conditions, "agent/kubelet/status")
+    problems |= dict.fromkeys((*remedies.STATES, *remedies.CONDITIONS), "server/health/remedies.py")
     described = [pair for group in groups.values() for pair in group.items()]
     require_descriptions(problems, described, catalog=CATALOG)
     linked = links(SECTIONS, repository / FOLDER)

@@ -5,8 +5,8 @@ import re
 from edgekube.cli.commands import BY_NAME, build_parser
 from edgekube.cli.help_page import Entry, page_of
 from edgekube.cli.machine.service_flags import flag_table
-from edgekube.provision import fixed_settings
-from edgekube.provision.settings import AGENT, DATA_DIR, K3S_SETTING_HINTS, SERVER
+from edgekube.install import fixed_settings
+from edgekube.install.settings import AGENT, DATA_DIR, K3S_SETTING_HINTS, SERVER
 from tools.generate.reference.pages import code, table
 from tools.generate.reference.source import IncompleteReference
 

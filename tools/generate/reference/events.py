@@ -15,9 +15,9 @@ RECORDERS = {
     "EventReport": Argument("reason", 6),
     "EventToRecord": Argument("reason", 1),
     "NodeEvent": Argument("reason", 4),
-    "ingress/_add_problem": Argument("reason", 1),
-    "node/admission/rejection": Argument("reason", 0),
-    "node/images/report_event": Argument("reason", 0),
+    "server/ingress/_add_problem": Argument("reason", 1),
+    "agent/kubelet/admission/rejection": Argument("reason", 0),
+    "agent/kubelet/images/report_event": Argument("reason", 0),
 }
 """The functions and classes that create an event, and the argument that is its reason."""
 

@@ -12,13 +12,13 @@ from unittest.mock import Mock
 from edgekube.apiserver.base.admission_metrics import AdmissionMetrics
 from edgekube.apiserver.flowcontrol import dispatcher
 from edgekube.apiserver.kubelet.metrics import PAGES
-from edgekube.control import queue_metrics
-from edgekube.dashboards import metrics as board_metrics
+from edgekube.client.control import queue_metrics
 from edgekube.lib.metrics import MetricFamily
+from edgekube.server.health import metrics as board_metrics
 from tools.generate.reference.pages import FOLDER, code, table
 from tools.generate.reference.source import Call, IncompleteReference, Source
 
-KUBELET_MODULES = ("apiserver/kubelet/metrics.py", "app/agent/kubelet_api/server.py")
+KUBELET_MODULES = ("apiserver/kubelet/metrics.py", "agent/app/kubelet_api/server.py")
 CONTAINER_LABELS = ("container", "id", "image", "name", "namespace", "pod")
 """The labels that all container metrics of cAdvisor share. The page lists them once, above the table."""
 _USAGE = {"cpu": {"time": "2026-01-01T00:00:00Z"}}
@@ -68,8 +68,8 @@ def server_metrics(source: Source) -> list[MetricFamily]:
     computed: dict[str, Iterable[MetricFamily]] = {
         "apiserver/base/admission_metrics.py": _admission_metrics(),
         "apiserver/flowcontrol/dispatcher.py": dispatcher.FlowDispatcher(Mock()).collect(),
-        "control/queue_metrics.py": queue_metrics.collect_metrics((), 0),
-        "dashboards/metrics.py": (
+        "client/control/queue_metrics.py": queue_metrics.collect_metrics((), 0),
+        "server/health/metrics.py": (
             *board_metrics.collect_metrics((), {}),
             *board_metrics.collect_workload_metrics(()),
             *board_metrics.collect_volume_metrics((), now=0),

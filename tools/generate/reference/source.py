@@ -42,7 +42,7 @@ class Call(NamedTuple):
 
     @property
     def location(self) -> str:
-        """The module and the calling function, as in `node/kubelet.py:run`."""
+        """The module and the calling function, as in `api/cron.py:run`."""
         return f"{self.path}:{self.caller.name}" if self.caller else self.path
 
     def argument(self, wanted: Argument) -> ast.expr | None:
@@ -61,7 +61,7 @@ class Call(NamedTuple):
 
 
 class Source:
-    """The modules of a package. Paths are relative to the package's folder, as in `node/kubelet.py`."""
+    """The modules of a package. Paths are relative to the package's folder, as in `api/cron.py`."""
 
     def __init__(self, package: Path) -> None:
         self.texts = {

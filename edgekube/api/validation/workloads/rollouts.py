@@ -6,7 +6,7 @@ import msgspec
 
 from edgekube.api import names
 from edgekube.api.edge.budgets import parse_hours
-from edgekube.api.edge.pod_updates import DAYS
+from edgekube.api.edge.pod_rollouts import DAYS
 from edgekube.api.field_errors import POSITIVE, FieldErrors, repeated
 from edgekube.api.kinds.edgekube_rollouts_v1 import LAST_WAVE, RolloutPolicySpec, StagedRolloutStatus
 from edgekube.api.validation.common.label_selector import label_selector

@@ -17,8 +17,8 @@ from edgekube.api.resource import AnyResource, Durability, Key
 from edgekube.apiserver.base.codec import encode
 from edgekube.apiserver.registry.storage import StoredObject
 from edgekube.apiserver.registry.strategy import strategy_of
+from edgekube.apiserver.store.base import RevisionMismatch
 from edgekube.lib.json_types import JsonObject
-from edgekube.store.base import RevisionMismatch
 
 CHARGE_ATTEMPTS = 20
 Cost = Mapping[str, str]

@@ -13,9 +13,9 @@ from edgekube.api.kinds.coordination_v1 import LEASES
 from edgekube.api.resource import Durability, Key
 from edgekube.apiserver.base.codec import encode
 from edgekube.apiserver.registry.storage import ObjectStorage
+from edgekube.apiserver.store.base import RevisionMismatch, StoreUnavailable
 from edgekube.lib.clock import format_micro_time, parse_datetime
 from edgekube.lib.json_types import JsonObject
-from edgekube.store.base import RevisionMismatch, StoreUnavailable
 
 log = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ from edgekube.apiserver.cache.event import WatchEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 from edgekube.apiserver.cache.watcher_index import WatcherIndex
-from edgekube.store.base import Compacted, Record, StoreUnavailable
-from edgekube.store.memory import MemoryStore
-from edgekube.store.sqlite import SqliteStore
+from edgekube.apiserver.store.base import Compacted, Record, StoreUnavailable
+from edgekube.apiserver.store.memory import MemoryStore
+from edgekube.apiserver.store.sqlite import SqliteStore
 from tests.support.pods import pod_manifest
 
 PODS = "/registry/pods/"

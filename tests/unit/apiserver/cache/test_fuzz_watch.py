@@ -17,9 +17,9 @@ from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.cache import WatchCache, watch_caches
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.apiserver.store.memory import MemoryStore
+from edgekube.apiserver.store.sqlite import open_store
 from edgekube.client.typed import Client
-from edgekube.store.memory import MemoryStore
-from edgekube.store.sqlite import open_store
 
 ADMIN = User("admin", ("system:masters", "system:authenticated"))
 MAPS = "/api/v1/namespaces/default/configmaps"

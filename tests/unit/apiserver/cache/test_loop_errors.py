@@ -7,8 +7,8 @@ import pytest
 from edgekube.apiserver.aggregation.controller import ApiServiceController
 from edgekube.apiserver.apiextensions.controller import CrdController
 from edgekube.apiserver.ipallocator.service_cidrs import ServiceCidrController
+from edgekube.client.control.informer import Informers
 from edgekube.client.typed import Client
-from edgekube.control.informer import Informers
 from tests.support.apiserver.api import ADMIN
 
 pytestmark = pytest.mark.looptime

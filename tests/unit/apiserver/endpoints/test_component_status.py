@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from edgekube.apiserver.endpoints import component_status
-from edgekube.store.base import StoreUnavailable
-from edgekube.store.memory import MemoryStore
+from edgekube.apiserver.store.base import StoreUnavailable
+from edgekube.apiserver.store.memory import MemoryStore
 
 PATH = "/api/v1/componentstatuses"
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"

@@ -18,9 +18,9 @@ from edgekube.apiserver.base.negotiation import PROTOBUF
 from edgekube.apiserver.cache.entry import entry_decoder
 from edgekube.apiserver.cache.lists import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches
 from edgekube.apiserver.cache.watch_cache import WatchCache
+from edgekube.client.control.informer import Informer, Informers
+from edgekube.client.control.reconcile import Controller
 from edgekube.client.typed import Client
-from edgekube.control.informer import Informer, Informers
-from edgekube.control.reconcile import Controller
 from tests.support.apiserver.api import ADMIN
 from tests.support.apiserver.connections import MAPS, listening, request
 from tests.support.apiserver.protobuf import encoded

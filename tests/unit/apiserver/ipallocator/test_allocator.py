@@ -19,8 +19,8 @@ from edgekube.apiserver.ipallocator.allocator import (
     static_port_band,
 )
 from edgekube.apiserver.ipallocator.service_cidrs import in_use
-from edgekube.store.base import StoreUnavailable
-from edgekube.store.memory import MemoryStore
+from edgekube.apiserver.store.base import StoreUnavailable
+from edgekube.apiserver.store.memory import MemoryStore
 from tests.support import waiting
 from tests.support.apiserver.api import JOE
 

@@ -16,7 +16,7 @@ from edgekube.apiserver.ipallocator.ip_families import (
     default_cluster_ips,
     default_ip_families,
 )
-from edgekube.store.memory import MemoryStore
+from edgekube.apiserver.store.memory import MemoryStore
 
 SERVICES = "/api/v1/namespaces/default/services"
 MERGE = "application/merge-patch+json"

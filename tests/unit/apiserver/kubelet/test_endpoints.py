@@ -10,8 +10,8 @@ import aiohttp
 import pytest
 
 from edgekube.api.errors import ServiceUnavailable
-from edgekube.transport.base import STDOUT
-from tests.support.node.streams import Pipe
+from edgekube.protocol.base import STDOUT
+from tests.support.kubelet.streams import Pipe
 
 TIME = "2026-01-01T00:00:00Z"
 

@@ -6,10 +6,10 @@ import json
 import aiohttp
 import pytest
 
+from edgekube.protocol.base import ERROR, STDERR, STDOUT, Message
+from edgekube.protocol.streams import NodeStreamGateway, StreamServer
+from edgekube.protocol.topics import Topics
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
-from edgekube.transport.base import ERROR, STDERR, STDOUT, Message
-from edgekube.transport.streams import NodeStreamGateway, StreamServer
-from edgekube.transport.topics import Topics
 
 pytestmark = pytest.mark.attack("stolen board", "redirects clients that read its logs or proxy to its pods")
 

@@ -13,7 +13,7 @@ from edgekube.api.kinds import rbac_v1 as rbac
 from edgekube.api.resource import Key
 from edgekube.api.types import meta_v1, rbac_v1
 from edgekube.apiserver.rbac.rule_text import rules
-from edgekube.transport.base import ERROR
+from edgekube.protocol.base import ERROR
 from tests.support.ports import free_port
 from tests.support.ssh_node import ED25519_KEY, echoing_node
 

@@ -15,8 +15,8 @@ from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.quota import MAX_CERTIFICATE_REQUESTS, MAX_MIRROR_PODS
 from edgekube.apiserver.registry.conflict_retry import ConflictRetry
+from edgekube.apiserver.store.base import RevisionMismatch
 from edgekube.lib import pki
-from edgekube.store.base import RevisionMismatch
 
 GROUPS = ("system:nodes", "system:authenticated")
 NODE_ONE, NODE_TWO = (User(f"system:node:{name}", GROUPS) for name in ("one", "two"))

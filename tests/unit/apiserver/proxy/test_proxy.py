@@ -12,7 +12,7 @@ from edgekube.api.resource import Key
 from edgekube.apiserver.dialer.allowed_address import resolve_allowed
 from edgekube.apiserver.dialer.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.proxy.handler import parse_proxy_target
-from edgekube.transport.base import StreamClosed
+from edgekube.protocol.base import StreamClosed
 
 BASE = "/api/v1/namespaces/proxy-1"
 

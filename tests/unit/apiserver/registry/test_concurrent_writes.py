@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from edgekube.store.memory import MemoryStore
-from edgekube.store.sqlite import open_store
+from edgekube.apiserver.store.memory import MemoryStore
+from edgekube.apiserver.store.sqlite import open_store
 
 MAPS = "/api/v1/namespaces/default/configmaps"
 SERVICES = "/api/v1/namespaces/default/services"

@@ -8,8 +8,8 @@ from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.resource import Key
 from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.apiserver.node.identity import node_user
-from edgekube.store.base import Record
-from edgekube.store.memory import MemoryStore
+from edgekube.apiserver.store.base import Record
+from edgekube.apiserver.store.memory import MemoryStore
 from tests.support.apiserver.api import JOE
 from tests.support.store.damage import damage
 from tests.support.waiting import until

@@ -19,10 +19,10 @@ from edgekube.api.errors import BadRequest, NotFound, StatusError
 from edgekube.api.types import core_v1
 from edgekube.apiserver.streams import serve_stream
 from edgekube.lib.net.metered_server import MeteredServer
+from edgekube.protocol.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Message
+from edgekube.protocol.streams import NodeStreamGateway, StreamServer
+from edgekube.protocol.topics import Topics
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
-from edgekube.transport.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Message
-from edgekube.transport.streams import NodeStreamGateway, StreamServer
-from edgekube.transport.topics import Topics
 
 TIMEOUT_SECONDS = 30
 TOPICS = Topics("c")
@@ -99,7 +99,7 @@ class FakeNode:
 
     @staticmethod
     async def refuse(stream, error):
-        """Send an error and close the stream, as the agent does in edgekube.node.streams."""
+        """Send an error and close the stream, as the agent does in edgekube.agent.kubelet.streams."""
         await stream.send(ERROR, msgspec.json.encode(error.tree()))
         await stream.close()
 

@@ -1,6 +1,6 @@
 """Tests `edgekube image` on a machine whose agent is not running.
 
-tests/unit/node/images/test_commands.py covers a running agent.
+tests/unit/agent/kubelet/images/test_commands.py covers a running agent.
 """
 
 import gzip
@@ -12,10 +12,10 @@ import pytest
 
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
+from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lab import LabOptions
 from edgekube.lab.state import StateFile, initial_state
 from edgekube.lib.architecture import goarch
-from edgekube.runtime.image_archive import write_archive
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import pytest
 
 from edgekube.cli.machine import node_flags
 from edgekube.cli.parsing import UsageError
-from edgekube.node.common.eviction_settings import EvictionSettings
+from edgekube.config.eviction_settings import EvictionSettings
 
 
 def options(*args):

@@ -4,10 +4,10 @@ import argparse
 
 import pytest
 
-from edgekube.app.server.config import api_config
 from edgekube.cli.machine import server
 from edgekube.config.paths import ServerPaths
-from edgekube.security import credentials
+from edgekube.server.app.config import api_config
+from edgekube.server.security import credentials
 
 
 def options_of(*flags):

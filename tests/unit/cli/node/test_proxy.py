@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.transport.base import ERROR, STDERR, STDOUT
+from edgekube.protocol.base import ERROR, STDERR, STDOUT
 from tests.support.ssh_node import ED25519_KEY, EDGEKUBE, echoing_node
 
 __all__ = ["echoing_node"]

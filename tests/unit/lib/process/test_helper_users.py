@@ -16,27 +16,27 @@ from pathlib import Path
 import psutil
 import pytest
 
-from edgekube.app.server.config import broker_options
-from edgekube.app.server.dashboards.broker import DashboardBroker, dashboard_broker_options
-from edgekube.app.server.tunnel_relay import RelayProcess
-from edgekube.broker.mosquitto import Broker
+from edgekube.apiserver.store.base import StoreUnavailable
+from edgekube.apiserver.store.etcd import EtcdStore
+from edgekube.apiserver.store.peers import call_peer
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.ha import etcd_process
-from edgekube.ha.peer_service import PeerService
-from edgekube.ha.state import MemberState, Phase, etcd_options, peer_tls
-from edgekube.ingress.haproxy import ProxyOptions
-from edgekube.ingress.haproxy_process import HaProxy
-from edgekube.ingress.plan import RoutingTable
+from edgekube.host.network.wireguard.relay_client import find_relay
+from edgekube.host.network.wireguard.userspace import start_wireguard_go
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.net.tls import verifying_context
 from edgekube.lib.process.helper_users import ETCD_USER
-from edgekube.network.wireguard.relay_client import find_relay
-from edgekube.network.wireguard.userspace import start_wireguard_go
-from edgekube.security import credentials
-from edgekube.store.base import StoreUnavailable
-from edgekube.store.etcd import EtcdStore
-from edgekube.store.peers import call_peer
+from edgekube.server.app.config import broker_options
+from edgekube.server.app.dashboards.broker import DashboardBroker, dashboard_broker_options
+from edgekube.server.app.tunnel_relay import RelayProcess
+from edgekube.server.broker.mosquitto import Broker
+from edgekube.server.ha import etcd_process
+from edgekube.server.ha.peer_service import PeerService
+from edgekube.server.ha.state import MemberState, Phase, etcd_options, peer_tls
+from edgekube.server.ingress.haproxy import ProxyOptions
+from edgekube.server.ingress.haproxy_process import HaProxy
+from edgekube.server.ingress.plan import RoutingTable
+from edgekube.server.security import credentials
 from tests.support.helper_processes import (
     CAP_NET_ADMIN,
     CAP_NET_BIND_SERVICE,

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.runtime.base import ContainerPhase, ImagePullError, InvalidContainerSpec
-from edgekube.runtime.spec import ContainerSpec
+from edgekube.host.runtime.base import ContainerPhase, ImagePullError, InvalidContainerSpec
+from edgekube.host.runtime.spec import ContainerSpec
 from edgekube.testing.runtime import FakeMachine, FakeRuntime
 
 

@@ -7,7 +7,7 @@ import pytest
 from edgekube.api.kinds.coordination_v1 import LEASES as LEASE
 from edgekube.api.resource import Key
 from edgekube.apiserver.cache.store_keys import path_of
-from edgekube.store.sqlite import open_store
+from edgekube.apiserver.store.sqlite import open_store
 
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/{}/leases"
 ELECTION = LEASES.format("default")

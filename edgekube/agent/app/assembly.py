@@ -1,0 +1,414 @@
+"""Create the parts of the agent, and connect them to each other. Nothing here starts a task."""
+
+import asyncio
+import hmac
+import logging
+import os
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from edgekube.agent.app import autonomy, health, nameservers
+from edgekube.agent.app.authority import AuthorityExchange
+from edgekube.agent.app.broker_list import KEEP_ALIVE_SECONDS, BrokerList
+from edgekube.agent.app.components import Agent
+from edgekube.agent.app.firewall import build_firewall_keeper
+from edgekube.agent.app.kubelet_api.activation import AllowedSources, KubeletPort
+from edgekube.agent.app.local_volumes import volume_features
+from edgekube.agent.app.network import NetworkOptions, NodeNetwork, current_node_ips
+from edgekube.agent.joining import node_certificates
+from edgekube.agent.joining.credential_repair import CredentialRepair
+from edgekube.agent.joining.enroll_process import (
+    ServerSearch,
+)
+from edgekube.agent.kubelet.assembly import KubeletAssembly
+from edgekube.agent.kubelet.devices.board_devices import BoardDevices
+from edgekube.agent.kubelet.kubelet import Kubelet, KubeletHooks
+from edgekube.agent.kubelet.offline.autonomy import Autonomy
+from edgekube.agent.kubelet.offline.fencing import FenceDependencies
+from edgekube.agent.kubelet.offline.guard_process import fencing_kind, start_guard
+from edgekube.agent.kubelet.status.hardware import HardwareMonitor
+from edgekube.agent.link.link import NodeLink
+from edgekube.agent.link.time_sync import TimeSync
+from edgekube.agent.network.dns.server import DnsServer
+from edgekube.agent.network.policies.enforcer import NetworkPolicyEnforcer
+from edgekube.agent.network.relays.localhost_ports import LocalhostNodePorts
+from edgekube.agent.network.routing.network_problems import NetworkProblemDetector
+from edgekube.agent.network.services import proxy_health
+from edgekube.agent.network.services.address_announcer import ServiceAddressAnnouncer
+from edgekube.agent.network.services.proxy import ServiceProxy
+from edgekube.agent.network.services.reserved_ports import PortGuard
+from edgekube.agent.network.services.usage import ServiceUsage
+from edgekube.api.edge.dns import DNS_LISTEN_PORT
+from edgekube.api.edge.offline_policy import FENCING_LABEL
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.config.membership import ClusterFacts, Membership
+from edgekube.config.node_options import reservations
+from edgekube.config.options import API_PORT, AgentOptions
+from edgekube.config.paths import AgentPaths
+from edgekube.host.board.checks.system import SERVER_TIME_MARKER
+from edgekube.host.board.clock import LinuxClock
+from edgekube.host.board.linux import LinuxBoard
+from edgekube.host.board.system_files import SystemFiles
+from edgekube.host.network.neighbors.announce import AddressAnnouncer
+from edgekube.host.network.neighbors.packet_socket import dual_stack_socket
+from edgekube.host.network.nftables.policy_rules import NftablesPolicyRules
+from edgekube.host.network.nftables.service_layout import ClusterCidrs
+from edgekube.host.network.nftables.service_rules import NftablesServiceRules
+from edgekube.host.network.node_address import AddressPreference
+from edgekube.host.runtime.base import ClusterServers, ContainerRuntime
+from edgekube.host.runtime.podman.runtime import open_runtime
+from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
+from edgekube.host.runtime.registry.lan import Lan
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
+from edgekube.lib.net.hosts import url_host
+from edgekube.lib.problems import HealthCheck, Problems
+from edgekube.protocol.base import Message
+from edgekube.protocol.mqtt import MqttTransport, open_transport
+from edgekube.protocol.options import TransportOptions
+from edgekube.protocol.topics import Topics
+
+log = logging.getLogger(__name__)
+
+
+async def build_agent(
+    options: AgentOptions,
+    member: Membership,
+    *,
+    problems: Problems,
+    started: asyncio.Event,
+    stop: Callable[[], object],
+) -> Agent:
+    """Create all parts of the agent.
+
+    Args:
+        options: The agent's options.
+        member: The node's name and the cluster settings.
+        problems: Collects the agent's lasting problems and its repairs.
+        started: An event that is set when the kubelet starts.
+        stop: Ends the agent's process without stopping the pods.
+    """
+    paths = AgentPaths(options.data_dir)
+    facts = member.facts
+    name = member.node_name
+    transport = open_transport(_transport_options(options, facts, name, paths))
+    link = NodeLink(transport, facts.cluster, name, paths.desired_state, problems=problems)
+    brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
+    network = await _node_network(options, paths, member=member, link=link, problems=problems)
+    policies = NetworkPolicyEnforcer(
+        link.cache,
+        NftablesPolicyRules(),
+        network.open,
+        node_name=name,
+        cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),
+        dns_address=facts.cluster_dns,
+    )
+    service = PodmanService(ServicePaths(paths.podman, options.run_dir), problems=problems)
+    runtime, images = _runtime(
+        options,
+        paths,
+        podman=service,
+        lan=network.lan(paths),
+        servers=_cluster_servers(member, paths, transport=transport),
+        problems=problems,
+    )
+    rules = NftablesServiceRules(
+        ClusterCidrs(
+            service_cidr=facts.service_cidr,
+            cluster_cidr=facts.cluster_cidr,
+            service_cidr6=facts.service_cidr6,
+            cluster_cidr6=facts.cluster_cidr6,
+        )
+    )
+    usage = ServiceUsage(
+        link.cache, link.service_usage, node_name=name, file=paths.desired_state / "used-services.json"
+    )
+    guard = PortGuard(name, servers=_servers(options, facts), reporter=link.reporter)
+    proxy = ServiceProxy(
+        link.cache,
+        rules,
+        name,
+        network=policies.open_network,
+        own_addresses=(facts.cluster_dns,),
+        health_port=proxy_health.PORT,
+        status_port=proxy_health.STATUS_PORT,
+        guard=guard,
+        usage=usage,
+    )
+    config = network.announce(_kubelet_config(options, facts, name, network.node_ips))
+    board_devices = BoardDevices(SystemFiles(Path("/")))
+    renewal = node_certificates.RenewalStatus()
+    time_sync = TimeSync(LinuxClock(), link, file=paths.clock, marker=Path(SERVER_TIME_MARKER))
+    kubelet, offline = _compose_kubelet(
+        config,
+        link,
+        runtime=runtime,
+        board=LinuxBoard(disk=options.data_dir, images=images),
+        board_devices=board_devices,
+        proxy=proxy,
+        network=network,
+        renewal=renewal,
+        time_sync=time_sync,
+        paths=paths,
+        servers=_cluster_servers(member, paths, transport=transport),
+        problems=problems,
+    )
+    dns = DnsServer(
+        link.cache,
+        addresses=(facts.cluster_dns,),
+        domain=facts.cluster_domain,
+        upstreams=nameservers.read((facts.cluster_dns,), settings=config.resolv_conf),
+        port=DNS_LISTEN_PORT,
+        usage=usage,
+    )
+    announcer = AddressAnnouncer(dual_stack_socket())
+    autonomy.follow_metering(link, transport, name=name)
+
+    def server_found(current: Membership) -> None:
+        brokers.set_joined(_brokers(options, current.facts))
+        if current.node_name != name:
+            log.warning("this node's new key was approved as node %s, restarting", current.node_name)
+            stop()
+
+    search = ServerSearch(options, member, transport=transport, found=server_found)
+    kubelet_port = None
+    if config.port:
+        sources = AllowedSources(
+            (facts.cluster_cidr, facts.cluster_cidr6, *config.allowed_cidrs), link.cache.nodes
+        )
+        kubelet_port = KubeletPort(config, kubelet.stream_handler, sources=sources, problems=problems)
+    return Agent(
+        options=options,
+        paths=paths,
+        member=member,
+        config=config,
+        problems=problems,
+        stop=stop,
+        started=started,
+        transport=transport,
+        link=link,
+        time_sync=time_sync,
+        server_search=search,
+        credential_repair=CredentialRepair(paths, name, request=search.refresh, problems=problems),
+        renewal=renewal,
+        authority=AuthorityExchange(link, paths, workers=kubelet.workers),
+        podman=None if options.runtime else service,
+        runtime=runtime,
+        kubelet=kubelet,
+        hardware=HardwareMonitor(
+            SystemFiles(Path("/")),
+            options.data_dir.resolve(),
+            board_devices=board_devices,
+            devices=kubelet.devices,
+            report=kubelet.set_hardware,
+        ),
+        offline=offline,
+        local_api=autonomy.local_api(link, kubelet, name=name, options=options),
+        kubelet_port=kubelet_port,
+        network=network,
+        proxy=proxy,
+        conntrack=NetworkProblemDetector(link.reporter, name, rules),
+        firewall=build_firewall_keeper(facts, link.cache, network=network, guard=guard, problems=problems),
+        policies=policies,
+        dns=dns,
+        localhost_ports=LocalhostNodePorts(link.cache),
+        announcer=announcer,
+        service_addresses=ServiceAddressAnnouncer(link.cache, announcer, name),
+    )
+
+
+def health_checks(agent: Agent) -> tuple[HealthCheck, ...]:
+    """Return the checks that show whether the agent works."""
+    facts = agent.member.facts
+    return (
+        health.disk_check(agent.options.data_dir),
+        health.runtime_check(agent.runtime),
+        health.connection_check(agent.link, agent.transport, brokers=_brokers(agent.options, facts)),
+        health.online_check(agent.link, agent.transport),
+        health.dns_check(facts.cluster_dns, facts.cluster_domain),
+    )
+
+
+def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
+    config: KubeletConfig,
+    link: NodeLink,
+    *,
+    runtime: ContainerRuntime,
+    board: LinuxBoard,
+    board_devices: BoardDevices,
+    proxy: ServiceProxy,
+    network: NodeNetwork,
+    renewal: node_certificates.RenewalStatus,
+    time_sync: TimeSync,
+    paths: AgentPaths,
+    servers: ClusterServers,
+    problems: Problems,
+) -> tuple[Kubelet, Autonomy]:
+    """Return the kubelet, and the part of the agent that keeps it working while the node is offline."""
+    offline = Autonomy(link, config, facts=board.facts(), clock=time.time)
+    hooks = KubeletHooks(
+        fence=FenceDependencies(link.requests.renew_pod_leases, start_guard),
+        services_ready=proxy.programmed,
+        offline_run=offline.offline_run,
+        on_summary=offline.backlog.record_usage,
+        on_log_dropped=offline.backlog.record_log_gap,
+        bytes_beyond_lan=network.bytes_beyond_lan,
+        prepare_claimed=board_devices.prepare,
+        agent_metrics=renewal.metrics,
+        is_clock_trusted=time_sync.is_trusted,
+        is_in_sync=lambda: link.in_sync,
+        volume_features=partial(volume_features, cache=link.cache, paths=paths, servers=servers),
+        problems=problems,
+    )
+    kubelet = KubeletAssembly(
+        cache=link.cache,
+        reporter=link.reporter,
+        runtime=runtime,
+        network=proxy.open_network,
+        board=board,
+        config=config,
+        hooks=hooks,
+    ).build()
+    return kubelet, offline
+
+
+def _runtime(
+    options: AgentOptions,
+    paths: AgentPaths,
+    *,
+    podman: PodmanService,
+    lan: Lan,
+    servers: ClusterServers,
+    problems: Problems,
+) -> tuple[ContainerRuntime, Path]:
+    """Return the container runtime, and a directory on the disk that stores container images."""
+    url = options.runtime or podman.url
+    if url.startswith("docker:"):
+        from edgekube.host.runtime import docker  # noqa: PLC0415 - few boards need it
+
+        return docker.open_runtime(url, state=paths.root / "docker"), docker.data_root(url)
+    node = options.node
+    runtime = open_runtime(
+        url,
+        registries=node.private_registry,
+        lan=lan,
+        servers=servers,
+        localhost_fallback=node.localhost_registry_fallback,
+        problems=problems,
+        is_idle=podman.is_idle,
+    )
+    return runtime, paths.podman
+
+
+def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
+    """Return the URLs of the MQTT brokers that the agent can connect to.
+
+    The last URL uses the host from `--server`, in case the server's address has changed since the node
+    joined.
+    """
+    host = urlsplit(options.server).hostname
+    port = urlsplit(facts.brokers[0]).port
+    configured = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
+    return tuple(dict.fromkeys((*facts.brokers, *configured)))
+
+
+def _cluster_servers(member: Membership, paths: AgentPaths, *, transport: MqttTransport) -> ClusterServers:
+    return ClusterServers(
+        urls=partial(_api_servers, member, transport),
+        authority=paths.api_authority,
+        certificate=paths.api_certificate,
+        key=paths.key,
+    )
+
+
+def _api_servers(member: Membership, transport: MqttTransport) -> tuple[str, ...]:
+    """Return the URLs of the API servers, starting with the server whose broker the node is using."""
+    joined = urlsplit(member.server)
+    hosts = (transport.connected_host, joined.hostname, *sorted(transport.hosts()))
+    return tuple(
+        dict.fromkeys(f"https://{url_host(host)}:{joined.port or API_PORT}" for host in hosts if host)
+    )
+
+
+def _servers(options: AgentOptions, facts: ClusterFacts) -> set[tuple[str, int]]:
+    """Return the host and port of each MQTT broker and of the API server given by `--server`."""
+    urls = [urlsplit(url) for url in (*_brokers(options, facts), options.server)]
+    return {(url.hostname, url.port) for url in urls if url.hostname and url.port}
+
+
+def _transport_options(
+    options: AgentOptions, facts: ClusterFacts, name: str, paths: AgentPaths
+) -> TransportOptions:
+    settings = TransportOptions(
+        brokers=_brokers(options, facts),
+        client_id=f"{facts.cluster}-{name}",
+        ca_certificate=paths.broker_authority,
+        certificate=paths.broker_certificate,
+        key=paths.key,
+        will=Message(Topics(facts.cluster).node_will(name), b""),
+        check_dates=False,
+    )
+    return replace(settings, keep_alive_seconds=KEEP_ALIVE_SECONDS) if len(facts.brokers) > 1 else settings
+
+
+async def _node_network(
+    options: AgentOptions, paths: AgentPaths, *, member: Membership, link: NodeLink, problems: Problems
+) -> NodeNetwork:
+    node = AddressPreference(options.node_ip, options.node_interface)
+    settings = NetworkOptions(
+        directory=paths.network,
+        mode=options.network,
+        node=node,
+        probe_key=_probe_key(paths),
+        kubelet_port=options.node.kubelet.get("port", 0),
+    )
+    node_ips = await current_node_ips(node, member.facts)
+    return NodeNetwork(
+        settings, member.facts, link.cache, member.node_name, node_ips=node_ips, problems=problems
+    )
+
+
+def _probe_key(paths: AgentPaths) -> str:
+    """Return the key for reachability probes. It derives from the node's key, so it stays the same."""
+    try:
+        seed = read_checked_mirror(paths.key)
+    except (FileNotFoundError, DamagedFile):
+        seed = os.urandom(32)
+    return hmac.digest(seed, b"neighbor probes", "sha256")[:16].hex()
+
+
+def _kubelet_config(
+    options: AgentOptions, facts: ClusterFacts, name: str, node_ips: tuple[str, str]
+) -> KubeletConfig:
+    node = options.node
+    # A server on the same machine has created its directory before the agent can join it.
+    runs_server = AgentPaths(options.data_dir).local_server.root.is_dir()
+    kube_reserved, system_reserved = reservations(node, runs_server=runs_server)
+    config = KubeletConfig(
+        node_name=name,
+        node_ip=node_ips[0],
+        other_ip=node_ips[1],
+        data_dir=options.data_dir,
+        cluster_dns=(facts.cluster_dns,),
+        cluster_domain=facts.cluster_domain,
+        cgroup_root=options.cgroup_root,
+        service_cidr=facts.service_cidr,
+        run_dir=options.run_dir,
+        max_pods=node.max_pods,
+        kube_reserved=kube_reserved,
+        system_reserved=system_reserved,
+        eviction=node.eviction,
+        image_gc=node.image_gc,
+        manifests=node.manifests,
+        **node.kubelet,
+    )
+    # The fencing guard finds pods by their cgroups, which an external runtime may name differently.
+    return (
+        replace(config, labels={**config.labels, FENCING_LABEL: fencing_kind()})
+        if config.cgroup_root and not options.runtime
+        else config
+    )

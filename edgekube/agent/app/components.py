@@ -1,0 +1,170 @@
+"""The parts of the agent, and the list of the loops that they run."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+
+from edgekube.agent.app import health, nameservers
+from edgekube.agent.app.authority import AuthorityExchange
+from edgekube.agent.app.kubelet_api.activation import KubeletPort
+from edgekube.agent.app.network import NodeNetwork
+from edgekube.agent.app.sites import AgentParts
+from edgekube.agent.joining import node_certificates
+from edgekube.agent.joining.credential_repair import CredentialRepair
+from edgekube.agent.joining.enroll_process import (
+    ServerSearch,
+    stop_when_refused,
+    warn_of_ignored_options,
+)
+from edgekube.agent.kubelet.kubelet import Kubelet
+from edgekube.agent.kubelet.offline.autonomy import Autonomy
+from edgekube.agent.kubelet.static_pods.system_pods import DNS
+from edgekube.agent.kubelet.status.hardware import HardwareMonitor
+from edgekube.agent.kubelet.status.node_status import MAX_RUNTIME_OUTAGE_SECONDS
+from edgekube.agent.link.link import NodeLink
+from edgekube.agent.link.time_sync import TimeSync
+from edgekube.agent.network.dns.server import DnsServer
+from edgekube.agent.network.policies.enforcer import NetworkPolicyEnforcer
+from edgekube.agent.network.relays.localhost_ports import LocalhostNodePorts
+from edgekube.agent.network.routing.firewall import FirewallKeeper
+from edgekube.agent.network.routing.network_problems import NetworkProblemDetector
+from edgekube.agent.network.services.address_announcer import ServiceAddressAnnouncer
+from edgekube.agent.network.services.proxy import ServiceProxy
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.config.membership import Membership
+from edgekube.config.options import AgentOptions
+from edgekube.config.paths import AgentPaths
+from edgekube.host.network.neighbors.announce import AddressAnnouncer
+from edgekube.host.runtime.base import ContainerRuntime, RuntimeUnavailable
+from edgekube.host.runtime.podman.runtime import PodmanRuntime
+from edgekube.host.runtime.podman.service import PodmanService
+from edgekube.lib.aio import Loop
+from edgekube.lib.problems import Problems
+from edgekube.lib.process import single_heap
+from edgekube.lib.supervisor import Component, Restart
+from edgekube.protocol.mqtt import MqttTransport
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Agent:
+    """The parts of the agent, which `assembly.build_agent` has connected to each other.
+
+    Attributes:
+        stop: Ends the agent's process without stopping the pods.
+        started: Set when the kubelet starts.
+        podman: The podman service, or None if the node uses an external runtime.
+        kubelet_port: The kubelet API, or None if its port is closed.
+    """
+
+    options: AgentOptions
+    paths: AgentPaths
+    member: Membership
+    config: KubeletConfig
+    problems: Problems
+    stop: Callable[[], object]
+    started: asyncio.Event
+
+    transport: MqttTransport
+    link: NodeLink
+    time_sync: TimeSync
+    server_search: ServerSearch
+    credential_repair: CredentialRepair
+    renewal: node_certificates.RenewalStatus
+    authority: AuthorityExchange
+
+    podman: PodmanService | None
+    runtime: ContainerRuntime
+    kubelet: Kubelet
+    hardware: HardwareMonitor
+    offline: Autonomy
+    local_api: Loop
+    kubelet_port: KubeletPort | None
+
+    network: NodeNetwork
+    proxy: ServiceProxy
+    conntrack: NetworkProblemDetector
+    firewall: FirewallKeeper
+    policies: NetworkPolicyEnforcer
+    dns: DnsServer
+    localhost_ports: LocalhostNodePorts
+    announcer: AddressAnnouncer
+    service_addresses: ServiceAddressAnnouncer
+
+    def components(self) -> Iterator[Component]:
+        """Yield all long-lived components of the agent, in the order in which they start."""
+        link = self.link
+        kubelet = self.kubelet
+        network = self.network
+        until_done = partial(Component, restart=Restart.ON_FAILURE)
+        after_network = partial(Component, after=network.opened.wait)
+
+        # The connection to the server.
+        yield Component("time", self.time_sync.run)
+        yield Component("link", partial(link.run, kubelet.stream_handler))
+        yield Component("server-search", self.server_search.run)
+        yield Component("credentials", self.credential_repair.run)
+        yield Component(
+            "certificate", partial(node_certificates.keep_renewed, link, self.paths, status=self.renewal)
+        )
+        yield Component("authority", self.authority.run)
+        yield until_done("ignored-options", partial(warn_of_ignored_options, self.options, self.member))
+        yield until_done("duplicate", partial(stop_when_refused, link.refused, self.paths, stop=self.stop))
+
+        # The pods and the node.
+        if self.podman is not None:
+            yield Component("podman", self.podman.run)
+        if isinstance(self.runtime, PodmanRuntime):
+            yield until_done("image-store", self.runtime.maintain)
+        yield Component("hardware", self.hardware.run)
+        yield Component("offline", partial(self.offline.run, kubelet.workers, kubelet.budget))
+        yield Component("kubelet", kubelet.run, after=self._wait_for_podman)
+        yield Component(
+            "image-commands",
+            partial(kubelet.image_commands.serve, self.options.data_dir),
+            after=self.started.wait,
+        )
+        yield Component("local-api", self.local_api)
+        yield Component("problems", partial(health.publish, self.problems, kubelet))
+        yield until_done("heap", single_heap.keep_trimmed)
+
+        # The network.
+        yield until_done("address", partial(network.follow_address, kubelet, self.transport))
+        yield until_done("pod-network", network.wait_until_open)
+        yield after_network("routes", self._follow_nodes)
+        yield after_network("proxy", self.proxy.run)
+        yield after_network("conntrack", self.conntrack.run)
+        yield after_network("firewall", self.firewall.run)
+        yield after_network("policies", self.policies.run)
+        yield after_network("dns", partial(kubelet.system_pods.run, DNS, self.dns.run))
+        yield after_network("nameservers", self._follow_nameservers)
+        yield after_network("localhost-ports", self.localhost_ports.run)
+        yield after_network("announcer", self.announcer.run)
+        yield after_network("service-addresses", self.service_addresses.run)
+        if self.kubelet_port is not None:
+            yield after_network("kubelet-api", self.kubelet_port.run)
+
+    def rules_changed(self) -> None:
+        """Make every part that owns nftables rules check them."""
+        for part in (self.proxy, self.policies, self.network, self.firewall):
+            part.rules_changed()
+
+    async def _wait_for_podman(self) -> None:
+        """Give podman time to start, and then let the kubelet start even if podman is down.
+
+        The wait keeps the node Ready during a restart of the agent. Without podman, the kubelet reports that
+        the node is not ready.
+        """
+        if self.podman is not None and not self.started.is_set():
+            with contextlib.suppress(RuntimeUnavailable):
+                await self.podman.ready(timeout_seconds=MAX_RUNTIME_OUTAGE_SECONDS)
+        self.started.set()
+
+    async def _follow_nodes(self) -> None:
+        parts = AgentParts(link=self.link, transport=self.transport, proxy=self.proxy)
+        await self.network.follow_nodes(self.kubelet, parts)
+
+    async def _follow_nameservers(self) -> None:
+        config = self.config
+        await nameservers.follow(config.cluster_dns, self.dns.set_upstreams, settings=config.resolv_conf)

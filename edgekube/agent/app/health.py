@@ -1,0 +1,155 @@
+"""Check the functions of the agent, and publish its problems as Node conditions and its repairs as events."""
+
+import asyncio
+import os
+import socket
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from edgekube.agent.kubelet.kubelet import Kubelet
+from edgekube.agent.link.link import NodeLink
+from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntime
+from edgekube.lib.aio import DaemonThreads
+from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.problems import READ_LOG, HealthCheck, Problem, Problems, disk_remedy
+from edgekube.lib.tasks import time_limit
+from edgekube.protocol.mqtt import MqttTransport
+
+CONNECT_SECONDS = 3.0
+WAIT_SECONDS = 10.0
+"""The time that a check waits for a component, which may be starting or reconnecting."""
+DNS_RETRY_SECONDS = 0.5
+NOT_CONNECTED = Problem(
+    reason="NotConnected",
+    message="The agent reaches the MQTT broker's port, but cannot exchange messages with the server.",
+    remedy=f"Check the server with `edgekube status`. {READ_LOG}",
+)
+OFFLINE = Problem(
+    reason="Offline",
+    message="The agent has no connection to the server.",
+    remedy=f"Check the network and the server. {READ_LOG}",
+)
+RUNTIME_FAILING = Problem(
+    reason="RuntimeFailing", message="The container runtime does not work.", remedy=READ_LOG
+)
+DNS_FAILING = Problem(
+    reason="DnsFailing", message="The cluster DNS does not work on this node.", remedy=READ_LOG
+)
+
+
+async def publish(problems: Problems, kubelet: Kubelet) -> None:
+    """Pass the agent's problems and repairs to the kubelet, which reports them, until canceled."""
+    while True:
+        current = problems.current
+        kubelet.set_problems(current)
+        for repair in problems.take_repairs():
+            kubelet.events.node_event(repair.reason, repair.message, warning=True)
+        await problems.changed.until_changed(
+            lambda: (problems.current, problems.has_repairs), (current, False)
+        )
+
+
+def disk_check(data_dir: Path) -> HealthCheck:
+    """Return the check that a write to the agent's data directory reaches the disk."""
+    threads = DaemonThreads(limit=1)
+
+    def write() -> str:
+        with tempfile.TemporaryFile(dir=data_dir, buffering=0) as file:
+            file.write(b"\n")
+            os.fsync(file.fileno())
+        return ""
+
+    return HealthCheck(
+        run=partial(threads.run, "disk", write, timeout_seconds=WAIT_SECONDS),
+        problem=disk_remedy("DiskNotWritable", "The agent cannot write to its disk.", path=data_dir),
+    )
+
+
+def connection_check(link: NodeLink, transport: MqttTransport, *, brokers: Sequence[str]) -> HealthCheck:
+    """Return the check that the server responds to a request of this agent.
+
+    The check passes if none of the URLs in `brokers` is reachable, because a node may be offline.
+    """
+
+    async def check() -> str:
+        if not link.connected:
+            if not any(await asyncio.gather(*map(_accepts_connections, brokers))):
+                return ""
+            if transport.last_error:
+                transport.reconnect()
+        cause = await _request_server_time(link, transport)
+        return cause if cause and any(await asyncio.gather(*map(_accepts_connections, brokers))) else ""
+
+    return HealthCheck(run=check, problem=NOT_CONNECTED)
+
+
+def online_check(link: NodeLink, transport: MqttTransport) -> HealthCheck:
+    """Return the check that the server responds. Unlike `connection_check`, it fails on an offline node."""
+    return HealthCheck(run=partial(_request_server_time, link, transport), problem=OFFLINE, needs_server=True)
+
+
+async def _request_server_time(link: NodeLink, transport: MqttTransport) -> str:
+    """Send a request to the server. Return "" if it responds, and otherwise the cause of the failure."""
+    try:
+        async with time_limit(WAIT_SECONDS):
+            await link.wait_connected()
+            await link.requests.server_time()
+    except TimeoutError:
+        return transport.last_error or "the server does not respond"
+    return ""
+
+
+def runtime_check(runtime: ContainerRuntime) -> HealthCheck:
+    """Return the check that the container runtime can read its containers and images."""
+
+    async def check() -> str:
+        # The lists may come from a cache, but a lookup always reaches the runtime's database.
+        with suppress(ContainerNotFound):
+            await runtime.containers.inspect("edgekube-health-check")
+        await runtime.containers.list()
+        await runtime.images.list()
+        return ""
+
+    return HealthCheck(run=check, problem=RUNTIME_FAILING)
+
+
+def dns_check(address: str, domain: str, *, port: int = 53) -> HealthCheck:
+    """Return the check that the cluster DNS responds at the address that pods use.
+
+    The query passes through the node's Service rules, so it tests those too. It never leaves the node.
+    """
+    name = b"".join(bytes([len(label)]) + label for label in domain.strip(".").encode().split(b"."))
+    # The header of a query with one question, and the question for the domain's SOA record (RFC 1035).
+    query = bytes.fromhex("656b 0000 0001 0000 0000 0000") + name + bytes.fromhex("00 0006 0001")
+
+    async def check() -> str:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + WAIT_SECONDS
+        while loop.time() < deadline:
+            # Each attempt needs a new source port, because conntrack remembers where the last one was sent.
+            with suppress(OSError), socket.socket(socket_family(address), socket.SOCK_DGRAM) as client:
+                client.setblocking(False)  # noqa: FBT003 - the argument is positional only
+                await loop.sock_connect(client, (address, port))
+                await loop.sock_sendall(client, query)
+                async with time_limit(CONNECT_SECONDS):
+                    await loop.sock_recv(client, 512)
+                return ""
+            await asyncio.sleep(DNS_RETRY_SECONDS)
+        return f"{address} does not respond to queries"
+
+    return HealthCheck(run=check, problem=DNS_FAILING, is_periodic=True)
+
+
+async def _accepts_connections(url: str) -> bool:
+    parts = urlsplit(url)
+    try:
+        async with time_limit(CONNECT_SECONDS):
+            _, writer = await asyncio.open_connection(parts.hostname, parts.port)
+    except OSError:
+        return False
+    writer.close()
+    return True

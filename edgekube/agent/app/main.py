@@ -1,0 +1,129 @@
+"""Start and stop `edgekube agent`, the process that makes a machine a node.
+
+The agent joins the cluster once over HTTPS. After that, it communicates with the control plane only through
+an MQTT broker.
+"""
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import signal
+from pathlib import Path
+
+from edgekube.agent.app.assembly import build_agent, health_checks
+from edgekube.agent.app.components import Agent
+from edgekube.agent.app.removal import RemovalNotice
+from edgekube.agent.joining.credential_repair import repair_credentials, report_repairs
+from edgekube.agent.joining.enroll_process import (
+    ensure_member,
+    leave_if_copied,
+)
+from edgekube.agent.kubelet.shutdown import MARKER, is_machine_shutting_down
+from edgekube.config.membership import Membership
+from edgekube.config.options import AgentOptions
+from edgekube.config.paths import AgentPaths, create_private_directories
+from edgekube.host.board.linux import LinuxBoard
+from edgekube.host.network.nftables.ruleset_events import RulesetMonitor
+from edgekube.host.service import upgrade_status
+from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
+from edgekube.host.service.service_notify import ServiceNotifier
+from edgekube.lib.aio import race
+from edgekube.lib.problems import Problems
+from edgekube.lib.process import open_files, single_heap
+from edgekube.lib.supervisor import supervise
+
+log = logging.getLogger(__name__)
+
+
+FINAL_REPORT_POLLS = 50
+"""The number of 0.1-second polls for which a shutdown waits until the hub confirms the final reports."""
+
+
+def run(options: AgentOptions) -> int:
+    """Join the cluster if necessary, run the agent until SIGTERM or SIGINT, and return the exit code."""
+    problems = Problems()
+    publisher = HealthPublisher(HealthFiles("agent", options.data_dir), problems)
+    with publisher.publishing():
+        return _run(options, problems, publisher)
+
+
+def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) -> int:
+    paths = AgentPaths(options.data_dir)
+    # A pod's files must be readable by any user in its containers. The private parent directory protects them
+    # from other users of the machine.
+    os.umask(0o022)
+    create_private_directories(options.data_dir, options.run_dir)
+    notifier = ServiceNotifier.from_environment()
+    # Start even if preflight checks fail, so that the node can report the problems and run what it can.
+    for failure in LinuxBoard(server=False).preflight_failures():
+        log.warning("%s", failure.describe())
+    report_repairs(repair_credentials(paths), problems)
+    upgrade_status.report_rollback(problems)
+    with notifier.waiting("waiting to join a cluster"):
+        member = ensure_member(options, paths)
+    logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
+    _set_oom_score_adj(options.node.oom_score_adj)
+    open_files.raise_limit()
+    single_heap.share_between_threads()
+    # Exclude the imported modules from garbage collection. Netlink messages trigger full collections, and
+    # scanning the modules each time would stall the event loop.
+    gc.collect()
+    gc.freeze()
+    asyncio.run(publisher.monitor(_run_until_signal(options, member, notifier=notifier, problems=problems)))
+    leave_if_copied(options, paths)
+    return 0
+
+
+def _set_oom_score_adj(score: int) -> None:
+    """Set oom_score_adj so that the kernel kills pods before the agent (see proc(5))."""
+    try:
+        Path("/proc/self/oom_score_adj").write_text(str(score))
+    except OSError as error:
+        log.info("oom_score_adj %d: %s", score, error.strerror)
+
+
+async def _run_until_signal(
+    options: AgentOptions, member: Membership, *, notifier: ServiceNotifier, problems: Problems
+) -> None:
+    loop = asyncio.get_running_loop()
+    stop_requested = asyncio.Event()
+    started = asyncio.Event()
+
+    async def serve() -> None:
+        agent = await build_agent(options, member, problems=problems, started=started, stop=task.cancel)
+        async with RulesetMonitor(agent.rules_changed):
+            problems.mark_started(member.node_name, *health_checks(agent))
+            await race(supervise(*agent.components()), _wait_for_shutdown(agent, stop_requested))
+
+    task = asyncio.create_task(serve(), name="agent")
+
+    def stop() -> None:
+        if stop_requested.is_set():
+            task.cancel()  # A second SIGTERM stops immediately.
+        stop_requested.set()
+        notifier.stopping(options.node.shutdown_grace or options.node.shutdown_timeout)
+
+    loop.add_signal_handler(signal.SIGTERM, stop)
+    loop.add_signal_handler(signal.SIGINT, task.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await notifier.watch(task, started.is_set)
+
+
+async def _wait_for_shutdown(agent: Agent, stop_requested: asyncio.Event) -> None:
+    """Return after a stop request. If the machine is shutting down, stop the pods first."""
+    options = agent.options
+    (options.run_dir / MARKER).unlink(missing_ok=True)  # Left over from an earlier shutdown.
+    await stop_requested.wait()
+    grace = options.node.shutdown_grace
+    critical = options.node.shutdown_grace_critical
+    if await is_machine_shutting_down(options.run_dir):
+        if grace > 0:
+            await agent.kubelet.shut_down(grace=grace, critical=critical)
+        else:
+            await agent.kubelet.suspend(grace=options.node.shutdown_timeout)
+        for _ in range(FINAL_REPORT_POLLS):
+            if not agent.link.unconfirmed:
+                break
+            await asyncio.sleep(0.1)

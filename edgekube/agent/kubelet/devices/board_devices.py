@@ -1,0 +1,78 @@
+"""Make the board's peripherals available to containers.
+
+A container gets the device files, a stable path under /dev/edgekube, and the groups that may open the files.
+"""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from edgekube.agent.kubelet.devices.manager import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
+from edgekube.api.edge.devices import SHARED_KINDS, resource_name
+from edgekube.host.board.peripherals import CSI_CAMERA, Peripheral
+from edgekube.host.board.system_files import SystemFiles
+from edgekube.host.runtime.spec import Device, Mount
+
+SHARES = 100
+"""The number of containers that can use one shared device. The device IDs are `<name>/<number>`."""
+STABLE_FOLDER = "/dev/edgekube"
+UDEV_DATA = "/run/udev/data"
+"""The udev database, which libcamera uses to find cameras.
+
+Its parent directory is not mounted because it contains udev's control socket.
+"""
+
+
+class BoardDevices:
+    """Advertises the board's hardware peripherals as extended resources.
+
+    It also prepares the peripherals that pods request through ResourceClaims.
+    """
+
+    def __init__(self, files: SystemFiles) -> None:
+        self._files = files
+        self._present: Mapping[str, Peripheral] = {}
+
+    def offer(self, peripherals: Sequence[Peripheral], manager: DeviceManager) -> None:
+        """Replace the list of connected peripherals, and advertise them to `manager`."""
+        before = self._present
+        self._present = {each.name: each for each in peripherals}
+        for kind in {each.kind for each in (*before.values(), *peripherals)}:
+            ids = [each.name for each in peripherals if each.kind == kind]
+            if kind in SHARED_KINDS:
+                ids = [f"{name}/{share}" for name in ids for share in range(SHARES)]
+            manager.offer(
+                resource_name(kind), DeviceOffer(healthy=tuple(ids), allocate=partial(self._allocate, kind))
+            )
+
+    def prepare(self, names: Mapping[str, str]) -> DeviceAllocation:
+        """Return the device files, mounts and groups that a container needs to use some peripherals.
+
+        Args:
+            names: Maps each file name to create under /dev/edgekube in the container to the name of a
+                peripheral.
+
+        Raises:
+            DeviceError: A peripheral is not connected.
+        """
+        devices = []
+        groups = set()
+        for stable, name in names.items():
+            try:
+                nodes = self._present[name].nodes
+                groups |= {self._files.path(node).stat().st_gid for node in nodes}
+            except (KeyError, OSError) as error:
+                raise DeviceError(f"device {name} is not connected; waiting for it") from error
+            # Also expose each device under its host path, because libraries find that name in /sys.
+            targets = {**{node: node for node in nodes}, f"{STABLE_FOLDER}/{stable}": nodes[0]}
+            devices += [
+                Device(source=str(self._files.path(node)), target=target, permissions="rw")
+                for target, node in targets.items()
+            ]
+        needs_udev = CSI_CAMERA in names.values() and self._files.exists(UDEV_DATA)
+        mounts = (Mount(source=UDEV_DATA, target=UDEV_DATA, read_only=True),) if needs_udev else ()
+        # Leave out the root group, which would grant access to much more than the device.
+        return DeviceAllocation(devices=tuple(devices), mounts=mounts, groups=tuple(sorted(groups - {0})))
+
+    async def _allocate(self, kind: str, ids: Sequence[str]) -> DeviceAllocation:
+        names = dict.fromkeys(each.partition("/")[0] for each in ids)
+        return self.prepare({f"{kind}{number}": name for number, name in enumerate(names)})

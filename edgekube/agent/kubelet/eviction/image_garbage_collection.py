@@ -1,0 +1,273 @@
+"""Removes unused images when the disk fills up, like the kubelet's images/image_gc_manager.go.
+
+It removes images that were pulled from a registry, because those can be pulled again. It also removes images
+without a name, such as the previous version of an imported image. Imported images stay until `edgekube image
+rm` removes them.
+"""
+
+import asyncio
+import fnmatch
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from edgekube.agent.kubelet.common.event_recorder import EventRecorder
+from edgekube.agent.kubelet.common.pod_spec import image_references
+from edgekube.agent.kubelet.containers.cache import ContainerCache
+from edgekube.agent.kubelet.eviction.plan import Observation
+from edgekube.agent.kubelet.eviction.signals import image_disk
+from edgekube.agent.kubelet.images.imported import ImportedImages
+from edgekube.agent.kubelet.images.pull_records import PulledImages
+from edgekube.agent.kubelet.images.pushed import PushedImages
+from edgekube.api.types import core_v1
+from edgekube.client.control.object_errors import ObjectErrors
+from edgekube.config.kubelet import ImageGcSettings
+from edgekube.host.board.base import Board
+from edgekube.host.runtime.base import ContainerRuntimeError, ImageInfo, ImageManager, ImageNotFound
+from edgekube.lib.clock import Clock
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.oci.reference import local_names, parse_reference
+from edgekube.lib.problems import EXPECTED
+
+log = logging.getLogger(__name__)
+
+PERIOD_SECONDS = 300.0
+STARTUP_POLL_SECONDS = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class ImageRecord:
+    """The times at which an image was first seen and last used, in seconds since the epoch."""
+
+    first: float
+    used: float = 0.0
+
+
+class ImageGcError(EdgekubeError):
+    """Garbage collection could not free enough space. The message is the same as the kubelet's."""
+
+
+def in_use(images: Iterable[ImageInfo], ids: set[str], names: set[str]) -> set[str]:
+    """Return the IDs of the images that a container uses or a pod refers to.
+
+    Args:
+        images: All images on the node.
+        ids: The IDs of images that are known to be in use.
+        names: The image references in pod specs.
+    """
+    full = {full_name for name in names for full_name in local_names(name)}
+    return {
+        image.id
+        for image in images
+        if image.id in ids
+        or any(parse_reference(name).exact in full for name in (*image.names, *image.digests))
+        or image.id in names
+    }
+
+
+def bytes_to_free(disk: Observation, settings: ImageGcSettings) -> int:
+    """Return the bytes of images to delete, or 0 if disk usage is below the high threshold.
+
+    The high threshold corresponds to the kubelet's imageGCHighThresholdPercent.
+    """
+    if disk.capacity <= 0 or settings.high >= 100:
+        return 0
+    used = 100 - disk.available * 100 // disk.capacity
+    if used < settings.high:
+        return 0
+    return max(0, disk.capacity * (100 - settings.low) // 100 - disk.available)
+
+
+def removable_images(
+    images: Sequence[ImageInfo],
+    records: Mapping[str, ImageRecord],
+    used: set[str],
+    settings: ImageGcSettings,
+    *,
+    pulled: Callable[[str], bool],
+    now: float,
+) -> list[ImageInfo]:
+    """Return the images that may be removed, least recently used first.
+
+    Args:
+        records: The usage record of each image, by image ID.
+        used: The IDs of the images that are in use.
+        pulled: Takes an image ID and returns whether the image came from a registry.
+        now: The current time, in seconds since the epoch.
+    """
+    removable = [
+        image
+        for image in images
+        if image.id not in used
+        and not _pinned(image, settings.pinned)
+        and (pulled(image.id) or not (image.names or image.digests))
+        and now - records.get(image.id, ImageRecord(now)).first >= settings.min_age
+    ]
+    return sorted(removable, key=lambda image: (records[image.id].used, records[image.id].first, image.id))
+
+
+def expired_images(
+    images: Sequence[ImageInfo], records: Mapping[str, ImageRecord], settings: ImageGcSettings, now: float
+) -> list[ImageInfo]:
+    """Return the images that have been unused for longer than `settings.max_age`.
+
+    Args:
+        images: The images that may be removed.
+        records: The usage record of each image, by image ID.
+        now: The current time, in seconds since the epoch.
+    """
+    if not settings.max_age:
+        return []
+    return [i for i in images if now - max(records[i.id].used, records[i.id].first) > settings.max_age]
+
+
+def _pinned(image: ImageInfo, patterns: Sequence[str]) -> bool:
+    return any(fnmatch.fnmatchcase(name, pattern) for name in image.names for pattern in patterns)
+
+
+class ImageGc:
+    """Runs image garbage collection.
+
+    `pods` returns all pods on the node, or None until they are loaded. No image is removed until then,
+    because the image of a pod that is not loaded yet would look unused.
+    """
+
+    def __init__(  # noqa: PLR0913 - each argument is a separate dependency
+        self,
+        *,
+        settings: ImageGcSettings,
+        board: Board,
+        images: ImageManager,
+        imported: ImportedImages,
+        pulled: PulledImages,
+        pushed: PushedImages,
+        containers: ContainerCache,
+        pods: Callable[[], Iterable[core_v1.Pod] | None],
+        events: EventRecorder,
+        errors: ObjectErrors,
+        clock: Clock,
+    ) -> None:
+        self._errors = errors
+        self._settings = settings
+        self._board = board
+        self._images = images
+        self._imported = imported
+        self._pulled = pulled
+        self._pushed = pushed
+        self._containers = containers
+        self._pods = pods
+        self._events = events
+        self._clock = clock
+        self._records: dict[str, ImageRecord] = {}
+        self._failed = False
+        self._lock = asyncio.Lock()
+
+    async def run(self) -> None:
+        """Collect unused images every five minutes until the task is canceled."""
+        while self._pods() is None:  # noqa: ASYNC110 - runs only at startup
+            await asyncio.sleep(STARTUP_POLL_SECONDS)
+        while True:
+            try:
+                await self.collect()
+                self._failed = False
+            except EdgekubeError as error:
+                log.warning("image garbage collection failed: %s", error)
+                if self._failed:
+                    self._events.node_event("ImageGCFailed", str(error), warning=True)
+                self._failed = True
+            await asyncio.sleep(PERIOD_SECONDS)
+
+    async def collect(self) -> None:
+        """Remove expired images, and then more images if the disk is too full.
+
+        Raises:
+            ImageGcError: Not enough space could be freed.
+            ContainerRuntimeError: A runtime request failed.
+        """
+        async with self._lock:
+            found = await self._candidates()
+            now = self._clock()
+            old = expired_images(found, self._records, self._settings, now)
+            for image in old:
+                await self._remove(image)
+            target_bytes = bytes_to_free(image_disk(self._board.stats(sensors=False)), self._settings)
+            if target_bytes <= 0:
+                return
+            log.warning(
+                "disk usage is over %d %%: freeing %d bytes by removing unused images",
+                self._settings.high,
+                target_bytes,
+                extra=EXPECTED,
+            )
+            freed = await self._free([image for image in found if image not in old], target_bytes)
+        if freed < target_bytes:
+            text = (
+                f"Failed to garbage collect required amount of images. "
+                f"Attempted to free {target_bytes} bytes, "
+                f"but only found {freed} bytes eligible to free."
+            )
+            self._events.node_event("FreeDiskSpaceFailed", text, warning=True)
+            raise ImageGcError(text)
+
+    async def delete_unused(self) -> None:
+        """Free disk space by removing all partial downloads and removable images.
+
+        Raises:
+            ContainerRuntimeError: A runtime request failed.
+        """
+        async with self._lock:
+            await self._images.remove_partial_downloads()
+            await self._free(await self._candidates(), math.inf)
+
+    async def _candidates(self) -> list[ImageInfo]:
+        now = self._clock()
+        images = await self._images.list()
+        pods = self._pods()
+        if pods is None:
+            return []
+        ids = {info.image_id.removeprefix("sha256:") for info in self._containers.all()}
+        ids.update(self._imported.ids.values())
+        names = self._pushed.references()
+        for pod in pods:
+            with self._errors.isolate(pod, component="image-gc"):
+                names.update(image_references(pod))
+        used = in_use(images, ids, names)
+        previous_records = self._records
+        self._records = {}
+        for image in images:
+            pulled = self._pulled.at(image.id)
+            record = previous_records.get(image.id, ImageRecord(now if pulled is None else min(pulled, now)))
+            self._records[image.id] = ImageRecord(record.first, now if image.id in used else record.used)
+        await self._pulled.keep(images)
+        return removable_images(
+            images, self._records, used, self._settings, pulled=self._pulled.__contains__, now=now
+        )
+
+    async def _free(self, images: Iterable[ImageInfo], target_bytes: float) -> int:
+        freed = 0
+        for image in images:
+            if freed >= target_bytes:
+                break
+            freed += await self._remove(image)
+        return freed
+
+    async def _remove(self, image: ImageInfo) -> int:
+        """Remove an image. Return its size in bytes, or 0 if it could not be removed."""
+        log.info("removing image %s", ", ".join(image.names) or image.id)
+        image_manager = self._images
+        try:
+            for name in image.names or (image.id,):
+                await image_manager.remove(name)
+            await image_manager.inspect(image.id)
+        except ImageNotFound:
+            return image.size
+        except ContainerRuntimeError as error:
+            log.warning("image %s: %s", image.id, error)
+            return 0
+        try:
+            await image_manager.remove(image.id)
+        except ContainerRuntimeError as error:
+            log.warning("image %s: %s", image.id, error)
+            return 0
+        return image.size

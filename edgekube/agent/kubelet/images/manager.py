@@ -1,0 +1,408 @@
+"""Provide the images that pods need.
+
+This module handles pushed and imported images, pull policies, registry credentials and retries with backoff.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+from msgspec.structs import replace
+
+from edgekube.agent.kubelet.env.environment import secret_data
+from edgekube.agent.kubelet.images.imported import ImportedImages
+from edgekube.agent.kubelet.images.pull_queue import PullQueue
+from edgekube.agent.kubelet.images.pull_records import PulledImages, PullLogin
+from edgekube.agent.kubelet.images.pushed import PushedImages
+from edgekube.agent.kubelet.images.reference import invalid_reference_reason
+from edgekube.api.edge.pushed_images import PUSHED_HOST
+from edgekube.api.helpers.pull_policy import default_pull_policy
+from edgekube.api.types import core_v1
+from edgekube.host.runtime.base import (
+    ContainerRuntimeError,
+    ImageInfo,
+    ImageManager,
+    ImageNotFound,
+    ImagePullError,
+    PullTooLarge,
+    RegistryUnavailable,
+)
+from edgekube.host.runtime.registry.keyring import matching_entries
+from edgekube.lib.aio import race
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.formats.duration import format_duration
+from edgekube.lib.oci.reference import parse_reference
+
+INVALID_NAME_RETRY_SECONDS = 60.0
+PREFETCH_TTL_SECONDS = 2.0
+"""The time for which a prefetched image inspection stays valid."""
+MAX_LOGINS = 16
+"""The maximum number of credentials to try for one image. Each costs a slow hash and a pull."""
+SMALL_PULL_BYTES = 5_000_000
+"""The size limit for pulls while large pulls are deferred."""
+DEFERRED_RETRY_SECONDS = 3600.0
+"""The delay before a deferred large pull is tried again."""
+
+
+class ImageUnavailable(EdgekubeError):
+    """An image is currently unavailable.
+
+    `reason` is ErrImagePull, ErrImageNeverPull or InvalidImageName. `retry_after` is in seconds.
+    """
+
+    def __init__(self, reason: str, message: str, *, retry_after: float) -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.retry_after = retry_after
+
+
+def pull_policy(container: core_v1.Container) -> str:
+    """Return a container's effective pull policy, which is Always, IfNotPresent or Never.
+
+    If the container sets no policy, the tag `latest` implies Always.
+    """
+    return container.image_pull_policy or default_pull_policy(container.image)
+
+
+class NodeImages:
+    """Provides images to the pod workers."""
+
+    def __init__(
+        self, images: ImageManager, pulled: PulledImages, *, imported: ImportedImages, pushed: PushedImages
+    ) -> None:
+        self._images = images
+        self._pulled = pulled
+        self.imported = imported
+        self.pushed = pushed
+        self._pull_queue = PullQueue()
+        self._deferral_reason = ""
+        self._too_large: set[str] = set()
+        self._prefetched: dict[str, tuple[float, ImageInfo]] = {}
+        self._backoff = Backoff[str](first=10.0, limit=300.0)
+
+    async def ensure(
+        self,
+        container: core_v1.Container,
+        logins: Sequence[PullLogin],
+        report_event: Callable[[str, str], None],
+        *,
+        before: Collection[str] = (),
+        namespace: str = "",
+        is_static: bool = False,
+    ) -> ImageInfo:
+        """Return the container's image, and pull it first if necessary.
+
+        The newest push of the image to the pod's namespace is used regardless of the pull policy. Without a
+        push, the same applies to an imported image. Any other image is pulled if the policy requires it, if
+        it is missing, or if another pod pulled it with credentials that this pod does not have.
+
+        Args:
+            container: The container whose `image` and `image_pull_policy` are used.
+            logins: The pod's credentials for the image's registry.
+            report_event: Reports an event with a reason and a message.
+            before: The IDs of the images that this container has already run on this node. They are accepted
+                while the registry is unreachable, so that a node that boots offline can restart its pods.
+            namespace: The pod's namespace. Pulls are queued fairly between namespaces.
+            is_static: Whether the pod is a static pod. It never uses a pushed image, because the users of its
+                namespace must not be able to change it.
+
+        Raises:
+            ImageUnavailable: The image cannot be provided now.
+            RuntimeUnavailable: The container runtime does not respond.
+        """
+        image = container.image
+        if problem := invalid_reference_reason(image) or _reserved_name_reason(image):
+            message = (
+                f'Failed to apply default image tag "{image}": '
+                f'couldn\'t parse image name "{image}": {problem}'
+            )
+            raise ImageUnavailable("InvalidImageName", message, retry_after=INVALID_NAME_RETRY_SECONDS)
+        pushed_to = "" if is_static else namespace
+        found: ImageInfo | None = None
+        # A new push cancels the pull, which may be waiting for a registry that the node cannot reach.
+        while found is None:
+            if name := self.pushed.resolve(pushed_to, image):
+                work = self._ensure_pushed(
+                    container, name, report_event=report_event, before=before, namespace=namespace
+                )
+                found = await race(work, self.pushed.wait_for_change(pushed_to, image, resolved=name))
+            else:
+                found = await self._use_local(container, logins, report_event=report_event) or await race(
+                    self._from_registry(
+                        container, logins, report_event=report_event, before=before, namespace=namespace
+                    ),
+                    # A pull from an unreachable registry can take minutes to fail, so an import cancels it.
+                    self._wait_for_import(image, report_event),
+                    self.pushed.wait_for_change(pushed_to, image, resolved=""),
+                )
+        return found
+
+    async def _ensure_pushed(
+        self,
+        container: core_v1.Container,
+        name: str,
+        *,
+        report_event: Callable[[str, str], None],
+        before: Collection[str],
+        namespace: str,
+    ) -> ImageInfo:
+        """Return the pushed image with the local name `name`, or else one that the container ran before."""
+        image = container.image
+        if (found := await self._usable(name, ())) is not None:
+            report_event("Pulled", f'The pushed image "{image}" is already present on this node')
+            return found
+
+        def report_with_pod_name(reason: str, message: str) -> None:
+            report_event(reason, message.replace(f'image "{name}"', f'pushed image "{image}"'))
+
+        # The local name contains the digest, so a present image is always up to date.
+        resolved = replace(container, image=name, image_pull_policy="IfNotPresent")
+        try:
+            return await self._from_registry(
+                resolved, (), report_event=report_with_pod_name, before=(), namespace=namespace
+            )
+        except ImageUnavailable as error:
+            message = str(error).replace(name, f"pushed image {image}")
+            for image_id in sorted(before, key=lambda each: self._pulled.at(each) or 0.0, reverse=True):
+                if (found := await self._find_local(image_id)) is not None:
+                    text = f'Cannot pull the newest push of "{image}": {message}'
+                    report_event("Pulled", f"{text}. Using the image that the container ran before")
+                    return found
+            raise ImageUnavailable(error.reason, message, retry_after=error.retry_after) from error.__cause__
+
+    async def _use_local(
+        self,
+        container: core_v1.Container,
+        logins: Sequence[PullLogin],
+        *,
+        report_event: Callable[[str, str], None],
+    ) -> ImageInfo | None:
+        """Return the imported or present image that a container may use, or None if it needs a pull."""
+        image = container.image
+        policy = pull_policy(container)
+        if (found := await self._use_imported(image, report_event)) is not None:
+            return found
+        if policy != "Always" and (found := await self._usable(image, logins)) is not None:
+            report_event(
+                "Pulled",
+                f'Container image "{image}" already present on machine and can be accessed by the pod',
+            )
+            return found
+        # An archive that was just copied into the folder must be found before the registry is contacted.
+        await self.imported.scan()
+        if (found := await self._use_imported(image, report_event)) is not None:
+            return found
+        if policy == "Never":
+            message = f'Container image "{image}" is not present with pull policy of Never'
+            if await self._find_local(image) is not None:
+                message = (
+                    f'Container image "{image}" is present with pull policy of Never but does not have '
+                    "the proper credentials to access the image"
+                )
+            raise ImageUnavailable("ErrImageNeverPull", message, retry_after=10.0)
+        return None
+
+    async def _use_imported(self, image: str, report_event: Callable[[str, str], None]) -> ImageInfo | None:
+        try:
+            found = await self.imported.find(image)
+        except ImageNotFound as error:
+            message = (
+                "the container runtime has lost the imported image and cannot load its archive. "
+                "Import it again."
+            )
+            raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from error
+        if found is not None:
+            report_event(
+                "Pulled", f'Container image "{image}" was imported on this node, so it is not pulled'
+            )
+        return found
+
+    async def _wait_for_import(self, image: str, report_event: Callable[[str, str], None]) -> ImageInfo:
+        while True:
+            await self.imported.wait_for(image)
+            if (found := await self._use_imported(image, report_event)) is not None:
+                return found
+
+    async def _from_registry(
+        self,
+        container: core_v1.Container,
+        logins: Sequence[PullLogin],
+        *,
+        report_event: Callable[[str, str], None],
+        before: Collection[str],
+        namespace: str,
+    ) -> ImageInfo:
+        image = container.image
+        policy = pull_policy(container)
+        clock = asyncio.get_running_loop().time
+        queued_at = clock()
+
+        def on_fallback(cause: str) -> None:
+            text = f'The node needs whole layers of the image "{image}", because it cannot use a delta'
+            report_event("DeltaNotUsed", f"{text}: {cause}")
+
+        async with self._pull_queue.slot(namespace, parse_reference(image).repository):
+            if policy != "Always" and (found := await self._usable(image, logins)) is not None:
+                return found
+            started_at = clock()
+            report_event("Pulling", f'Pulling image "{image}"')
+            public = await self._usable(image, ())
+            try:
+                await self._pull(image, logins, public=public, on_fallback=on_fallback)
+            except ImageUnavailable as error:
+                found = (
+                    await self._find_local(image)
+                    if isinstance(error.__cause__, RegistryUnavailable)
+                    else None
+                )
+                if found is None or found.id not in before:
+                    raise
+                report_event(
+                    "Pulled",
+                    (
+                        f'Cannot check the registry for container image "{image}": {error}; using '
+                        "the image that the container ran before"
+                    ),
+                )
+                return found
+            finally:
+                self._pulled.end(image)
+        info = await self._images.inspect(image)
+        pull_seconds = clock() - started_at
+        total_seconds = clock() - queued_at
+        durations = f"in {format_duration(pull_seconds)} ({format_duration(total_seconds)} including waiting)"
+        report_event(
+            "Pulled", f'Successfully pulled image "{image}" {durations}. Image size: {info.size} bytes.'
+        )
+        return info
+
+    def defer_large_pulls(self, reason: str) -> None:
+        """Postpone large image pulls for the given reason. Pass "" to allow them again."""
+        self._deferral_reason = reason
+        self._too_large.clear()
+
+    def forget(self, images: Iterable[str]) -> None:
+        """Discard the retry delays of a deleted pod's images, and what was inspected in advance."""
+        for image in images:
+            self._backoff.forget(image)
+            self._prefetched.pop(image, None)
+
+    async def warm(self, container: core_v1.Container) -> None:
+        """Inspect a container's image in advance, so that the pod starts sooner.
+
+        Errors are ignored here, because the image is checked again before the container is created.
+        """
+        if invalid_reference_reason(container.image):
+            return
+        with contextlib.suppress(ContainerRuntimeError):
+            if name := self.imported.name_for(container.image):
+                # The runtime caches the result.
+                await self._images.inspect(self.imported.ids[name])
+            elif pull_policy(container) != "Always":
+                info = await self._images.inspect(container.image)
+                self._prefetched[container.image] = (asyncio.get_running_loop().time(), info)
+
+    async def _usable(self, image: str, logins: Sequence[PullLogin]) -> ImageInfo | None:
+        """Return the local image if it is public or these credentials grant access, otherwise None."""
+        found = await self._find_local(image)
+        if found is None:
+            return None
+        return found if await self._pulled.may_use(image, found.id, logins) else None
+
+    async def _find_local(self, image: str) -> ImageInfo | None:
+        """Return an image that is stored on this node, or None if it is missing.
+
+        If the image was recently inspected in advance of a pod's start, that result is reused.
+        """
+        inspected_at, prefetched = self._prefetched.pop(image, (0.0, None))
+        if prefetched is not None and asyncio.get_running_loop().time() - inspected_at < PREFETCH_TTL_SECONDS:
+            return prefetched
+        try:
+            return await self._images.inspect(image)
+        except ImageNotFound:
+            return None
+
+    async def _pull(
+        self,
+        image: str,
+        logins: Sequence[PullLogin],
+        *,
+        public: ImageInfo | None,
+        on_fallback: Callable[[str], None],
+    ) -> None:
+        try:
+            await self._pulled.begin(image, public=public)
+        except OSError as error:
+            message = f"cannot record the access rights for image {image}: {error.strerror}"
+            raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from error
+        failures: list[str] = []
+        is_unavailable = False
+        for login in (*logins, None):
+            if login is None and is_unavailable:
+                break  # An anonymous request would only add to the load of a busy registry.
+            try:
+                identity = await self._pull_within_budget(image, login, on_fallback=on_fallback)
+            except PullTooLarge as error:
+                self._too_large.add(image)
+                message = (
+                    f"pulls of over {SMALL_PULL_BYTES // 10**6} MB are deferred: {self._deferral_reason}"
+                )
+                raise ImageUnavailable(
+                    "ErrImagePull",
+                    message,
+                    retry_after=DEFERRED_RETRY_SECONDS if self._deferral_reason else 1.0,
+                ) from error
+            except ImagePullError as error:
+                failures.append(str(error))
+                is_unavailable = is_unavailable or isinstance(error, RegistryUnavailable)
+            else:
+                await self._pulled.add(image, identity, login)
+                self._backoff.forget(image)
+                return
+        # The last error alone would hide why the pod's own credentials failed.
+        message = "; ".join(dict.fromkeys(failures))
+        cause = RegistryUnavailable(message) if is_unavailable else ImagePullError(message)
+        raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from cause
+
+    async def _pull_within_budget(
+        self, image: str, login: PullLogin | None, *, on_fallback: Callable[[str], None]
+    ) -> str:
+        credentials = login.credentials if login else None
+        if not self._deferral_reason:
+            return await self._images.pull(image, credentials, on_fallback=on_fallback)
+        if image in self._too_large:
+            raise PullTooLarge(image)
+        return await self._images.pull(
+            image, credentials, max_bytes=SMALL_PULL_BYTES, on_fallback=on_fallback
+        )
+
+
+def _reserved_name_reason(image: str) -> str:
+    """Refuse the local name of a pushed image, because it could belong to another namespace."""
+    if parse_reference(image).host.lower() != PUSHED_HOST:
+        return ""
+    return f"{PUSHED_HOST} is reserved. Use the name under which the image was pushed"
+
+
+def logins_for(image: str, secrets: Iterable[core_v1.Secret]) -> list[PullLogin]:
+    """Return the credentials in image pull Secrets that match the image, most specific first."""
+    reference = parse_reference(image)
+    found = [
+        (entry, secret.metadata.uid)
+        for secret in secrets
+        for entry in matching_entries(_auths(secret), host=reference.host, path=reference.path)
+    ]
+    found.sort(key=lambda pair: pair[0].specificity, reverse=True)
+    return list(dict.fromkeys(PullLogin(entry.credentials, uid) for entry, uid in found))[:MAX_LOGINS]
+
+
+def _auths(secret: core_v1.Secret) -> object:
+    data = secret_data(secret)
+    try:
+        if ".dockerconfigjson" in data:
+            return decode_json(data[".dockerconfigjson"]).get("auths")
+        return decode_json(data.get(".dockercfg", b"{}"))
+    except (MalformedData, AttributeError):
+        return None

@@ -1,0 +1,250 @@
+"""Record which images were pulled from a registry, and with which credentials.
+
+This implements KEP-2535 (KubeletEnsureSecretPulledImages). A pod may use a local image only if it was pulled
+anonymously or with credentials that the pod also has. All pods may use images that the agent did not pull,
+for example after a manual `podman pull`. This matches the kubelet's default policy,
+NeverVerifyPreloadedImages.
+
+The records are stored on disk, with credentials as salted hashes. A pull that changes nothing causes no
+write.
+"""
+
+import asyncio
+import hashlib
+import logging
+import secrets
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from edgekube.host.runtime.base import ImageInfo, RegistryCredentials
+from edgekube.lib.clock import Clock
+from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.oci.reference import parse_reference
+
+log = logging.getLogger(__name__)
+
+LATE_PULL_SECONDS = 600.0
+"""The time for which an image may still arrive after its pull has failed or was canceled."""
+MAX_CACHED_HASHES = 64
+"""The number of credential hashes that are cached in memory.
+
+Hashing deliberately takes 10 to 100 ms, so that a stolen file does not reveal passwords.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class PullLogin:
+    """Registry credentials, and the UID of the Secret that contains them."""
+
+    credentials: RegistryCredentials
+    secret: str = ""
+
+
+class RepositoryAccess(msgspec.Struct, frozen=True):
+    """The credentials that allow a pod to use a pulled image under one repository name."""
+
+    anyone: bool = False
+    """Whether the image was pulled without pod credentials, so that every pod may use it."""
+    logins: frozenset[str] = frozenset()
+    """The hashes of the credentials that pulled the image."""
+    secrets: frozenset[str] = frozenset()
+    """The UIDs of the Secrets that held these credentials.
+
+    As in Kubernetes, rotating a password does not require a new pull.
+    """
+
+
+class PulledImage(msgspec.Struct, frozen=True):
+    """The record of a pulled image, with the time of its first pull in Unix seconds.
+
+    `access` maps each repository name to the credentials that may use the image.
+    """
+
+    time: float
+    access: dict[str, RepositoryAccess] = {}
+
+
+class _Records(msgspec.Struct):
+    """The contents of the file that records image pulls."""
+
+    salt: str
+    images: dict[str, PulledImage] = {}
+    names: set[str] = set()
+    """All names for which a pull was started.
+
+    If such an image has no record, a crash interrupted its pull.
+    """
+    preloaded: dict[str, str] = {}
+    """The IDs of the preloaded public images that these names referred to before their first pull."""
+    is_incomplete: bool = False
+    """Whether earlier records were lost, so that an image without a record may be private."""
+
+
+class PulledImages:
+    """Records which images this node has pulled, and with which credentials.
+
+    If both copies of these records are damaged, access to every image is verified with its registry again.
+    """
+
+    def __init__(self, path: Path, clock: Clock) -> None:
+        self._file = StateFile(path, _Records, is_mirrored=True)
+        self._clock = clock
+        self._writing = asyncio.Lock()
+        self._is_unsaved = False
+        self._pulling: Counter[str] = Counter()
+        """The number of running pulls of each name."""
+        self._expected_until: dict[str, float] = {}
+        """The time on the loop's clock until which the image of an ended pull may still arrive, by name."""
+        self._hashes: dict[RegistryCredentials, str] = {}
+        self._records = self._file.load() or _Records(
+            secrets.token_hex(16), is_incomplete=self._file.was_damaged
+        )
+
+    def __contains__(self, image: str) -> bool:
+        return image in self._records.images
+
+    def at(self, image: str) -> float | None:
+        """Return when the image with this ID was pulled, or None if the agent did not pull it."""
+        found = self._records.images.get(image)
+        return found.time if found else None
+
+    async def may_use(self, image: str, identity: str, logins: Sequence[PullLogin]) -> bool:
+        """Return whether a pod may use a local image without pulling it again.
+
+        Args:
+            image: The name by which the pod refers to the image.
+            identity: The ID of the local image.
+            logins: The pod's credentials for the image's registry.
+        """
+        reference = parse_reference(image)
+        record = self._records.images.get(identity)
+        if self._records.preloaded.get(reference.exact) == identity:
+            return True
+        if record is None:
+            return not self._records.is_incomplete and reference.exact not in self._records.names
+        access = record.access.get(reference.repository)
+        if access is None:
+            return False
+        if access.anyone or any(login.secret in access.secrets for login in logins if login.secret):
+            return True
+        return any([await self._hash(login.credentials) in access.logins for login in logins])
+
+    async def begin(self, image: str, *, public: ImageInfo | None = None) -> None:
+        """Record that a pull is about to start. Call this before any data is downloaded, and `end` afterward.
+
+        Args:
+            image: The name of the image.
+            public: A local image with this name that all pods may use. It stays public regardless of how the
+                pull ends.
+
+        Raises:
+            OSError: The records cannot be written.
+        """
+        name = parse_reference(image).exact
+        self._pulling[name] += 1
+        if name not in self._records.names:
+            if public is not None and self._is_preloaded(public, name):
+                self._records.preloaded[name] = public.id
+            self._records.names.add(name)
+            try:
+                await self._write()
+            except OSError:
+                self._records.names.discard(name)
+                raise
+
+    async def add(self, image: str, identity: str, login: PullLogin | None) -> None:
+        """Record a successful pull and the credentials that it used.
+
+        If the disk is full, the record stays in memory, and `keep` writes it later.
+
+        Args:
+            image: The name that was pulled.
+            identity: The ID of the pulled image.
+            login: The credentials, or None for an anonymous pull.
+        """
+        reference = parse_reference(image)
+        identity = identity.removeprefix("sha256:")
+        record = self._records.images.get(identity) or PulledImage(float(int(self._clock())))
+        access = record.access.get(reference.repository, RepositoryAccess())
+        if login is None:
+            access = msgspec.structs.replace(access, anyone=True)
+        else:
+            access = msgspec.structs.replace(
+                access,
+                logins=access.logins | {await self._hash(login.credentials)},
+                secrets=access.secrets | {login.secret} - {""},
+            )
+        updated = PulledImage(record.time, record.access | {reference.repository: access})
+        if self._records.images.get(identity) != updated:
+            self._records.images[identity] = updated
+            await self._try_write()
+
+    def end(self, image: str) -> None:
+        """Record that a pull is over. If its image does not arrive, `keep` later deletes its name."""
+        name = parse_reference(image).exact
+        self._pulling -= Counter([name])
+        self._expected_until[name] = asyncio.get_running_loop().time() + LATE_PULL_SECONDS
+
+    async def keep(self, images: Iterable[ImageInfo]) -> None:
+        """Delete the pull records of all images except the given images, and repeat a failed write."""
+        images = tuple(images)
+        present_ids = {image.id for image in images}
+        names = {parse_reference(name).exact for image in images for name in (*image.names, *image.digests)}
+        removed_ids = self._records.images.keys() - present_ids
+        now = asyncio.get_running_loop().time()
+        self._expected_until = {name: until for name, until in self._expected_until.items() if until > now}
+        stale = self._records.names - names - self._pulling.keys() - self._expected_until.keys()
+        if removed_ids or stale or self._is_unsaved:
+            self._records.names -= stale
+            self._records.preloaded = {
+                name: image_id
+                for name, image_id in self._records.preloaded.items()
+                if image_id in present_ids
+            }
+            for identity in removed_ids:
+                del self._records.images[identity]
+            await self._try_write()
+
+    def _is_preloaded(self, image: ImageInfo, name: str) -> bool:
+        """Return whether a local image was added to the node by other means than a pull by the agent.
+
+        An image without a pull record may still have been pulled by the agent. The agent may have pulled an
+        image with the same digest under another name without recording the result.
+        """
+        tags, digests = (
+            {parse_reference(reference).exact for reference in references}
+            for references in (image.names, image.digests)
+        )
+        pulled = (tags | digests) & self._records.names
+        return name in tags - digests or all(
+            self._records.preloaded.get(reference) == image.id for reference in pulled
+        )
+
+    async def _hash(self, login: RegistryCredentials) -> str:
+        digest = self._hashes.get(login)
+        if digest is None:
+            text = f"{login.username}:{login.password}".encode()
+            salt = bytes.fromhex(self._records.salt)
+            derived_key = await asyncio.to_thread(
+                hashlib.scrypt, text, salt=salt, n=1 << 12, r=8, p=1, dklen=16
+            )
+            digest = self._hashes[login] = derived_key.hex()
+            if len(self._hashes) > MAX_CACHED_HASHES:
+                del self._hashes[next(iter(self._hashes))]
+        return digest
+
+    async def _try_write(self) -> None:
+        self._is_unsaved = False
+        try:
+            await self._write()
+        except OSError as error:
+            self._is_unsaved = True
+            log.warning("%s: %s", self._file.path, error.strerror)
+
+    async def _write(self) -> None:
+        async with self._writing:
+            await asyncio.to_thread(self._file.write, self._file.encode(self._records))

@@ -1,0 +1,31 @@
+"""Finds the images that users have pushed to the cluster for the pods on this node."""
+
+from edgekube.api.edge.pushed_images import PushedImage, local_reference, pushed_image_name, short_image_name
+from edgekube.api.resource import Key
+from edgekube.client.control.object_cache import ObjectCache
+from edgekube.lib.aio import Signal
+
+
+class PushedImages:
+    """Resolves image names with the node's stored copy of its PushedImages, so it also works offline."""
+
+    def __init__(self, cache: ObjectCache[PushedImage]) -> None:
+        self._cache = cache
+        self._changed = Signal()
+        cache.subscribe(lambda _old, _new: self._changed.notify())
+
+    def resolve(self, namespace: str, image: str) -> str:
+        """Return the local name of the newest push of an image, or "" if the namespace has no such push."""
+        pushed = self._cache.get(Key(namespace, pushed_image_name(image))) if len(self._cache) else None
+        # The hash in the object's name is short enough for an attacker to find another image with that name.
+        if pushed is None or short_image_name(pushed.spec.image) != short_image_name(image):
+            return ""
+        return local_reference(pushed)
+
+    def references(self) -> set[str]:
+        """Return the local names of all pushed images that the node's pods use."""
+        return set(map(local_reference, self._cache))
+
+    async def wait_for_change(self, namespace: str, image: str, *, resolved: str) -> None:
+        """Wait until `resolve` returns something other than `resolved`."""
+        await self._changed.until_changed(lambda: self.resolve(namespace, image), resolved)

@@ -1,0 +1,128 @@
+"""Runs restic in a sandbox, with settings for a board that has little memory and an SD card."""
+
+import asyncio
+import contextlib
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+
+from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError, Repository
+from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
+from edgekube.agent.kubelet.local_volumes.backups.sandbox import Sandbox, open_sandbox
+from edgekube.api.edge.backups import PACK_SIZE_MIB
+from edgekube.lib.aio import cancel_and_wait, open_in_thread, run_until_event
+from edgekube.lib.debian_packages import install_command
+from edgekube.lib.supervisor import Component, supervise
+
+SEARCH_PATH = "/usr/local/bin:/usr/bin:/bin"
+CAPABILITIES = "-all,+chown,+dac_override,+fowner,+fsetid,+mknod,+setfcap"
+"""These preserve the owners and modes of files. None of them lets a process leave the sandbox."""
+INCOMPLETE_EXIT_CODE = 3
+MAX_ERROR_BYTES = 500
+
+
+class ResticFailed(BackupError):
+    """restic has exited with an error, although the server has handled its requests."""
+
+
+class Restic:
+    """Runs restic on one repository and one directory. The runs share a cache in memory."""
+
+    def __init__(self, sandbox: Sandbox, relay: Relay, *, password: str) -> None:
+        self._sandbox = sandbox
+        self.relay = relay
+        # Unlike the command line, the environment of a process is hidden from other users.
+        self._environment = {
+            "PATH": SEARCH_PATH,
+            "RESTIC_REPOSITORY": f"rest:http://127.0.0.1:{sandbox.listener.getsockname()[1]}/",
+            "RESTIC_PASSWORD": password,
+            "RESTIC_CACHE_DIR": "/cache",
+            "TMPDIR": "/",
+            "TZ": "UTC",
+            # restic allocates buffers for each processor, and Go lets the heap double by default.
+            "GOMAXPROCS": "2",
+            "GOGC": "20",
+        }
+
+    async def run(self, *arguments: str) -> str:
+        """Run a restic command. If the task is canceled, kill restic.
+
+        Returns:
+            restic's messages if it has created a snapshot that lacks some files, and otherwise "".
+
+        Raises:
+            BackupError: The command has failed.
+        """
+        self.relay.error = ""
+        process = await self._start(arguments)
+        try:
+            # When memory runs out, the kernel must kill restic instead of a pod.
+            with contextlib.suppress(OSError):
+                Path(f"/proc/{process.pid}/oom_score_adj").write_text("1000")  # noqa: ASYNC240 - procfs
+            errors, _ = await run_until_event(self.relay.has_failed, _first_errors(process))
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            await process.communicate()
+        code = await process.wait()
+        if code == 0:
+            return ""
+        if code == INCOMPLETE_EXIT_CODE and errors:
+            return errors
+        if self.relay.error:
+            raise BackupError(self.relay.error)
+        if code < 0:
+            raise BackupError(f"restic was killed by signal {-code}. Check that the node has enough memory")
+        raise ResticFailed(f"restic {arguments[0]} failed: {errors}")
+
+    def uncache_snapshots(self) -> None:
+        """Make the next run request its parent snapshot from the relay."""
+        for file in Path(f"/proc/self/fd/{self._sandbox.root}").glob("cache/*/snapshots/*/*"):
+            file.unlink()
+
+    async def _start(self, arguments: tuple[str, ...]) -> asyncio.subprocess.Process:
+        try:
+            return await asyncio.create_subprocess_exec(
+                *("setpriv", "--no-new-privs", "--pdeathsig=KILL", f"--bounding-set={CAPABILITIES}"),
+                *("--inh-caps=-all", "restic", *arguments, "--quiet"),
+                *(f"--pack-size={PACK_SIZE_MIB}", "--option=rest.connections=2"),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
+                env=self._environment,
+                preexec_fn=self._sandbox.entry(),
+            )
+        except (OSError, subprocess.SubprocessError) as error:
+            raise BackupError(f"cannot start restic in its sandbox: {error}") from error
+
+
+@contextlib.asynccontextmanager
+async def open_restic(repository: Repository, directory: Path, *, is_writable: bool) -> AsyncIterator[Restic]:
+    """Provide a restic that can reach only `repository` and `directory`.
+
+    Raises:
+        BackupError: restic is not installed.
+        OSError: The sandbox cannot be created.
+    """
+    if shutil.which("restic", path=SEARCH_PATH) is None:
+        raise BackupError(f"restic is not installed on the volume's node. Run: {install_command('restic')}")
+    sandbox = await open_in_thread(partial(open_sandbox, directory, is_writable=is_writable))
+    relay = Relay(repository.gateway)
+    serving = asyncio.create_task(supervise(Component("relay", partial(relay.serve, sandbox.listener))))
+    with contextlib.closing(sandbox):
+        try:
+            yield Restic(sandbox, relay, password=repository.access.password)
+        finally:
+            await cancel_and_wait(serving)
+
+
+async def _first_errors(process: asyncio.subprocess.Process) -> str:
+    """Wait for a process, and return the start of its error output as one line."""
+    assert process.stderr is not None
+    kept = b""
+    while piece := await process.stderr.read(1 << 16):
+        kept = (kept + piece)[:MAX_ERROR_BYTES]
+    await process.wait()
+    return " ".join(kept.decode(errors="replace").split())

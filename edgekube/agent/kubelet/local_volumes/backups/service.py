@@ -1,0 +1,143 @@
+"""Takes the backups that the server requests from this node, within the node's data budget."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from pathlib import Path
+from typing import NoReturn, Protocol
+
+from edgekube.agent.kubelet.containers.freeze import Freezer
+from edgekube.agent.kubelet.local_volumes.backups import transfer
+from edgekube.agent.kubelet.local_volumes.backups.gateway import (
+    BackupError,
+    Refused,
+    Repository,
+    ServerUnreachable,
+)
+from edgekube.agent.kubelet.local_volumes.base import VolumeHandle
+from edgekube.api.edge.backups import OPEN_FOR_BACKUP, OPEN_FOR_RESTORE
+from edgekube.api.edge.local_volumes import BackupAttempt
+from edgekube.lib.aio import race
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.tasks import time_limit
+
+log = logging.getLogger(__name__)
+
+FREEZE_LIMIT_SECONDS = 30.0
+BACKUP_LIMIT_HOURS = 12
+"""A backup that hangs, for example on a file that a pod has replaced with a FIFO, delays all others."""
+BUDGET_POLL_SECONDS = 1.0
+MAX_RETRY_SECONDS = 300.0
+
+
+class OpenRepository(Protocol):
+    """The function `gateway.open_repository` for this node's servers."""
+
+    def __call__(self, volume: str, *, purpose: str) -> Awaitable[Repository]:
+        """Open the repository of a volume."""
+
+
+class _Postponed(BackupError):
+    """The backup cannot run now, and the node must try again."""
+
+
+class BackupService:
+    """Runs at most one backup and one restore at a time, which limits the memory that restic uses.
+
+    Args:
+        budget_obstacle: Returns the reason why the node's budget postpones large transfers, or "".
+    """
+
+    def __init__(
+        self, open_repository: OpenRepository, *, freezer: Freezer, budget_obstacle: Callable[[], str]
+    ) -> None:
+        self._open_repository = open_repository
+        self._freezer = freezer
+        self._budget_obstacle = budget_obstacle
+        self._backup_lock = asyncio.Lock()
+        self._restore_lock = asyncio.Lock()
+
+    async def follow_requests(self, handle: VolumeHandle) -> None:
+        """Take a backup for each new value of a volume's `spec.backupRequest`, until canceled.
+
+        A new request does not interrupt a running backup, whose uploads would be wasted. A failed backup is
+        not repeated, because the server sends a new request.
+        """
+        backoff = Backoff[None](first=1.0, limit=MAX_RETRY_SECONDS)
+        while True:
+            try:
+                async with self._backup_lock:
+                    request = handle.volume.spec.backup_request
+                    outcome = await self._attempt(handle, request)
+            except _Postponed as reason:
+                handle.report_backup(BackupAttempt(request=request, state="Waiting", message=str(reason)))
+                await race(self._pause(backoff.next(None)), _until_replaced(handle, request))
+                continue
+            except (EdgekubeError, OSError) as error:
+                log.warning("cannot back up the volume %s: %s", handle.volume.metadata.name, error)
+                outcome = BackupAttempt(request=request, state="Failed", message=str(error))
+            handle.report_backup(outcome)
+            backoff.forget(None)
+            await _until_replaced(handle, request)
+
+    async def restore(self, handle: VolumeHandle, scratch: Path) -> Path:
+        """Implement PrepareData for the source Backup. A restore does not wait for the data budget."""
+        source = handle.volume.spec.source
+        volume = (source and source.volume) or handle.volume.metadata.name
+        async with self._restore_lock:
+            repository = await self._open_repository(volume, purpose=OPEN_FOR_RESTORE)
+            return await transfer.restore(repository, scratch)
+
+    async def _pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        await self._until_budget(allows=True)
+
+    async def _attempt(self, handle: VolumeHandle, request: str) -> BackupAttempt | None:
+        """Take a backup. Return None if the request has already ended, as after a restart of the agent."""
+        name = handle.volume.metadata.name
+        try:
+            repository = await self._open_repository(name, purpose=OPEN_FOR_BACKUP)
+        except ServerUnreachable as error:
+            raise _Postponed(str(error)) from error
+        except Refused as error:
+            if error.status == HTTPStatus.GONE:
+                return None
+            if error.status == HTTPStatus.CONFLICT:
+                raise _Postponed(str(error)) from error
+            raise
+        if obstacle := self._budget_obstacle():
+            raise _Postponed(obstacle)
+        handle.report_backup(BackupAttempt(request=request, state="Running"))
+        backup = transfer.back_up(
+            repository,
+            handle.directory,
+            freeze=lambda: self._freezer.frozen(
+                handle.running_pods().values(), limit_seconds=FREEZE_LIMIT_SECONDS
+            ),
+            verify=handle.verify,
+        )
+        backup_id = await race(backup, self._interrupt())
+        log.info("backed up the volume %s as %s", name, backup_id[:8])
+        return BackupAttempt(request=request, state="Succeeded", id=backup_id)
+
+    async def _interrupt(self) -> NoReturn:
+        """Raise an error when a running backup must stop."""
+        try:
+            async with time_limit(BACKUP_LIMIT_HOURS * 3600):
+                await self._until_budget(allows=False)
+        except TimeoutError as error:
+            raise BackupError(f"the backup did not finish within {BACKUP_LIMIT_HOURS} hours") from error
+        raise _Postponed(self._budget_obstacle())
+
+    async def _until_budget(self, *, allows: bool) -> None:
+        while bool(self._budget_obstacle()) == allows:  # noqa: ASYNC110 - the budget itself is sampled
+            await asyncio.sleep(BUDGET_POLL_SECONDS)
+
+
+async def _until_replaced(handle: VolumeHandle, request: str) -> None:
+    with handle.changes() as changed:
+        while handle.volume.spec.backup_request == request:
+            await changed.wait()
+            changed.clear()

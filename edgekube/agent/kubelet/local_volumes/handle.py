@@ -1,0 +1,121 @@
+"""Holds the state of one volume that its worker and its features share, and reports it to the server."""
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from edgekube.agent.kubelet.local_volumes.disk import DiskState, VolumeDisk
+from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
+from edgekube.agent.kubelet.volumes.base import DISK_TIMEOUT_SECONDS, VolumeError, on_disk
+from edgekube.api.edge.local_volumes import (
+    BackupAttempt,
+    LocalVolume,
+    StandbyCopy,
+    VolumeNodeStatus,
+    VolumePlacement,
+)
+from edgekube.lib.aio import DaemonThreads
+from edgekube.protocol.wire import LocalVolumeReport
+
+T = TypeVar("T")
+
+
+class NodeVolume:
+    """Implements `VolumeHandle` for one role in one epoch, so that no report outlives either."""
+
+    def __init__(
+        self,
+        volume: LocalVolume,
+        placement: VolumePlacement,
+        *,
+        users: VolumeUsers,
+        send: Callable[[LocalVolumeReport], None],
+    ) -> None:
+        self.volume = volume
+        self.placement = placement
+        self.disk = VolumeDisk(volume.metadata.name, Path(placement.path))
+        self.directory = self.disk.directory
+        self.private_dir = self.disk.private_dir
+        self.status = VolumeNodeStatus(node=placement.node, epoch=volume.spec.epoch)
+        self.needs_check = asyncio.Event()
+        """Wakes the worker."""
+        self._users = users
+        self._send = send
+        self._threads = DaemonThreads(limit=1)
+        self._listeners: set[asyncio.Event] = set()
+
+    @property
+    def final_copy_holders(self) -> set[str]:
+        """The nodes that have received a copy during a move, after the last pod had stopped."""
+        handover = self.volume.spec.handover if self.volume.spec.transition else ""
+        return {each.node for each in self.status.standbys if handover and each.handover == handover}
+
+    @property
+    def standbys(self) -> tuple[StandbyCopy, ...]:
+        """The copies that were last passed to `report_standbys`."""
+        return self.status.standbys
+
+    @contextmanager
+    def changes(self) -> Iterator[asyncio.Event]:
+        """Provide an event that `notify` sets."""
+        event = asyncio.Event()
+        self._listeners.add(event)
+        try:
+            yield event
+        finally:
+            self._listeners.remove(event)
+
+    def notify(self) -> None:
+        """Wake the features, because the object or its pods have changed."""
+        for event in self._listeners:
+            event.set()
+
+    def running_pods(self) -> Mapping[str, str]:
+        """Return the cgroups of the pods that may be writing to the volume, by pod UID."""
+        return self._users.running(self.volume)
+
+    async def on_disk(self, work: Callable[[], T], *, timeout_seconds: float | None = None) -> T:
+        """Run a blocking operation on the volume's disk. Raise VolumeError if it fails."""
+        try:
+            return await on_disk(self._threads, self.directory, work, timeout_seconds=timeout_seconds)
+        except OSError as error:
+            raise VolumeError(f"cannot use {self.directory}: {error.strerror or error}") from error
+
+    async def inspect(self) -> DiskState:
+        """Return the state of the volume's directories. Raise VolumeError if they cannot be read."""
+        return await self.on_disk(self.disk.inspect, timeout_seconds=DISK_TIMEOUT_SECONDS)
+
+    async def verify(self) -> None:
+        """Raise VolumeError unless the volume's directory holds the data of the current epoch."""
+        # A canceled call counts as hanging, so this call does not share the worker's threads.
+        try:
+            state = await on_disk(DaemonThreads(limit=1), self.directory, self.disk.inspect)
+        except OSError:
+            state = DiskState()
+        if not state.holds(self.volume.spec.epoch):
+            self.needs_check.set()
+            raise VolumeError(f"the volume's data is missing from {self.directory}")
+
+    def report_standbys(self, standbys: tuple[StandbyCopy, ...]) -> None:
+        """Report the primary's copies."""
+        self.report(standbys=standbys)
+
+    def report_backup(self, attempt: BackupAttempt | None) -> None:
+        """Report the primary's last attempt to take a backup."""
+        self.report(backup=attempt)
+
+    def report_copy(self, *, is_complete: bool, message: str = "") -> None:
+        """Report whether this standby node has a complete copy."""
+        self.report(state="Ready" if is_complete else "Pending", message=message)
+        self.needs_check.set()
+
+    def report(self, **fields: Any) -> None:
+        """Change fields of the node's status. The reporter does not send an unchanged status again."""
+        self.status = msgspec.structs.replace(self.status, **fields)
+        meta = self.volume.metadata
+        raw = msgspec.json.encode(self.status)
+        self._send(LocalVolumeReport(meta.name, meta.uid, self.placement.role, raw))

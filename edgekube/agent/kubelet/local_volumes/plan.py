@@ -1,0 +1,118 @@
+"""Decides what a node must do with its data of a volume. The functions in this module do no I/O."""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Literal
+
+from edgekube.agent.kubelet.local_volumes.disk import DiskState
+from edgekube.agent.kubelet.volumes.base import unmounted_message
+from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, VolumePlacement
+
+MIN_SIZE_CHANGE_BYTES = 1 << 20
+
+
+class Step(Enum):
+    """A change to the disk. The disk is inspected again after each step."""
+
+    ADOPT = auto()
+    INSTALL = auto()
+    FINISH_INSTALL = auto()
+    CANCEL_INSTALL = auto()
+    SET_ASIDE = auto()
+    TAKE_BACK = auto()
+    CREATE_PRIVATE_DIR = auto()
+    DELETE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The state of a volume for which no step remains."""
+
+    state: Literal["Pending", "Ready", "Missing", "SetAside", "Deleted"]
+    message: str = ""
+    is_active: bool = False
+    """Whether the node can act in its role, so that a primary runs pods and a standby receives copies."""
+
+
+def plan(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) -> Step | Outcome:
+    """Return the next step for this node's placement, or the outcome if no step remains."""
+    if disk.identity is not None and disk.identity.incoming:
+        is_abandoned = disk.epoch < spec.epoch or placement.role == "Deleted"
+        return Step.CANCEL_INSTALL if is_abandoned and disk.can_cancel_install else Step.FINISH_INSTALL
+    if placement.role == "Primary":
+        return _plan_primary(spec, placement.path, disk=disk)
+    if disk.has_directory and disk.epoch > spec.epoch:
+        # The server was restored from a snapshot that was taken before this node became the primary.
+        message = f"{placement.path} is newer than the server's record of the volume, so the node keeps it"
+        return Outcome("Ready" if placement.role == "Standby" else "Pending", message)
+    if disk.unmounted:
+        return Outcome("Pending", unmounted_message(disk.unmounted))
+    return _plan_other_role(placement.role, disk)
+
+
+def _plan_other_role(role: str, disk: DiskState) -> Step | Outcome:
+    if role == "Deleted":
+        return Step.DELETE if disk.has_directory or disk.has_private_dir else Outcome("Deleted")
+    if disk.has_directory:
+        return Step.SET_ASIDE
+    if role == "Retired":
+        return Outcome("SetAside")
+    return Outcome("Pending", is_active=True) if disk.has_private_dir else Step.CREATE_PRIVATE_DIR
+
+
+def _plan_primary(spec: LocalVolumeSpec, path: str, *, disk: DiskState) -> Step | Outcome:
+    source = spec.source.type if spec.source else ""
+    if disk.holds(spec.epoch):
+        return Step.ADOPT if disk.was_copied else Outcome("Ready", is_active=True)
+    # A source applies once. If its data disappears afterward, that is a loss.
+    needs_new_data = source not in {"", "Existing"} and disk.epoch < spec.epoch
+    if disk.unmounted:
+        return Outcome("Pending" if needs_new_data else "Missing", unmounted_message(disk.unmounted))
+    # In the first epoch, no outdated data exists. An earlier version of the agent creates no identity.
+    is_original = spec.epoch == 1 and (disk.is_identity_damaged or source == "Empty")
+    oldest_epoch = spec.source.epoch if spec.source else 0
+    accepts_existing = source == "Existing" and disk.epoch >= oldest_epoch
+    # After the server was restored, it can promote a node that has already become the primary.
+    is_promoted = source == "Standby" and disk.epoch >= oldest_epoch > 0
+    if disk.has_directory and not disk.was_recreated and (accepts_existing or is_promoted or is_original):
+        return Step.ADOPT
+    if accepts_existing and disk.can_take_back and disk.epoch < spec.epoch:
+        return Step.TAKE_BACK
+    return Step.INSTALL if needs_new_data else Outcome("Missing", f"{path} {_loss_reason(disk)}")
+
+
+def _loss_reason(disk: DiskState) -> str:
+    if not disk.has_directory:
+        return "does not exist"
+    if disk.was_recreated:
+        return "was replaced by an empty directory"
+    if disk.identity is not None:
+        return "holds an outdated version of the data"
+    return f"exists, but its identity file is {'damaged' if disk.is_identity_damaged else 'missing'}"
+
+
+def has_obsolete_copies(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) -> bool:
+    """Return whether a primary still has copies from its time as a standby, which no revert can need."""
+    is_settled = placement.role == "Primary" and not (spec.source or spec.transition)
+    return is_settled and disk.has_copy and disk.holds(spec.epoch)
+
+
+def refusal(volume: LocalVolume, outcome: Outcome) -> str:
+    """Return why the primary's data cannot be used, as the message of a pod's event, or "" if it can."""
+    if outcome.is_active:
+        return ""
+    if outcome.state != "Missing":
+        return f"the volume's data is not ready: {outcome.message or 'the node is preparing it'}"
+    claim = f"{volume.spec.claim_name} -n {volume.spec.claim_namespace}"
+    return (
+        f"the volume's data is missing: {outcome.message}. The pod starts when the data is back. If it is "
+        f"lost, restore it with `edgekube backup restore {claim}`, use the standby copy with "
+        f"`edgekube volume use-standby {claim}`, or start empty with `edgekube volume start-empty {claim}`"
+    )
+
+
+def size_to_report(reported: int | None, measured: int) -> int:
+    """Return the size for the next report. Small changes are omitted, because the server stores each."""
+    if reported is None or abs(measured - reported) >= max(MIN_SIZE_CHANGE_BYTES, reported // 10):
+        return measured
+    return reported

@@ -1,0 +1,113 @@
+"""Finds and stops the pods that use a volume."""
+
+import asyncio
+from collections.abc import Mapping
+
+from edgekube.agent.kubelet.common.container_labels import CONTAINER_NAME, POD_NAMESPACE, POD_UID
+from edgekube.agent.kubelet.common.pod_spec import grace_of
+from edgekube.agent.kubelet.containers.cache import ContainerCache
+from edgekube.agent.kubelet.pod.container_spec import pod_cgroup
+from edgekube.agent.kubelet.pod.worker import PodWorker
+from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.helpers.pod_references import pod_claims
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
+from edgekube.client.control.object_cache import Lister
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.host.runtime.base import ContainerInfo, ContainerManager, ContainerPhase
+
+POLL_SECONDS = 0.2
+
+
+class VolumeUsers:
+    """The pods on this node, grouped by the volumes that they use."""
+
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        claims: Lister[core_v1.PersistentVolumeClaim],
+        workers: Mapping[str, PodWorker],
+        containers: ContainerCache,
+        runtime: ContainerManager,
+    ) -> None:
+        self._config = config
+        self._claims = claims
+        self._workers = workers
+        self._containers = containers
+        self._runtime = runtime
+
+    def running(self, volume: LocalVolume) -> dict[str, str]:
+        """Return the cgroups of the pods that may be writing to a volume, by pod UID."""
+        found = {
+            worker.pod.metadata.uid: pod_cgroup(self._config, worker.pod)
+            for worker in self._of(volume)
+            if worker.running or self._is_starting(worker) or self._unstarted(worker)
+        }
+        return found | dict.fromkeys(self._orphans(volume) if volume.spec.handover else (), "")
+
+    def retry(self, volume: LocalVolume) -> None:
+        """Make the pods of a volume set up their volumes again, without waiting for their back-off."""
+        for worker in self._of(volume):
+            worker.sources_changed()
+
+    async def stop(self, volume: LocalVolume) -> None:
+        """Stop all containers of a volume's pods. The caller must already refuse to start new ones.
+
+        Raises:
+            ContainerRuntimeError: A container cannot be removed.
+        """
+        holder = f"volume/{volume.metadata.name}"
+        try:
+            while self.running(volume) or self._orphans(volume):
+                for worker in self._of(volume):
+                    if worker.running and holder not in worker.suspensions:
+                        worker.suspend(grace_of(worker.pod), holder=holder)
+                    if not self._is_starting(worker):
+                        await self._remove_unstarted(worker)
+                await asyncio.sleep(POLL_SECONDS)
+        finally:
+            for worker in self._workers.values():
+                worker.resume(holder)
+
+    async def _remove_unstarted(self, worker: PodWorker) -> None:
+        """Remove containers that were only created, because their subPath mounts refer to the old data."""
+        for info in self._unstarted(worker):
+            await self._runtime.remove(info.id)
+            worker.state.attempts.pop(info.labels.get(CONTAINER_NAME, ""), None)
+            await self._containers.refresh(info.id)
+
+    def _of(self, volume: LocalVolume) -> list[PodWorker]:
+        return [
+            worker
+            for worker in self._workers.values()
+            if any(self._is_claim_of(volume, key) for key, _ in pod_claims(worker.pod))
+        ]
+
+    def _is_claim_of(self, volume: LocalVolume, key: Key) -> bool:
+        if (claim := self._claims.get(key)) is not None:
+            return claim.spec.volume_name == volume.metadata.name
+        # The claim of a pod that was deleted by force leaves the cache before the containers have stopped.
+        return key == Key(volume.spec.claim_namespace, volume.spec.claim_name)
+
+    def _is_starting(self, worker: PodWorker) -> bool:
+        return self._containers.is_starting(worker.pod.metadata.uid)
+
+    def _unstarted(self, worker: PodWorker) -> list[ContainerInfo]:
+        return [
+            info
+            for info in self._containers.of_pod(worker.pod.metadata.uid)
+            if info.phase is ContainerPhase.CREATED and info.id not in worker.state.start_errors
+        ]
+
+    def _orphans(self, volume: LocalVolume) -> set[str]:
+        """Return the running pods in a volume's namespace that were deleted while the agent was stopped.
+
+        Their volumes are unknown. The orphan cleaner stops them.
+        """
+        return {
+            info.labels.get(POD_UID, "")
+            for info in self._containers.all()
+            if info.phase is ContainerPhase.RUNNING
+            and info.labels.get(POD_NAMESPACE) == volume.spec.claim_namespace
+        } - self._workers.keys()

@@ -1,0 +1,301 @@
+"""Runs the control loop of one volume, for one role in one epoch."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures
+from edgekube.agent.kubelet.local_volumes.disk import DiskState
+from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
+from edgekube.agent.kubelet.local_volumes.plan import (
+    Outcome,
+    Step,
+    has_obsolete_copies,
+    plan,
+    refusal,
+    size_to_report,
+)
+from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
+from edgekube.agent.kubelet.volumes.base import VolumeError
+from edgekube.api.edge.local_volumes import LocalVolume, placement_of
+from edgekube.lib.aio import DaemonThreads, Loop, Signal, run_until_event
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.disk_usage import disk_usage
+from edgekube.lib.supervisor import Component, LoopGroup
+from edgekube.lib.tasks import time_limit
+
+log = logging.getLogger(__name__)
+
+CHECK_SECONDS = 60.0
+RECOVERY_CHECK_SECONDS = 5.0
+"""The interval between checks while the data is unavailable, for example until its disk is mounted."""
+MAX_CONSECUTIVE_STEPS = 8
+NOT_SYNCHRONIZED = (
+    "the node has not reached the server since it booted, and a standby node may have taken over the volume"
+)
+
+
+class VolumeWorker:
+    """Brings a volume's directories to the state that the node's role requires, and runs the features.
+
+    Args:
+        has_synchronized: Returns whether the node has received the server's objects since it booted.
+        is_handed_over: Whether the previous worker has handed all data over to the new primary.
+    """
+
+    def __init__(
+        self,
+        handle: NodeVolume,
+        *,
+        users: VolumeUsers,
+        features: VolumeFeatures,
+        has_synchronized: Callable[[], bool],
+        is_handed_over: bool,
+    ) -> None:
+        self.handle = handle
+        self._users = users
+        self._features = features
+        self._has_synchronized = has_synchronized
+        self._is_handed_over = is_handed_over
+        self._outcome = Outcome("Pending")
+        self._last_refusal: str | None = None
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._superseded = asyncio.Event()
+        self._interrupted = asyncio.Event()
+        """Cancels a slow step that the spec may no longer require."""
+        self._is_checking = False
+        self._checked = Signal()
+        self._backoff = Backoff[str](first=2.0, limit=300.0)
+
+    def update(self, volume: LocalVolume | None) -> None:
+        """Apply a new version of the object. `run` returns if the node's role or the epoch has changed."""
+        handle = self.handle
+        old = handle.volume
+        if (
+            volume is None
+            or (volume.metadata.uid, volume.spec.epoch) != (old.metadata.uid, old.spec.epoch)
+            or placement_of(volume, handle.placement.node) != handle.placement
+        ):
+            self._superseded.set()
+            self._interrupted.set()
+        else:
+            if (volume.spec.source, volume.spec.handover) != (old.spec.source, old.spec.handover):
+                self._interrupted.set()
+            handle.volume = volume
+            handle.notify()
+        handle.needs_check.set()
+
+    async def check(self) -> None:
+        """Inspect the disk again, and wait for the result. A failed step keeps its back-off."""
+        if self._outcome.is_active:
+            self.handle.needs_check.set()
+        await self._checked.until(
+            lambda: self._superseded.is_set() or not (self._is_checking or self.handle.needs_check.is_set())
+        )
+
+    def refusal(self) -> str:
+        """Return why no container may start with this primary's data, or "" if containers may start."""
+        volume = self.handle.volume
+        if volume.spec.handover:
+            return "the volume is moving to another node"
+        if self._may_be_replaced():
+            return NOT_SYNCHRONIZED
+        return refusal(volume, Outcome("Pending") if self._superseded.is_set() else self._outcome)
+
+    async def run(self) -> None:
+        """Reconcile the volume until the node's role or the epoch changes."""
+        try:
+            await self._reconcile_until_superseded()
+        finally:
+            # No container may start until the next run has inspected the disk.
+            self._outcome = Outcome("Pending")
+            self._last_refusal = None
+            self._tasks.clear()
+
+    async def _reconcile_until_superseded(self) -> None:
+        async with LoopGroup() as group:
+            while not self._superseded.is_set():
+                self.handle.needs_check.clear()
+                self._interrupted.clear()
+                self._is_checking = True
+                delay = await self._reconcile_with_backoff(group)
+                self._is_checking = False
+                self._checked.notify()
+                if (current := self.refusal()) != self._last_refusal:
+                    self._last_refusal = current
+                    self._users.retry(self.handle.volume)
+                with suppress(TimeoutError):
+                    async with time_limit(delay):
+                        await self.handle.needs_check.wait()
+            self._checked.notify()
+            await group.stop(*self._tasks.values())
+
+    def _may_be_replaced(self) -> bool:
+        has_standby = any(each.role == "Standby" for each in self.handle.volume.spec.placements)
+        return has_standby and self.handle.placement.role == "Primary" and not self._has_synchronized()
+
+    async def _reconcile_with_backoff(self, group: LoopGroup) -> float:
+        """Reconcile the volume once, and return the seconds until the next check."""
+        try:
+            await self._reconcile(group)
+        except (EdgekubeError, OSError) as error:
+            has_lost_data = self.handle.placement.role == "Primary" and not self.handle.volume.spec.source
+            self._set_outcome(Outcome("Missing" if has_lost_data else "Pending", str(error)))
+            await self._update_tasks(group)
+            with suppress(EdgekubeError, OSError):  # The volume must be able to leave a failed disk.
+                await self._release()
+            return self._backoff.next("volume")
+        self._backoff.forget("volume")
+        is_waiting = self._outcome.message and not self._outcome.is_active
+        return RECOVERY_CHECK_SECONDS if is_waiting else CHECK_SECONDS
+
+    async def _reconcile(self, group: LoopGroup) -> None:
+        handle = self.handle
+        for _ in range(MAX_CONSECUTIVE_STEPS):
+            state = await handle.inspect()
+            if self._interrupted.is_set():
+                return
+            step = plan(handle.volume.spec, handle.placement, disk=state)
+            if isinstance(step, Outcome):
+                self._set_outcome(step, state)
+                break
+            if step is not Step.ADOPT:
+                self._outcome = Outcome("Pending", self._outcome.message)
+                await self._update_tasks(group)
+                await self._perform(step, state)
+            elif not await self._adopt(state):
+                break
+        else:
+            raise VolumeError(f"the disk does not keep the changes to {handle.private_dir}")
+        await self._update_tasks(group)
+        await self._release()
+        if has_obsolete_copies(handle.volume.spec, handle.placement, disk=state):
+            await self._discard_copies()
+
+    async def _discard_copies(self) -> None:
+        """Delete the copies on a primary. A failure must not make its data count as missing."""
+        try:
+            await self.handle.on_disk(self.handle.disk.discard_copies)
+        except VolumeError as error:
+            log.warning("cannot delete the obsolete standby copies of a volume: %s", error)
+        else:
+            self.handle.report(has_copy=False)
+
+    async def _release(self) -> None:
+        """Stop the pods if the volume is leaving this node or has left it, and confirm that to the server."""
+        handle = self.handle
+        handover = handle.volume.spec.handover
+        if handover or handle.placement.role != "Primary":
+            await self._stop_users()
+        if handle.placement.role == "Primary" and not self._interrupted.is_set():
+            handle.report(handover=handover)
+
+    async def _adopt(self, state: DiskState) -> bool:
+        """Write the identity, and return False if that failed. A full disk must not stop the pods."""
+        handle = self.handle
+        epoch = handle.volume.spec.epoch
+        try:
+            await handle.on_disk(partial(handle.disk.adopt, max(epoch, state.epoch)))
+        except VolumeError as error:
+            outcome = Outcome("Ready" if state.holds(epoch) else "Pending", str(error), is_active=True)
+            self._set_outcome(outcome, state)
+            return False
+        return True
+
+    async def _perform(self, step: Step, state: DiskState) -> None:
+        """Perform a step. A change to the disk is never canceled, because its thread would continue."""
+        handle = self.handle
+        disk = handle.disk
+        await self._stop_users()
+        if self._interrupted.is_set():
+            return
+        match step:
+            case Step.INSTALL:
+                await self._install()
+            case Step.FINISH_INSTALL if state.identity:
+                await handle.on_disk(partial(disk.finish_install, state.identity))
+            case Step.CANCEL_INSTALL if state.identity:
+                await handle.on_disk(partial(disk.cancel_install, state.identity))
+            case Step.TAKE_BACK if state.identity:
+                await handle.on_disk(partial(disk.take_back, state.identity))
+            case Step.SET_ASIDE:
+                work = partial(disk.set_aside, state.epoch, is_handed_over=self._is_handed_over)
+                await handle.on_disk(work)
+                log.info("moved the data of a former primary into %s", disk.private_dir)
+            case Step.CREATE_PRIVATE_DIR:
+                await handle.on_disk(disk.create_private_dir)
+            case Step.DELETE:
+                await handle.on_disk(disk.delete)
+                log.info("deleted this node's data of the volume %s", handle.volume.metadata.name)
+
+    async def _stop_users(self) -> None:
+        had_users = bool(self.handle.running_pods())
+        await run_until_event(self._interrupted, self._users.stop(self.handle.volume))
+        if had_users:
+            self.handle.notify()
+
+    async def _install(self) -> None:
+        handle = self.handle
+        scratch = await handle.on_disk(handle.disk.new_scratch)
+        try:
+            data, _ = await run_until_event(self._interrupted, self._prepare(scratch))
+        except (EdgekubeError, OSError):
+            await handle.on_disk(handle.disk.remove_scratch)
+            raise
+        if data is None or self._interrupted.is_set():
+            await handle.on_disk(handle.disk.remove_scratch)
+        else:
+            await handle.on_disk(partial(handle.disk.begin_install, data, handle.volume.spec.epoch))
+
+    async def _prepare(self, scratch: Path) -> Path:
+        source = self.handle.volume.spec.source
+        if source is None or source.type == "Empty":
+            return scratch
+        if source.type not in self._features.sources:
+            raise VolumeError(f"this node does not support the source {source.type}")
+        return await self._features.sources[source.type](self.handle, scratch)
+
+    def _set_outcome(self, outcome: Outcome, state: DiskState | None = None) -> None:
+        handle = self.handle
+        if outcome.message and outcome.message != self._outcome.message:
+            log.warning("volume %s: %s", handle.volume.metadata.name, outcome.message)
+        fields: dict[str, object] = {}
+        # While a standby is active, its feature reports the state.
+        if outcome != self._outcome or not outcome.is_active:
+            fields |= {"state": outcome.state, "message": outcome.message}
+        if state is not None:
+            fields |= {"set_aside_path": state.set_aside_path, "has_copy": state.has_copy}
+            if handle.placement.role == "Primary" or state.has_directory:
+                fields["epoch"] = max(handle.volume.spec.epoch, state.epoch)
+        self._outcome = outcome
+        handle.report(**fields)
+
+    async def _update_tasks(self, group: LoopGroup) -> None:
+        handle = self.handle
+        needed: dict[str, Loop] = {}
+        if self._outcome.is_active and not self._may_be_replaced():
+            for task in self._features.tasks:
+                if task.role == handle.placement.role and task.is_needed(handle.volume):
+                    needed[task.name] = partial(task.run, handle)
+            if handle.placement.role == "Primary":
+                needed["volume-size"] = self._measure_size
+        await group.stop(*(self._tasks.pop(name) for name in self._tasks.keys() - needed.keys()))
+        for name in needed.keys() - self._tasks.keys():
+            self._tasks[name] = group.start(Component(name, needed[name]))
+
+    async def _measure_size(self) -> None:
+        """Report the size of the data at growing intervals, because measuring it reads every inode."""
+        handle = self.handle
+        intervals = Backoff[str](first=15.0, limit=1800.0)
+        threads = DaemonThreads(limit=1)
+        while True:
+            with suppress(OSError):
+                measured = await threads.run(
+                    "size", partial(disk_usage, handle.directory), timeout_seconds=None
+                )
+                handle.report(used_bytes=size_to_report(handle.status.used_bytes, measured.size))
+            await asyncio.sleep(intervals.next("size"))

@@ -1,0 +1,90 @@
+"""Store pod logs where log collectors expect them.
+
+The files are in /var/log/pods/<namespace>_<pod>_<uid>/<container>/, because a collector mounts only /var/log.
+Symlinks to these files exist in /var/log/containers and in the pod's own directory, which also contains the
+pod's Secrets. See "Logging Architecture" in the Kubernetes documentation.
+"""
+
+import logging
+from pathlib import Path
+
+from edgekube.agent.kubelet.common.pod_folder import MAX_FILE_NAME, PodFolder
+from edgekube.api.types import core_v1
+from edgekube.lib.filesystem.beneath import remove_tree
+
+log = logging.getLogger(__name__)
+
+LINKS = "containers"
+
+
+def make_log_folder(logs: Path | None, folder: PodFolder, container: str) -> None:
+    """Create the directory for a container's logs.
+
+    Args:
+        logs: The root directory of pod logs, or None to store the logs in the pod's directory.
+        container: The name of the container.
+
+    Raises:
+        OSError: The directory cannot be created.
+    """
+    log_dir = folder.root / container
+    folder.root.mkdir(parents=True, exist_ok=True)
+    if logs is not None and not log_dir.is_symlink() and not log_dir.exists():
+        log_dir.symlink_to(logs / folder.root.name / container)
+    # Create it every time, because many boards keep /var/log in memory.
+    log_dir.resolve().mkdir(parents=True, exist_ok=True)
+
+
+def link_container_log(logs: Path, pod: core_v1.Pod, *, container_id: str, file: Path) -> None:
+    """Create the symlink `<pod>_<namespace>_<container>-<id>.log`, which log collectors parse.
+
+    Args:
+        logs: The root directory of pod logs. The symlink is created in its sibling `containers`.
+        file: The container's log file.
+    """
+    name = f"{pod.metadata.name}_{pod.metadata.namespace}_{file.parent.name}-{container_id}"
+    link = logs.with_name(LINKS) / f"{name[: MAX_FILE_NAME - len('.log')]}.log"
+    target = logs.joinpath(*file.parts[-3:])
+    try:
+        link.parent.mkdir(exist_ok=True)
+        for old in _links_into(logs, target.parent):
+            if old == link or not old.exists() or old.readlink() == target:
+                old.unlink(missing_ok=True)
+        link.symlink_to(target)
+    except OSError as error:
+        log.warning(
+            "log collectors will not find %s, because the symbolic link to it cannot be created: %s",
+            file,
+            error,
+        )
+
+
+def remove_pod_logs(logs: Path, folder: PodFolder) -> None:
+    """Remove a pod's logs and the symlinks to them. This call blocks.
+
+    Raises:
+        OSError: A file cannot be removed.
+    """
+    log_dir = logs / folder.root.name
+    for link in _links_into(logs, log_dir):
+        link.unlink(missing_ok=True)
+    if log_dir.is_dir() and not log_dir.is_symlink():
+        remove_tree(log_dir)
+
+
+def _links_into(logs: Path, folder: Path) -> list[Path]:
+    namespace = folder.relative_to(logs).parts[0].partition("_")[0]
+    links = logs.with_name(LINKS)
+    names = (
+        [link for link in links.iterdir() if f"_{namespace}_" in link.name or len(link.name) == MAX_FILE_NAME]
+        if links.is_dir()
+        else []
+    )
+    return [link for link in names if _target(link).is_relative_to(folder)]
+
+
+def _target(link: Path) -> Path:
+    try:
+        return link.readlink()
+    except OSError:
+        return link

@@ -1,0 +1,176 @@
+"""Pulls the images of a pod's next version while its current version keeps running."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from edgekube.agent.kubelet.common.pod_spec import all_containers
+from edgekube.agent.kubelet.images.manager import ImageUnavailable, NodeImages, logins_for, pull_policy
+from edgekube.agent.kubelet.volumes.image import images_of
+from edgekube.api.edge.pod_rollouts import (
+    DOWNLOAD_DEFERRED,
+    DOWNLOAD_FAILED,
+    DOWNLOADED,
+    DOWNLOADING,
+    PodUpdate,
+)
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
+from edgekube.client.control.object_cache import ObjectCache
+from edgekube.host.runtime.base import ContainerRuntimeError, PullTooLarge, RegistryUnavailable
+from edgekube.lib.tasks import time_limit
+from edgekube.protocol.wire import MAX_MESSAGE_LENGTH
+
+CONFIRMATION_SECONDS = 2.0
+"""The delay before the second attempt that confirms an error of a registry.
+
+A connection that breaks during a pull can look like a refusal. The next attempt shows the real cause.
+"""
+RUNTIME_RETRY_SECONDS = 10.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DownloadRequest:
+    """The images that one update needs, each with its pull policy."""
+
+    id: str
+    namespace: str
+    images: tuple[tuple[str, str], ...]
+    pull_secrets: tuple[str, ...]
+
+
+class DownloadProgress(NamedTuple):
+    """The state of a download. `reason` is one of the reasons of the condition `UPDATE_READY`."""
+
+    reason: str
+    message: str
+
+
+def announced_images(pod: core_v1.Pod, update: PodUpdate) -> DownloadRequest:
+    """Return the images that the server has announced for a running pod."""
+    policies = dict.fromkeys(update.always_pull, "Always") | dict.fromkeys(update.never_pull, "Never")
+    return DownloadRequest(
+        id=update.id,
+        namespace=pod.metadata.namespace,
+        images=tuple((image, policies.get(image, "IfNotPresent")) for image in update.images),
+        pull_secrets=update.pull_secrets,
+    )
+
+
+def own_images(pod: core_v1.Pod, update_id: str) -> DownloadRequest:
+    """Return the images of a pod's containers, init containers and image volumes."""
+    containers = (each for own in all_containers(pod) for each in (*images_of(pod, own), own))
+    return DownloadRequest(
+        id=update_id,
+        namespace=pod.metadata.namespace,
+        images=tuple(dict.fromkeys((each.image, pull_policy(each)) for each in containers)),
+        pull_secrets=tuple(secret.name for secret in pod.spec.image_pull_secrets),
+    )
+
+
+def classify_error(error: ImageUnavailable, image: str, *, missing_secret: str) -> DownloadProgress:
+    """Return the state of a download whose last pull did not succeed.
+
+    Args:
+        missing_secret: The name of a pull Secret that has not reached the node, or "".
+    """
+    detail = str(error)[: MAX_MESSAGE_LENGTH // 2]
+    if isinstance(error.__cause__, PullTooLarge):
+        return DownloadProgress(DOWNLOAD_DEFERRED, f'The image "{image}" is downloaded later: {detail}')
+    if isinstance(error.__cause__, RegistryUnavailable):
+        return DownloadProgress(DOWNLOADING, f'The registry of the image "{image}" is unavailable: {detail}')
+    if missing_secret and error.reason == "ErrImagePull":
+        text = (
+            f'The image "{image}" cannot be pulled, and the pull Secret {missing_secret} is missing: {detail}'
+        )
+        return DownloadProgress(DOWNLOADING, text)
+    return DownloadProgress(DOWNLOAD_FAILED, f'The image "{image}" cannot be pulled: {detail}')
+
+
+class ImageDownload:
+    """Pulls the images of one update, and retries until they are all on the node.
+
+    Args:
+        record_event: Receives the reason and the message of each event about a pull.
+        on_progress: Is called whenever `progress` has changed.
+    """
+
+    def __init__(
+        self,
+        request: DownloadRequest,
+        *,
+        images: NodeImages,
+        secrets: ObjectCache[core_v1.Secret],
+        record_event: Callable[[str, str], None],
+        on_progress: Callable[[], None],
+    ) -> None:
+        self.request = request
+        self.progress = DownloadProgress(DOWNLOADING, "The node is downloading the images.")
+        self.image_ids: dict[str, str] = {}
+        """The IDs of the images that are complete, by reference."""
+        self._images = images
+        self._secrets = secrets
+        self._record_event = record_event
+        self._on_progress = on_progress
+        self._retry = asyncio.Event()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all images are on the node."""
+        return self.progress.reason == DOWNLOADED
+
+    def retry(self) -> None:
+        """End the delay before the next attempt, because the cause of a failure may be gone."""
+        self._retry.set()
+
+    async def run(self) -> None:
+        """Return when all images are on the node."""
+        for image, policy in self.request.images:
+            await self._download(core_v1.Container(name="", image=image, image_pull_policy=policy))
+        self._set_progress(DownloadProgress(DOWNLOADED, "The images are on the node."))
+
+    async def _download(self, container: core_v1.Container) -> None:
+        reported: DownloadProgress | None = None
+        was_refused = False
+        while True:
+            self._retry.clear()
+            failure = await self._attempt(container)
+            if failure is None:
+                break
+            progress, delay = failure
+            is_refused = progress.reason == DOWNLOAD_FAILED
+            if is_refused and not was_refused:
+                delay = CONFIRMATION_SECONDS
+            elif reported is None or reported.reason not in {progress.reason, DOWNLOAD_FAILED}:
+                # Errors contain details that change, such as port numbers. Reporting each one would cause a
+                # write on the node and on the server.
+                reported = progress
+                self._set_progress(progress)
+            was_refused = is_refused
+            with contextlib.suppress(TimeoutError):
+                async with time_limit(delay):
+                    await self._retry.wait()
+        if reported is not None and len(self.image_ids) < len(self.request.images):
+            self._set_progress(DownloadProgress(DOWNLOADING, "The node is downloading the remaining images."))
+
+    async def _attempt(self, container: core_v1.Container) -> tuple[DownloadProgress, float] | None:
+        """Pull one image. Return None on success, or else the failure and the seconds until a retry."""
+        namespace = self.request.namespace
+        secrets = {name: self._secrets.get(Key(namespace, name)) for name in self.request.pull_secrets}
+        logins = logins_for(container.image, filter(None, secrets.values()))
+        try:
+            info = await self._images.ensure(container, logins, self._record_event, namespace=namespace)
+        except ImageUnavailable as error:
+            missing = next((name for name, secret in secrets.items() if secret is None), "")
+            return classify_error(error, container.image, missing_secret=missing), error.retry_after
+        except ContainerRuntimeError as error:
+            text = f"The container runtime has failed: {error}"
+            return DownloadProgress(DOWNLOADING, text), RUNTIME_RETRY_SECONDS
+        self.image_ids[container.image] = info.id
+        return None
+
+    def _set_progress(self, progress: DownloadProgress) -> None:
+        self.progress = progress
+        self._on_progress()

@@ -1,0 +1,528 @@
+"""Set up, refresh and remove the volumes of pods, and compute the mounts of their containers."""
+
+import asyncio
+import errno
+import logging
+import math
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING
+
+from edgekube.agent.kubelet.common.pod_folder import PodFolder
+from edgekube.agent.kubelet.env.downward import PodPlacement
+from edgekube.agent.kubelet.env.env_file import MAX_ENV_FILE_BYTES, InvalidEnvFile, parse
+from edgekube.agent.kubelet.env.environment import ConfigError
+from edgekube.agent.kubelet.env.expand import expand, missing
+from edgekube.agent.kubelet.log.pod_logs import remove_pod_logs
+from edgekube.agent.kubelet.volumes import claim, etc, kubelet_layout
+from edgekube.agent.kubelet.volumes.atomic import make_mount_point
+from edgekube.agent.kubelet.volumes.base import TokenSource, VolumeContext, VolumeError, VolumeGuard, on_disk
+from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
+from edgekube.agent.kubelet.volumes.pod_namespaces import create_pod_namespaces, shared_memory
+from edgekube.agent.kubelet.volumes.sub_path import SubPath, SubPathMounts
+from edgekube.agent.kubelet.volumes.volume_types import KINDS, READ_ONLY, kind_of
+from edgekube.agent.state.cluster_cache import ClusterCache, NotLoaded
+from edgekube.api.helpers.csi import RegisteredDriver
+from edgekube.api.types import core_v1
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.host.runtime.spec import Device, Mount
+from edgekube.lib.aio import DaemonThreads
+from edgekube.lib.clock import Clock
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.beneath import read_beneath, remove_tree
+from edgekube.lib.time_budget import TimeBudget
+from edgekube.protocol.wire import ClaimExpansion
+
+if TYPE_CHECKING:
+    from edgekube.agent.kubelet.volumes.network.mounts import NetworkMounts
+
+log = logging.getLogger(__name__)
+
+MAX_CONCURRENT_REMOVALS = 2
+"""The maximum number of pods whose volumes are removed at the same time."""
+MAX_HUNG_DISK_OPERATIONS = 64
+"""The maximum number of disk operations that may hang at once. Further operations are rejected."""
+PATH_MAX = 4096
+PROPAGATION = {"HostToContainer": "rslave", "Bidirectional": "rshared"}
+
+
+class VolumeManager:
+    """Manages the volumes of all pods on this node."""
+
+    def __init__(  # noqa: PLR0913 - each argument is a separate dependency
+        self,
+        config: KubeletConfig,
+        cache: ClusterCache,
+        *,
+        clock: Clock,
+        tmpfs: bool,
+        certificates: PodCertificates,
+        drivers: Mapping[str, RegisteredDriver] | None = None,
+        boot_id: str = "unknown",
+        changed: Callable[[], None] = lambda: None,
+        report_expansion: Callable[[core_v1.Pod, ClaimExpansion], None] = lambda _pod, _report: None,
+        guard: Callable[[], VolumeGuard] | None = None,
+    ) -> None:
+        """Create the volume manager.
+
+        Args:
+            tmpfs: Whether the agent may create tmpfs and bind mounts.
+            drivers: The CSI drivers that are registered on this node, by name.
+            boot_id: The ID of the current boot, used to detect mounts from before a reboot.
+            changed: Called when the result of `in_use` may have changed.
+            report_expansion: Called with the result of each attempt to expand a pod's volume.
+            guard: Returns the guard of local-path volumes. It is called only if a pod uses such a volume.
+        """
+        self._guard = guard
+        self._load_network = partial(
+            _network_mounts,
+            config,
+            {} if drivers is None else drivers,
+            boot_id=boot_id,
+            changed=changed,
+            report_expansion=report_expansion,
+        )
+        self._network = self._load_network() if any(config.mount_records_dir.rglob("*.json")) else None
+        self._config = config
+        self._cache = cache
+        self._certificates = certificates
+        self._clock = clock
+        self._tmpfs = tmpfs
+        self._removals = asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
+        self._disks = DaemonThreads(limit=MAX_HUNG_DISK_OPERATIONS)
+        self._sub_paths = SubPathMounts(config.sub_paths_dir, may_mount=tmpfs)
+
+    async def make(
+        self,
+        pod: core_v1.Pod,
+        placement: PodPlacement,
+        token: TokenSource,
+        *,
+        resumed: bool = False,
+        is_refresh: bool = False,
+    ) -> float:
+        """Set up or refresh all volumes of a pod.
+
+        Args:
+            placement: The pod's IP addresses and node details, for the downward API.
+            token: Requests ServiceAccount tokens for the pod.
+            resumed: Whether the pod already ran on this node.
+            is_refresh: Whether the volumes are already set up. Running containers then keep receiving
+                tokens and ConfigMaps, even if a local volume has a problem.
+
+        Returns:
+            The time of the next refresh in seconds since the epoch, or infinity if none is needed.
+
+        Raises:
+            VolumeError: A volume cannot be set up.
+        """
+        folder = PodFolder.of(self._config.pods_dir, pod)
+        context = VolumeContext(
+            pod=pod,
+            folder=folder.root,
+            cache=self._cache,
+            config_map=self._cache.config_maps.get,
+            secret=self._cache.find_secret,
+            placement=placement,
+            token=token,
+            now=self._clock(),
+            resumed=resumed,
+            tmpfs=self._tmpfs,
+            disks=self._disks,
+            certificates=self._certificates,
+        )
+        if not is_refresh:
+            await self.verify(pod)
+        refresh_at = math.inf
+        budget = TimeBudget()
+        for volume in pod.spec.volumes:
+            await budget.checkpoint()
+            try:
+                if remote := self._remote(pod, volume):
+                    mounted = await (await self._mounts(folder)).set_up(context, remote)
+                else:
+                    mounted = await KINDS[kind_of(volume)](context, volume, folder.volume(volume.name))
+            except (VolumeError, NotLoaded) as error:
+                raise _setup_error(volume.name, str(error)) from error
+            refresh_at = min(refresh_at, mounted.refresh_at)
+        self._write_etc(pod, folder, placement.pod_ips or placement.pod_ip)
+        await self._add_to_kubelet_layout(pod)
+        if self._tmpfs:
+            # A hostname that is too long is reported when the container is created.
+            hostname = etc.kernel_hostname(pod, self._config)[: etc.HOST_NAME_MAX]
+            create_pod_namespaces(pod, folder, hostname=hostname)
+        return refresh_at
+
+    async def verify(self, pod: core_v1.Pod) -> None:
+        """Check that a pod's local volumes have their data, and that a container may start with them.
+
+        Raises:
+            VolumeError: No container of the pod may start.
+        """
+        for name, key, path in claim.local_paths(self._cache, pod):
+            if self._guard and (volume := self._cache.local_volumes.get(key)):
+                await self._guard().check(volume)
+                continue
+            persistent = self._cache.volumes.get(key)
+            is_block = persistent is not None and persistent.spec.volume_mode == "Block"
+            if problem := await on_disk(
+                self._disks, path, partial(claim.path_problem, path, is_block=is_block)
+            ):
+                raise _setup_error(name, problem)
+        # This loop does not wait, so its result still applies when the caller starts the container.
+        for name, key, path in claim.local_paths(self._cache, pod):
+            volume = self._cache.local_volumes.get(key)
+            if self._guard and volume and (problem := self._guard().refusal(volume, path)):
+                raise _setup_error(name, problem)
+
+    def data_path(self, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
+        """Return the path of a volume's data on the node. Raise ConfigError if its claim is not bound."""
+        return self._source(pod, volume)
+
+    async def _add_to_kubelet_layout(self, pod: core_v1.Pod) -> None:
+        """Make a pod's emptyDir and local volumes visible to backup tools. A failure is only logged."""
+        root = self._config.root_dir
+        if root is None:
+            return
+        uid = pod.metadata.uid
+        kubelet_layout.create_pod_directory(root, uid)
+        for volume in pod.spec.volumes if self._tmpfs else ():
+            try:
+                if volume.empty_dir is not None:
+                    target = kubelet_layout.volume_directory(root, uid, plugin="empty-dir", name=volume.name)
+                elif name := claim.local_volume_name(self._cache, pod, volume):
+                    target = kubelet_layout.volume_directory(root, uid, plugin="local-volume", name=name)
+                else:
+                    continue
+                source = self._source(pod, volume)
+                await on_disk(self._disks, source, partial(kubelet_layout.bind_volume, source, target))
+            except (EdgekubeError, OSError) as error:
+                log.warning("backup tools cannot find volume %s of pod %s: %s", volume.name, uid, error)
+
+    def in_use(self) -> tuple[str, ...]:
+        """Return the value of the Node's status.volumesInUse."""
+        return self._network.in_use() if self._network else ()
+
+    def _remote(self, pod: core_v1.Pod, volume: core_v1.Volume) -> claim.NetworkVolume | None:
+        return claim.network_volume(self._cache, pod, volume, root=self._config.mounts_dir)
+
+    async def _mounts(self, folder: PodFolder) -> "NetworkMounts":
+        """Return the manager of network mounts, and load it on first use."""
+        # If a pod is deleted while the agent is stopped, the agent later finds it by this directory.
+        folder.root.mkdir(parents=True, exist_ok=True)
+        loaded = self._network or await asyncio.to_thread(self._load_network)
+        self._network = self._network or loaded
+        return self._network
+
+    def _write_etc(self, pod: core_v1.Pod, folder: PodFolder, address: str) -> None:
+        node_hosts = _read(Path("/etc/hosts")) if pod.spec.host_network else ""
+        texts = {
+            "hosts": etc.hosts(pod, address, self._config, node_hosts=node_hosts),
+            "hostname": etc.kernel_hostname(pod, self._config) + "\n",
+            "resolv.conf": etc.resolv_conf(
+                pod,
+                self._config,
+                _read(self._config.resolv_conf),
+                upstream_files=map(_read, self._config.upstream_resolv_confs),
+            ),
+        }
+        for name, text in texts.items():
+            path = folder.etc(name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            # Write in place, because containers have a bind mount of this inode. Limit the read, because a
+            # container may have written gigabytes to the file.
+            if _read(path, limit=len(text.encode()) + 1) != text:
+                path.write_text(text)
+
+    async def mounts(
+        self, pod: core_v1.Pod, container: core_v1.Container, env: Mapping[str, str], *, attempt: int
+    ) -> tuple[Mount, ...]:
+        """Return a container's mounts, and create the bind mounts for its subPaths.
+
+        Args:
+            env: The container's environment variables, used to expand subPathExpr.
+            attempt: The container's attempt number, which selects its termination message file.
+
+        Raises:
+            ConfigError: A volume mount is invalid or cannot be prepared.
+        """
+        folder = PodFolder.of(self._config.pods_dir, pod)
+        volumes = {volume.name: volume for volume in pod.spec.volumes}
+        mounts = {
+            mount.mount_path: self._mount(pod, volumes, mount, env) for mount in container.volume_mounts
+        }
+        await self._mount_sub_paths(pod, container, mounts)
+        _make_nested_mount_points(container, volumes, mounts)
+        security = container.security_context or core_v1.SecurityContext()
+        for name in ("hosts", "hostname", "resolv.conf"):
+            # The kubelet always mounts /etc/hosts writable. containerd mounts the other two like the root.
+            read_only = name != "hosts" and bool(security.read_only_root_filesystem)
+            target = f"/etc/{name}"
+            mounts.setdefault(target, Mount(source=str(folder.etc(name)), target=target, read_only=read_only))
+        if (shared := shared_memory(folder)).is_mount():
+            mounts.setdefault("/dev/shm", Mount(source=str(shared), target="/dev/shm"))  # noqa: S108 - a container path
+        message = folder.termination(container.name, attempt)
+        message.parent.mkdir(parents=True, exist_ok=True)
+        message.touch()
+        message.chmod(0o666)
+        target = container.termination_message_path or "/dev/termination-log"
+        mounts.setdefault(target, Mount(source=str(message), target=target))
+        return tuple(mounts.values())
+
+    def _mount(
+        self,
+        pod: core_v1.Pod,
+        volumes: Mapping[str, core_v1.Volume],
+        mount: core_v1.VolumeMount,
+        env: Mapping[str, str],
+    ) -> Mount:
+        volume = volumes.get(mount.name)
+        if volume is None:
+            raise ConfigError(f'volume mount "{mount.name}" does not match any volume of the pod')
+        kind = kind_of(volume)
+        source = self._source(pod, volume)
+        remote = self._remote(pod, volume)
+        if mount.recursive_read_only == "Enabled":
+            raise ConfigError(
+                f'volume mount "{mount.name}": recursive read-only mounts are not supported by the runtime'
+            )
+        sub_path = mount.sub_path
+        if mount.sub_path_expr:
+            if unknown := missing(mount.sub_path_expr, env):
+                raise ConfigError(f'missing value for "{unknown}"')
+            sub_path = expand(mount.sub_path_expr, env)
+            if len(sub_path) > PATH_MAX:
+                raise ConfigError(f'volume mount "{mount.name}": the expanded subPathExpr is too long')
+        if volume.image is not None:
+            return Mount(
+                source=volume.image.reference,
+                target=mount.mount_path,
+                read_only=True,
+                image=True,
+                sub_path=sub_path,
+            )
+        try:
+            flags = claim.directory_restrictions(self._cache, pod, volume)
+        except VolumeError as error:
+            raise ConfigError(str(error)) from error
+        return Mount(
+            source=str(source),
+            sub_path=sub_path,
+            target=mount.mount_path,
+            read_only=bool(mount.read_only)
+            or kind in READ_ONLY
+            or _read_only(volume)
+            or "ro" in flags
+            or bool(remote and remote.read_only),
+            restrictions=tuple(sorted(flags - {"ro"})),
+            propagation=PROPAGATION.get(mount.mount_propagation, "private"),
+        )
+
+    async def _mount_sub_paths(
+        self, pod: core_v1.Pod, container: core_v1.Container, mounts: dict[str, Mount]
+    ) -> None:
+        """Bind-mount each subPath to a safe location, and update `mounts` to use that location."""
+        kinds = {volume.name: kind_of(volume) for volume in pod.spec.volumes}
+        sub_paths = {}
+        for requested in container.volume_mounts:
+            mount = mounts[requested.mount_path]
+            if mount.sub_path and not mount.image:
+                sub_paths[mount.target] = SubPath(
+                    volume=Path(mount.source),
+                    path=mount.sub_path,
+                    make=kinds[requested.name] not in READ_ONLY,
+                    propagation=mount.propagation,
+                )
+        if sub_paths:
+            uid = pod.metadata.uid
+            work = partial(self._sub_paths.replace, uid, container.name, sub_paths)
+            mount_points = await on_disk(self._disks, next(iter(sub_paths.values())).volume, work)
+            for target, mount_point in mount_points.items():
+                mounts[target] = replace(mounts[target], source=str(mount_point), sub_path="")
+
+    def devices(self, pod: core_v1.Pod, container: core_v1.Container) -> tuple[Device, ...]:
+        """Return the block devices for a container's volumeDevices.
+
+        Raises:
+            VolumeError: A volume is not a block device.
+        """
+        volumes = {volume.name: volume for volume in pod.spec.volumes}
+        devices = []
+        for requested in container.volume_devices:
+            path = self._source(pod, volumes[requested.name]).resolve()
+            if not path.is_block_device():
+                raise VolumeError(f'volume "{requested.name}": {path} is not a block device')
+            permissions = "r" if _read_only(volumes[requested.name]) else "rwm"
+            devices.append(Device(source=str(path), target=requested.device_path, permissions=permissions))
+        return tuple(devices)
+
+    async def env_files(
+        self, pod: core_v1.Pod, container: core_v1.Container
+    ) -> Mapping[tuple[str, str], Mapping[str, str]]:
+        """Read the env files that a container refers to with `fileKeyRef`.
+
+        Returns:
+            The variables of each existing file, keyed by volume name and path.
+
+        Raises:
+            ConfigError: The volume is not an emptyDir, or a file cannot be read or parsed.
+        """
+        keys = (source.file_key_ref for item in container.env if (source := item.value_from) is not None)
+        references = {(key.volume_name, key.path) for key in keys if key is not None}
+        files = {}
+        for name, path in sorted(references):
+            volume = next((item for item in pod.spec.volumes if item.name == name), None)
+            if volume is None or volume.empty_dir is None:
+                raise ConfigError(f'cannot find the emptyDir volume "{name}" of the pod')
+            try:
+                variables = await asyncio.to_thread(_read_env_file, self._source(pod, volume), path)
+            except (OSError, UnicodeDecodeError) as error:
+                reason = error.strerror if isinstance(error, OSError) else error
+                raise ConfigError(f'couldn\'t read file "{path}" in volume "{name}": {reason}') from error
+            except InvalidEnvFile as error:
+                raise ConfigError(f'couldn\'t parse file "{path}" in volume "{name}": {error}') from error
+            if variables is not None:
+                files[name, path] = variables
+        return files
+
+    def _source(self, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
+        """Return the path of a volume's data on the node."""
+        if volume.host_path is not None:
+            return Path(volume.host_path.path)
+        try:
+            if remote := self._remote(pod, volume):
+                return remote.path
+            if volume.persistent_volume_claim is None and volume.ephemeral is None:
+                return PodFolder.of(self._config.pods_dir, pod).volume(volume.name)
+            return claim.path_of(self._cache, pod, volume)
+        except VolumeError as error:
+            raise ConfigError(str(error)) from error
+
+    async def remove(self, folder: PodFolder, *, everything: bool) -> None:
+        """Unmount and delete a pod's volumes.
+
+        Args:
+            everything: Whether to delete the pod's whole directory, including its logs.
+
+        Raises:
+            VolumeError: A volume cannot be unmounted or deleted.
+        """
+        target = folder.root if everything else folder.volumes
+        self._certificates.forget(folder.uid)
+        try:
+            if self._network is not None:
+                await on_disk(self._disks, folder.root, partial(self._sub_paths.remove, folder.uid))
+                await self._network.tear_down(folder.uid)
+            # Deleting millions of files takes minutes. Limit concurrent removals so that the thread pool
+            # stays available for other work.
+            async with self._removals:
+                if everything and self._config.pod_logs_dir:
+                    await asyncio.to_thread(remove_pod_logs, self._config.pod_logs_dir, folder)
+                await asyncio.to_thread(self._remove, folder.uid, target)
+        except OSError as error:
+            raise VolumeError(f"cannot remove the pod's volumes in {folder.root}: {error}") from error
+
+    def _remove(self, uid: str, target: Path) -> None:
+        self._sub_paths.remove(uid)
+        if self._config.root_dir is not None:
+            kubelet_layout.remove_pod_directory(self._config.root_dir, uid)
+        _remove_with_retries(lambda: remove_tree(target), target)
+
+
+def _setup_error(name: str, problem: str) -> VolumeError:
+    return VolumeError(f'MountVolume.SetUp failed for volume "{name}" : {problem}')
+
+
+def _network_mounts(
+    config: KubeletConfig,
+    drivers: Mapping[str, RegisteredDriver],
+    *,
+    boot_id: str,
+    changed: Callable[[], None],
+    report_expansion: Callable[[core_v1.Pod, ClaimExpansion], None],
+) -> "NetworkMounts":
+    from edgekube.agent.kubelet.volumes.network.mounts import NetworkMounts  # noqa: PLC0415 - rarely needed
+
+    return NetworkMounts(config, drivers, boot_id=boot_id, changed=changed, report_expansion=report_expansion)
+
+
+def _make_nested_mount_points(
+    container: core_v1.Container, volumes: Mapping[str, core_v1.Volume], mounts: Mapping[str, Mount]
+) -> None:
+    """Create the mount points of volumes that are mounted inside a ConfigMap, Secret or projected volume."""
+    for outer in container.volume_mounts:
+        parent = mounts[outer.mount_path]
+        if (
+            kind_of(volumes[outer.name]) not in READ_ONLY
+            or parent.image
+            or outer.sub_path
+            or outer.sub_path_expr
+        ):
+            continue
+        for inner in container.volume_mounts:
+            path = PurePosixPath(inner.mount_path)
+            # A subPath or a hostPath can be a file, which cannot be mounted on a directory.
+            may_be_file = inner.sub_path or inner.sub_path_expr or volumes[inner.name].host_path
+            if path.is_relative_to(outer.mount_path) and not may_be_file:
+                try:
+                    make_mount_point(Path(parent.source), path.relative_to(outer.mount_path))
+                except OSError as error:
+                    raise ConfigError(f'cannot create the mount point "{path}": {error.strerror}') from error
+
+
+def _read_only(volume: core_v1.Volume) -> bool:
+    return volume.persistent_volume_claim is not None and bool(volume.persistent_volume_claim.read_only)
+
+
+def _read_env_file(folder: Path, path: str) -> Mapping[str, str] | None:
+    """Return the variables in a pod's env file, or None if the file does not exist.
+
+    Raises:
+        OSError: The file is unreadable or too large.
+        UnicodeDecodeError: The file is not valid UTF-8.
+        InvalidEnvFile: The file has a syntax error.
+    """
+    try:
+        data = read_beneath(folder, path, limit=MAX_ENV_FILE_BYTES + 1)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    if len(data) > MAX_ENV_FILE_BYTES:
+        raise OSError(errno.EFBIG, f"the file exceeds the limit of {MAX_ENV_FILE_BYTES >> 10} KiB")
+    return parse(data.decode())
+
+
+def _remove_with_retries(remove: Callable[[], None], target: Path) -> None:
+    """Call `remove` up to three times, because a log writer that is exiting may still create a file."""
+    for retries_left in (2, 1, 0):
+        if not target.exists():
+            return
+        try:
+            remove()
+        except FileNotFoundError:
+            continue
+        except OSError:
+            if not retries_left:
+                raise
+
+
+def _read(path: Path, *, limit: int = -1) -> str:
+    try:
+        with open(path, "rb", opener=_open_without_atime) as file:
+            return file.read(limit).decode()
+    except (OSError, UnicodeDecodeError):
+        return ""
+
+
+def _open_without_atime(path: str, flags: int) -> int:
+    """Open a file without updating its access time.
+
+    Each rotation of a ServiceAccount token reads the files in the pod's volume. Updating their access times
+    would cause a write to the SD card.
+    """
+    try:
+        return os.open(path, flags | os.O_NOATIME)
+    except PermissionError:  # Only the file's owner and root may use O_NOATIME.
+        return os.open(path, flags)

@@ -1,0 +1,60 @@
+"""Announce with ARP and NDP the load balancer addresses that are assigned to this node.
+
+The cloud controller assigns the addresses.
+"""
+
+from edgekube.agent.network.services.endpoints import FAMILIES
+from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.api.types import core_v1
+from edgekube.client.control.reconcile import Controller
+from edgekube.host.network.neighbors.announce import AddressAnnouncer
+
+_KEY = "addresses"
+
+
+def announced_addresses(service: core_v1.Service, node_name: str) -> tuple[str, ...]:
+    """Return a Service's load balancer addresses that this node must announce with ARP or NDP."""
+    if (
+        service.spec.type != "LoadBalancer"
+        or service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION) != node_name
+    ):
+        return ()
+    ingress = service.status.load_balancer.ingress if service.status.load_balancer else ()
+    addresses = [item.ip for item in ingress]
+    return tuple(address for family in FAMILIES for address in family.of(addresses))
+
+
+class ServiceAddressAnnouncer:
+    """The controller that announces this node's load balancer addresses with ARP and NDP.
+
+    It passes the addresses to an `AddressAnnouncer`, which sends the packets.
+    """
+
+    def __init__(self, cache: ClusterCache, announcer: AddressAnnouncer, node_name: str) -> None:
+        self._cache = cache
+        self._announcer = announcer
+        self._node_name = node_name
+        self._controller: Controller[str] = Controller("announcer", self)
+        self._last: frozenset[str] | None = None
+        self._controller.watch(self._cache.services, self._keys)
+
+    async def run(self) -> None:
+        """Watch Services and announce their load balancer addresses by ARP and NDP, until canceled."""
+        self._controller.queue.add(_KEY)
+        await self._controller.run()
+
+    def _keys(self, service: core_v1.Service) -> list[str]:
+        return [_KEY] if announced_addresses(service, self._node_name) else []
+
+    async def reconcile(self, key: str) -> None:
+        """Update the load balancer addresses that this node announces with ARP and NDP, if changed."""
+        del key
+        desired = frozenset(
+            address
+            for service in self._cache.services
+            for address in announced_addresses(service, self._node_name)
+        )
+        if desired != self._last:
+            self._announcer.set_addresses(desired)
+            self._last = desired

@@ -1,5 +1,0 @@
-"""The individual preflight checks, grouped by subject.
-
-Each check takes a `CheckInputs` and yields a `PreflightFailure` for each problem, with a suggested fix. Start
-with `edgekube.board.preflight`, which lists the checks and decides when they run.
-"""

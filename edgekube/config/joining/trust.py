@@ -1,0 +1,173 @@
+"""Check that a machine joins, and stays in, only the cluster that its owner specified.
+
+A server can run anything as root on its nodes, so a node must know which cluster to trust before it joins. A
+cluster is identified by the hash of its server CA, which is part of every join token.
+
+A machine stores the CA certificate when it joins. If a later token or `--server` refers to another cluster,
+the mismatch is reported. Otherwise the machine would silently stay in its old cluster.
+
+The running agent imports this module, so it must not import `cryptography`, which costs 19 MB of memory.
+"""
+
+import contextlib
+import hashlib
+import operator
+import socket
+import ssl
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from edgekube.config import membership
+from edgekube.config.joining.authority_history import authority_hashes
+from edgekube.config.joining.join_tokens import JoinToken
+from edgekube.config.options import API_PORT
+from edgekube.config.paths import AgentPaths, ServerPaths
+from edgekube.host.board.base import PreflightFailure
+from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
+from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.net.tls import certificate_der, ignore_dates, verifying_context
+from edgekube.lib.problems import Problem, ProblemError
+
+PROBE_TIMEOUT_SECONDS = 3.0
+MAX_DAMAGED_DIGITS = 4
+"""A token whose CA hash differs in at most this many of its 64 digits is damaged, not of another cluster."""
+TOKEN_REQUIRED = (
+    "a node needs a join token to verify its server. "  # noqa: S105 - This is a message, not a secret.
+    "Create one on the server with `sudo edgekube token create`, and pass it with --token-file FILE. "
+    "To trust whichever server answers instead, which gives that server root on this machine, "
+    "pass --insecure-join"
+)
+
+
+def stored_ca_hash(certificate: Path) -> str:
+    """Return the hash of a PEM certificate file as used in join tokens, or "" if it is unreadable."""
+    try:
+        return hashlib.sha256(certificate_der(certificate.read_bytes())).hexdigest()
+    except (OSError, ValueError):
+        return ""
+
+
+def known_authority(paths: AgentPaths) -> str:
+    """Return the CA hash of the cluster that a node has joined, or "" if no intact file records it."""
+    with contextlib.suppress(FileNotFoundError, DamagedFile):
+        return hashlib.sha256(certificate_der(read_checked_mirror(paths.api_authority))).hexdigest()
+    with contextlib.suppress(membership.NotJoined):
+        return membership.load(paths.membership).authority
+    return ""
+
+
+def required_authority(paths: AgentPaths) -> str:
+    """Return the CA hash with which a node without a token verifies servers, or "" if it has never joined.
+
+    Raises:
+        ProblemError: The node has joined, but has lost the hash. It must not trust whichever server responds,
+            even if it first joined with `--insecure-join`.
+    """
+    authority = known_authority(paths)
+    files = (paths.api_authority, paths.key, paths.membership)
+    if authority or not any(each.exists() for file in files for each in (file, copy_of(file))):
+        return authority
+    raise ProblemError(
+        Problem(
+            reason="ClusterIdentityLost",
+            message=(
+                f"This node cannot verify its server, because {paths.api_authority}, {paths.membership} "
+                "and their copies are damaged or missing"
+            ),
+            remedy=(
+                "Create a join token on the server with `sudo edgekube token create`, and pass it to "
+                "`edgekube install` or `edgekube agent` with --token-file FILE."
+            ),
+        )
+    )
+
+
+def pinned_authority(token: JoinToken | None, paths: AgentPaths) -> str:
+    """Return the CA hash with which a node verifies servers, or "" if the node accepts any CA.
+
+    A token from before a CA rotation does not count, because a thief may have the key of that CA.
+
+    Raises:
+        ProblemError: There is no token, and the node has lost the CA hash of its cluster.
+    """
+    if token is None or token.authority in former_authorities(paths):
+        return required_authority(paths)
+    return token.authority
+
+
+def former_authorities(paths: AgentPaths | ServerPaths) -> list[str]:
+    """Return the hashes of the server CAs that a machine has stopped trusting because of CA rotations."""
+    return authority_hashes(paths.api_authority)[1:]
+
+
+def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
+    """Check that a join token is for the cluster that this machine already belongs to.
+
+    Args:
+        token: The join token that the machine's owner provided.
+        certificate: The server CA certificate that the machine stored when it joined or created its cluster.
+        data_dir: The data directory that contains `certificate`. It appears in the suggested fix.
+
+    Returns:
+        A fatal error if the token is for a different cluster, or else None.
+    """
+    if token.authority in authority_hashes(certificate):
+        return None  # The token may be from before a CA rotation.
+    return hash_mismatch(token, stored_ca_hash(certificate), data_dir=data_dir)
+
+
+def hash_mismatch(token: JoinToken, stored: str, *, data_dir: Path) -> PreflightFailure | None:
+    """Check a join token like `token_mismatch`, given the CA hash of the machine's cluster, or ""."""
+    if not stored or sum(map(operator.ne, stored, token.authority)) <= MAX_DAMAGED_DIGITS:
+        return None
+    return PreflightFailure(
+        f"the join token is for the cluster with the CA hash {token.authority[:12]}, "
+        f"but this machine belongs to the cluster with the CA hash {stored[:12]}",
+        f"{_how_to_leave(data_dir)} To stay in the current cluster, omit the token. "
+        "`sudo edgekube install --unset token-file` removes a stored one. "
+        "A node that has missed a CA rotation needs no new token either.",
+        fatal=True,
+        reason="TokenForAnotherCluster",
+    )
+
+
+def server_mismatch(url: str, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
+    """Connect to a server, and return a warning if it does not belong to this machine's cluster.
+
+    The mismatch is only a warning, because another machine may have taken over the address of a server that
+    moved. Only a TLS handshake is sent.
+
+    Args:
+        url: The URL of the server.
+        certificate: The server CA certificate that the machine stored when it joined or created its cluster.
+        data_dir: The data directory that contains `certificate`. It appears in the suggested fix.
+
+    Returns:
+        The warning, or None if the server matches, is unreachable or does not have an HTTPS URL.
+    """
+    try:
+        parts = urlsplit(url)
+        if parts.scheme != "https":
+            return None
+        context = ignore_dates(verifying_context(cafile=certificate))
+        context.check_hostname = False
+        address = (parts.hostname, parts.port or API_PORT)
+        with socket.create_connection(address, PROBE_TIMEOUT_SECONDS) as connection:
+            context.wrap_socket(connection).close()
+    except ssl.SSLCertVerificationError:
+        return PreflightFailure(
+            f"--server {url} is not a server of the cluster that this machine belongs to",
+            f"{_how_to_leave(data_dir)} To stay in the current cluster, set --server to one of its servers.",
+            reason="ServerOfAnotherCluster",
+        )
+    except (OSError, ValueError):
+        return None
+    return None
+
+
+def _how_to_leave(data_dir: Path) -> str:
+    return (
+        "To change clusters, run `sudo edgekube uninstall`, which deletes this machine's pods and data, "
+        f"and install again. If you started this process by hand, stop it and delete {data_dir} instead."
+    )

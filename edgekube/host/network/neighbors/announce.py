@@ -1,0 +1,161 @@
+"""Announces load balancer addresses on the LAN with ARP and NDP, like MetalLB's layer 2 mode.
+
+The addresses are not assigned to any interface. `address_claims` decides which packets to send and when. This
+module runs the timers and sends the packets to a real or an in-memory LAN.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from edgekube.host.network.neighbors.address_claims import AddressClaims, OutgoingPacket
+from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import time_limit
+
+log = logging.getLogger(__name__)
+
+
+class NeighborSocket(Protocol):
+    """Sends and receives ARP and NDP messages on a LAN."""
+
+    def open(
+        self, claims: AddressClaims, on_conflict: Callable[[str], None], on_link_change: Callable[[], None]
+    ) -> None:
+        """Start answering ARP and NDP requests for the IP addresses that this node holds.
+
+        Args:
+            claims: Tracks which IP addresses this node currently holds.
+            on_conflict: Called with an IP address when another machine uses the same address.
+            on_link_change: Called when a network interface goes down or comes back up.
+        """
+        ...
+
+    def send(self, packet: OutgoingPacket) -> None:
+        """Broadcast one ARP or NDP packet. A packet that cannot be sent is silently dropped."""
+        ...
+
+    def close(self) -> None:
+        """Stop answering ARP and NDP requests, and close the socket."""
+        ...
+
+
+class AddressAnnouncer:
+    """Announces IP addresses on the LAN, and answers ARP and NDP requests for them.
+
+    It does so only while `run` is active.
+    """
+
+    def __init__(self, sock: NeighborSocket) -> None:
+        self._socket = sock
+        self._claims = AddressClaims()
+        self._changed = asyncio.Event()
+
+    def set_addresses(self, addresses: Collection[str]) -> None:
+        """Replace the set of IP addresses that this node announces on the LAN."""
+        self._claims.set_addresses(addresses, _now())
+        self._changed.set()
+
+    def _on_conflict(self, address: str) -> None:
+        if self._claims.conflict(address, _now()):
+            log.warning(
+                "address conflict: another machine on the LAN has %s; this node is no longer "
+                "announcing it as a load balancer address",
+                address,
+                extra=EXPECTED,
+            )
+        self._changed.set()
+
+    def _on_link_change(self) -> None:
+        self._claims.probe_again(_now())
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Send ARP and NDP announcements and conflict probes until the task is canceled."""
+        self._socket.open(self._claims, self._on_conflict, self._on_link_change)
+        try:
+            while True:
+                self._changed.clear()
+                for packet in self._claims.due(_now()):
+                    self._socket.send(packet)
+                due_at = self._claims.next_due()
+                try:
+                    async with time_limit(None if due_at is None else max(due_at - _now(), 0)):
+                        await self._changed.wait()
+                except TimeoutError:
+                    continue
+        finally:
+            self._socket.close()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@dataclass(slots=True)
+class MemoryLan:
+    """A simulated LAN for tests. A socket that is `unplugged` neither sends nor receives."""
+
+    sockets: "list[MemoryNeighborSocket]" = field(default_factory=list)
+
+    def add_socket(self, name: str) -> "MemoryNeighborSocket":
+        """Connect a machine called `name` to the simulated LAN, and return its ARP and NDP socket."""
+        sock = MemoryNeighborSocket(self, name)
+        self.sockets.append(sock)
+        return sock
+
+    def owners(self, address: str) -> list[str]:
+        """Return the names of the simulated machines that answer ARP or NDP for an IP address."""
+        return [sock.name for sock in self.sockets if sock.answers(address)]
+
+
+class MemoryNeighborSocket:
+    """One machine's ARP and NDP socket on a simulated LAN (`MemoryLan`)."""
+
+    def __init__(self, lan: MemoryLan, name: str) -> None:
+        self._lan = lan
+        self.name = name
+        self._claims: AddressClaims | None = None
+        self._on_conflict: Callable[[str], None] = lambda _address: None
+        self._on_link_change: Callable[[], None] = lambda: None
+        self.unplugged = False
+
+    def open(
+        self, claims: AddressClaims, on_conflict: Callable[[str], None], on_link_change: Callable[[], None]
+    ) -> None:
+        """Start answering simulated ARP and NDP requests for the IP addresses in `claims`.
+
+        Args:
+            on_conflict: Called with an IP address when another machine uses the same address.
+            on_link_change: Called when the socket is connected to the simulated LAN again.
+        """
+        self._claims = claims
+        self._on_conflict = on_conflict
+        self._on_link_change = on_link_change
+
+    def set_connected(self, *, connected: bool) -> None:
+        """Simulate plugging in or unplugging the network cable."""
+        self.unplugged = not connected
+        if connected:
+            self._on_link_change()
+
+    def answers(self, address: str) -> bool:
+        """Return whether this simulated machine answers ARP or NDP requests for an IP address."""
+        return not self.unplugged and self._claims is not None and self._claims.is_held(address)
+
+    def send(self, packet: OutgoingPacket) -> None:
+        """Deliver an ARP or NDP packet to the other machines on the simulated LAN."""
+        if self.unplugged:
+            return
+        for other in self._lan.sockets:
+            if other is self or other.unplugged:
+                continue
+            if packet.kind.name == "ANNOUNCE":
+                other._on_conflict(packet.address)  # noqa: SLF001 - same class
+            elif other.answers(packet.address):
+                self._on_conflict(packet.address)
+
+    def close(self) -> None:
+        """Stop answering simulated ARP and NDP requests."""
+        self._claims = None

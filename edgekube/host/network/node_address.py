@@ -1,0 +1,168 @@
+"""Selects the node's InternalIP address, and follows address changes such as those made by DHCP.
+
+An address that the user configured never changes. An address that disappears is kept until another one is
+available, so that unplugging a cable does not change the node's address.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_address
+
+from edgekube.host.network.base import HostAddresses, NetworkError, NodeAddress
+from edgekube.lib.tasks import time_limit
+
+log = logging.getLogger(__name__)
+
+FALLBACK_IPV4 = "127.0.0.1"
+"""The IPv4 address that a node reports while it has no other."""
+FALLBACK_IPV6 = "::1"
+"""The IPv6 address that a node reports while it has no other."""
+_SETTLE_SECONDS = 0.3
+"""The time to wait for a change to complete. DHCP clients remove an address before adding the next."""
+_POLL_SECONDS = 60.0
+_LOCAL_INTERFACE_PREFIXES = (
+    "br-",
+    "cni",
+    "docker",
+    "flannel",
+    "kube",
+    "lxc",
+    "lxdbr",
+    "podman",
+    "veth",
+    "virbr",
+)
+"""Name prefixes of interfaces that lead to local containers and virtual machines, not to other nodes."""
+_VPN_INTERFACE_PREFIXES = ("nordlynx", "proton", "tailscale", "tap", "tun", "wg", "zt")
+"""Name prefixes of VPN interfaces. A VPN can have the default route, but other nodes are not behind it."""
+
+
+@dataclass(frozen=True, slots=True)
+class AddressPreference:
+    """The address or interface that the user configured. If both are "", selection is automatic."""
+
+    address: str = ""
+    interface: str = ""
+
+
+def choose_address(
+    addresses: Sequence[NodeAddress], preference: AddressPreference, *, current: str = "", ipv6: bool = False
+) -> str:
+    """Select the node's primary IP address.
+
+    The interface with the default route is preferred, followed by other LAN interfaces and then VPNs. The
+    current address is kept if no other ranks higher.
+
+    Args:
+        addresses: All addresses on the node's interfaces.
+        current: The node's current address, or "" if it has none.
+        ipv6: Whether to select an IPv6 address instead of an IPv4 address.
+    """
+    if preference.address:
+        return preference.address
+    ranked = sorted((item for item in addresses if (":" in item.address) == ipv6), key=_rank)
+    if preference.interface:
+        ranked = [item for item in ranked if item.interface == preference.interface]
+    if not ranked:
+        return current or (FALLBACK_IPV6 if ipv6 else FALLBACK_IPV4)
+    best = [item.address for item in ranked if _rank(item) == _rank(ranked[0])]
+    return current if current in best else best[0]
+
+
+def choose_secondary_address(addresses: Sequence[NodeAddress], address: str, *, current: str = "") -> str:
+    """Return an address of the other IP family on the same interface, or "" if there is none.
+
+    Args:
+        addresses: All addresses on the node's interfaces.
+        address: The node's primary address.
+        current: The current secondary address, which is kept if it still exists.
+    """
+    interfaces = {item.interface for item in addresses if item.address == address}
+    found = [
+        item.address
+        for item in addresses
+        if item.interface in interfaces and (":" in item.address) != (":" in address)
+    ]
+    return current if current in found else next(iter(found), "")
+
+
+def _rank(item: NodeAddress) -> tuple[bool, ...]:
+    """Return a sort key that puts the best candidate for the node's IP address first.
+
+    Addresses with equal keys keep the order in which the kernel lists them.
+    """
+    is_vpn = item.interface.startswith(_VPN_INTERFACE_PREFIXES)
+    return (
+        ip_address(item.address).is_link_local,
+        not item.default or is_vpn,
+        item.interface.startswith(_LOCAL_INTERFACE_PREFIXES),
+        is_vpn,
+    )
+
+
+class NodeAddressLoop:
+    """Watches the node's IP addresses and reports changes.
+
+    Args:
+        on_change: Called with the primary and secondary address when either changes.
+        initial: The primary and secondary address at startup.
+        dual: Whether to select a secondary address of the other IP family. Otherwise it is "".
+        ipv6: Whether the primary address is an IPv6 address.
+    """
+
+    def __init__(
+        self,
+        host_addresses: HostAddresses,
+        preference: AddressPreference,
+        on_change: Callable[[str, str], None],
+        *,
+        initial: tuple[str, str] = ("", ""),
+        dual: bool = False,
+        ipv6: bool = False,
+    ) -> None:
+        self._host_addresses = host_addresses
+        self._preference = preference
+        self._on_change = on_change
+        self._primary, self._secondary = initial
+        self._dual = dual
+        self._ipv6 = ipv6
+
+    async def run(self) -> None:
+        """Track changes of the node's IP addresses until the task is canceled.
+
+        This returns immediately on a single-stack node whose address the user has configured.
+        """
+        while self._dual or not self._preference.address:
+            await self._check()
+            try:
+                async with time_limit(_POLL_SECONDS):
+                    await self._host_addresses.changed()
+            except TimeoutError:
+                continue
+            await asyncio.sleep(_SETTLE_SECONDS)
+
+    async def _check(self) -> None:
+        try:
+            addresses = await self._host_addresses.addresses()
+        except NetworkError as error:
+            log.warning("cannot read this node's IP addresses: %s", error)
+            return
+        primary = choose_address(addresses, self._preference, current=self._primary, ipv6=self._ipv6)
+        secondary = (
+            choose_secondary_address(addresses, primary, current=self._secondary) if self._dual else ""
+        )
+        if (primary, secondary) == (self._primary, self._secondary):
+            return
+        if self._primary:
+            log.info(
+                "this node's IP addresses changed to %s %s (previously %s %s)",
+                primary,
+                secondary,
+                self._primary,
+                self._secondary,
+            )
+        self._primary = primary
+        self._secondary = secondary
+        self._on_change(primary, secondary)

@@ -1,0 +1,148 @@
+"""Names, creates and configures the network interfaces of the pod network."""
+
+import errno
+import re
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+
+from edgekube.host.network import sysctl
+from edgekube.host.network.base import NetworkError
+from edgekube.host.network.netlink.messages import NetlinkError
+from edgekube.host.network.netlink.rtnetlink import Link, Rtnetlink, address_bits
+from edgekube.host.network.pods.shaping import limit_rate
+
+GATEWAY_INTERFACE = "ek0"
+LOOPBACK_INDEX = 1
+"""The interface index that the kernel always gives to `lo` (LOOPBACK_IFINDEX)."""
+
+
+async def ensure_gateway_interface(kernel: Rtnetlink) -> int:
+    """Create the interface for the node's gateway addresses if needed, and return its index."""
+    for kind in ("dummy", "bridge"):
+        # If the kernel lacks the dummy driver, a bridge without ports works as well.
+        try:
+            await kernel.add_link(GATEWAY_INTERFACE, kind)
+            break
+        except NetlinkError as error:
+            if error.number != errno.EOPNOTSUPP:
+                raise
+    link = await kernel.find(GATEWAY_INTERFACE)
+    if link is None:
+        raise NetworkError(
+            f"cannot create interface {GATEWAY_INTERFACE}: the kernel has neither the dummy nor "
+            "the bridge driver"
+        )
+    return link.index
+
+
+async def ensure_eth0(kernel: Rtnetlink, pod: Rtnetlink, name: str, *, netns: Path, mtu: int) -> Link:
+    """Create a pod's veth pair if needed, and return its `eth0` interface.
+
+    Args:
+        kernel: A connection to the host's network namespace.
+        pod: A connection to the pod's network namespace.
+        name: The name of the host's end of the veth pair.
+        netns: The path of the pod's network namespace.
+        mtu: The MTU in bytes, or 0 for the kernel's default.
+    """
+    inner = await pod.find("eth0")
+    if inner is None:
+        with netns.open("rb") as file:
+            if not await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mtu=mtu):
+                # The existing interface is left over, and its other end is in a namespace that was unmounted.
+                await kernel.remove_link(name)
+                await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mtu=mtu)
+        inner = await pod.find("eth0")
+    if inner is None:
+        raise NetworkError(f"the network namespace {netns} has no eth0 interface")
+    return inner
+
+
+async def configure_eth0(
+    pod: Rtnetlink, inner: Link, addresses: Sequence[str], gateways: Sequence[str], *, rate: int
+) -> None:
+    """Configure the addresses, routes and egress limit in a pod's network namespace.
+
+    Args:
+        pod: A connection to the pod's network namespace.
+        inner: The pod's `eth0` interface.
+        addresses: The pod's IP addresses.
+        gateways: The default gateway of each IP family.
+        rate: The egress limit in bits per second, or 0 for no limit.
+    """
+    await pod.set_link(LOOPBACK_INDEX)
+    for address in addresses:
+        await pod.add_address(inner.index, address)
+    await limit_rate(pod, inner, rate)
+    await pod.set_link(inner.index)
+    for gateway in gateways:
+        await pod.add_route(host_cidr(gateway), index=inner.index)
+        await pod.add_route("::/0" if ":" in gateway else "0.0.0.0/0", index=inner.index, gateway=gateway)
+
+
+def enable_ipv6_without_dad(name: str) -> None:
+    """Enable IPv6 on an interface without the delay of duplicate address detection.
+
+    A veth pair has only two ends, and they never use the same address.
+    """
+    sysctl.write(f"net/ipv6/conf/{name}/disable_ipv6", "0")
+    sysctl.write(f"net/ipv6/conf/{name}/accept_dad", "0")
+
+
+def ignore_route_advertisements(name: str) -> None:
+    """Ignore router advertisements and ICMP redirects on an interface of the pod network.
+
+    By default, the kernel accepts router advertisements, so a pod could attract all of the node's IPv6
+    traffic.
+    """
+    for setting in (
+        "ipv6/conf/{}/accept_ra",
+        "ipv6/conf/{}/accept_redirects",
+        "ipv4/conf/{}/accept_redirects",
+    ):
+        sysctl.write(f"net/{setting.format(name)}", "0", missing_ok=True)
+
+
+def allow_loopback_routing(name: str) -> None:
+    """Allow traffic between the node's 127.0.0.0/8 and a pod's interface (route_localnet)."""
+    sysctl.write(f"net/ipv4/conf/{name}/route_localnet", "1")
+
+
+def allows_loopback_routing(name: str) -> bool:
+    """Return whether route_localnet is enabled on an interface."""
+    return sysctl.read(f"net/ipv4/conf/{name}/route_localnet") == "1"
+
+
+def host_cidr(address: str) -> str:
+    """Return the CIDR that contains only this address (/32 or /128)."""
+    return f"{address}/{address_bits(address)}"
+
+
+def host_interface_name(address: str) -> str:
+    """Return the name of the host's end of the veth pair for a pod's IPv4 address."""
+    return f"ek{socket.inet_aton(address).hex()}"
+
+
+def is_pod_interface(name: str) -> bool:
+    """Return whether `name` is the name of the host's end of a pod's veth pair."""
+    return re.fullmatch(r"ek[0-9a-f]{8}", name) is not None
+
+
+def pods_of(links: Sequence[Link]) -> dict[str, str]:
+    """Return the IPv4 address of each pod by UID, read from interface names and aliases."""
+    return {uid: socket.inet_ntoa(bytes.fromhex(link.name[2:])) for uid, link in _pods(links)}
+
+
+def ipv6_addresses_of(links: Sequence[Link]) -> dict[str, str]:
+    """Return the IPv6 address of each pod that has one, by UID.
+
+    An address may belong to a pod CIDR that the node had earlier.
+    """
+    words = {uid: link.alias.split(" ")[-1] for uid, link in _pods(links)}
+    return {uid: word for uid, word in words.items() if ":" in word}
+
+
+def _pods(links: Sequence[Link]) -> Sequence[tuple[str, Link]]:
+    found = ((link.alias.split(" ")[0], link) for link in links if is_pod_interface(link.name))
+    return [(uid, link) for uid, link in found if uid]

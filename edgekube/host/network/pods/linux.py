@@ -1,0 +1,451 @@
+"""Connects pods to the network on Linux with veth pairs and host routes, without a bridge.
+
+Each pod has a network namespace at `/run/netns/ek-<uid>` with an `eth0` interface. The host's end of the veth
+pair is named after the pod's address (`ek0af40105` is 10.244.1.5), so names cannot collide. Its alias
+contains the pod's UID, so the address file can be rebuilt from the kernel. The pods' gateway is an address of
+the node on the interface `ek0`.
+"""
+
+import asyncio
+import contextlib
+import re
+import socket
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+from typing import Any, TypeVar
+
+from edgekube.host.network import netns
+from edgekube.host.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, Peer, TrafficCounters
+from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.netlink.messages import NetlinkError
+from edgekube.host.network.netlink.rtnetlink import Rtnetlink
+from edgekube.host.network.netlink.rtnetlink_socket import open_socket
+from edgekube.host.network.peer_routes import gateway_of, plan_routes, pod_address6
+from edgekube.host.network.pods import interfaces as pod_interfaces
+from edgekube.host.network.pods import route_programming, routing_rules
+from edgekube.host.network.pods import sysctls as network_sysctls
+from edgekube.host.network.pods.ipam import PodAddressAllocator
+from edgekube.host.network.pods.rules import PodRules
+from edgekube.host.network.pods.shaping import limit_rate
+from edgekube.host.network.vxlan import DEVICE
+from edgekube.host.network.wireguard.base import DEVICE as TUNNEL_DEVICE
+from edgekube.lib.aio import SharedCall, open_in_thread
+from edgekube.lib.process.namespaces import is_namespace
+
+T = TypeVar("T")
+
+_UID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
+
+
+class LinuxPodNetwork:
+    """Implements `PodNetwork` and `PeerRoutes` in this process's network namespace.
+
+    Call `prepare` once before any other method. Calls run one at a time, and a call runs to completion even
+    if its caller is canceled. Blocking work (files, sysctls, namespaces, nftables) runs in a worker thread.
+    """
+
+    def __init__(
+        self,
+        config: NodeNetworkConfig,
+        state_dir: Path,
+        *,
+        netns_dir: Path = Path("/run/netns"),
+        prefix: str = "ek-",
+    ) -> None:
+        self._config = config
+        self._netns_dir = netns_dir
+        self._prefix = prefix
+        self._file = state_dir / "addresses.json"
+        self._addresses = _allocator(config, self._file)
+        self._ipv6_addresses: dict[str, str] = {}
+        """The known IPv6 addresses of pods, by UID."""
+        self._mtu = config.mtu
+        self._kernel: Rtnetlink | None = None
+        self._lock = asyncio.Lock()
+        self._running: set[asyncio.Task[object]] = set()
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="network")
+        self._rules = PodRules()
+        self._sync = SharedCall(lambda: asyncio.to_thread(self._addresses.sync))
+
+    @property
+    def config(self) -> NodeNetworkConfig:
+        """The current CIDRs and settings of the pod network."""
+        return self._config
+
+    @property
+    def pod_cidrs(self) -> tuple[str, str]:
+        """The IPv4 and IPv6 CIDRs for new pods. The CIDR of an unused IP family is ""."""
+        return self._config.pod_cidr, self._config.pod_cidr6
+
+    async def prepare(self) -> None:
+        """Set up the node's side of the pod network, and adopt the networks of existing pods.
+
+        The setup covers IP forwarding, the pods' gateway address, Service routes and masquerading.
+        """
+        await self._run_with_netlink(self._prepare)
+
+    async def renumber(self, pod_cidr: str, pod_cidr6: str = "") -> None:
+        """Allocate the addresses of new pods from different pod CIDRs.
+
+        Existing pods keep their addresses and local routes. Other nodes can no longer reach them, so the
+        caller should restart them.
+        """
+
+        async def work(kernel: Rtnetlink) -> None:
+            self._config = replace(self._config, pod_cidr=pod_cidr, pod_cidr6=pod_cidr6)
+            self._addresses = _allocator(self._config, self._file)
+            await self._prepare(kernel)
+
+        await self._run_with_netlink(work)
+
+    async def reserve(self, uid: str) -> Attachment:
+        """Allocate the pod's IP address and create its network namespace, without interfaces."""
+        _validate_uid(uid)
+        return await self._run_serialized(lambda: self._in_thread(lambda: self._reserve(uid)))
+
+    async def attach(
+        self,
+        uid: str,
+        hostname: str,
+        *,
+        sysctls: Mapping[str, str],
+        bandwidth: Bandwidth = UNLIMITED,
+        loopback: bool = False,
+    ) -> Attachment:
+        """Create a pod's network namespace, interface, addresses and routes.
+
+        Args:
+            uid: The UID of the pod.
+            hostname: The pod's hostname, which is recorded in the alias of the host's interface.
+            sysctls: Kernel settings by name. Only those that start with `net.` are applied.
+            bandwidth: The pod's bandwidth limits.
+            loopback: Whether connections to 127.0.0.0/8 on the node may be forwarded to the pod's hostPorts.
+        """
+        _validate_uid(uid)
+
+        async def work(kernel: Rtnetlink) -> Attachment:
+            attachment = await self._attach(kernel, uid, hostname, sysctls, bandwidth)
+            if loopback and self._config.pod_cidr:
+                await self._in_thread(lambda: self._open_loopback(attachment.interface))
+            self._sync_addresses()
+            return attachment
+
+        return await self._run_with_netlink(work)
+
+    async def detach(self, uid: str) -> None:
+        """Remove the pod's namespace and interfaces, then release its address."""
+        _validate_uid(uid)
+        await self._run_with_netlink(lambda kernel: self._detach(kernel, uid))
+        self._sync_addresses()
+
+    async def list(self) -> Sequence[Attachment]:
+        """Return the network details of every pod that holds an IP address.
+
+        Pods whose network is only partly set up are included. The caller should complete or remove their
+        networks.
+        """
+
+        async def work() -> Sequence[Attachment]:
+            return self._list()
+
+        return await self._run_serialized(work)
+
+    async def traffic(self, uid: str) -> TrafficCounters:
+        """Return the traffic counters of a pod. Raise NetworkError if it is not attached."""
+
+        async def work(kernel: Rtnetlink) -> TrafficCounters:
+            address = self._addresses.get(uid)
+            link = await kernel.find(pod_interfaces.host_interface_name(address)) if address else None
+            if link is None:
+                raise NetworkError(f"cannot read the pod's traffic counters: pod {uid} has no interface")
+            return link.traffic
+
+        return await self._run_with_netlink(work)
+
+    async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
+        """Route traffic to the pods of each peer, and remove the routes to all other nodes.
+
+        A peer on the same LAN gets a direct route, and other peers get a VXLAN tunnel. Each call also
+        restores routes, tunnels, pod MTUs and masquerading rules that another program changed.
+
+        Args:
+            peers: The other nodes, by node name.
+            own: The IP address by which the peers know this node, or "" if it is unknown.
+        """
+        await self._run_with_netlink(lambda kernel: self._set_peers(kernel, peers, own))
+
+    async def restore(self) -> None:
+        """Write the masquerading rules again if another program removed them."""
+        await self._run_serialized(lambda: self._in_thread(self._masquerade))
+
+    async def clear(self) -> None:
+        """Remove all pod networks and the node's side of the pod network, and close the sockets.
+
+        Sysctls keep their values.
+        """
+        await self._run_with_netlink(self._clear)
+        self.close()
+
+    def close(self) -> None:
+        """Close the rtnetlink socket. The next call opens a new one."""
+        if self._kernel is not None:
+            self._kernel.close()
+            self._kernel = None
+
+    def _sync_addresses(self) -> None:
+        # Do not wait for the flush. On an SD card, it can take longer than the rest of a pod's startup.
+        self._start_task(self._sync())
+
+    def _start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(work, name="pod-network")
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+        return task
+
+    async def _run_with_netlink(self, work: Callable[[Rtnetlink], Awaitable[T]]) -> T:
+        async def connected() -> T:
+            if self._kernel is None:
+                # Open the socket in the worker thread's network namespace, which may differ from the
+                # caller's.
+                self._kernel = Rtnetlink(await open_in_thread(open_socket, self._executor))
+            return await work(self._kernel)
+
+        return await self._run_serialized(connected)
+
+    async def _run_serialized(self, work: Callable[[], Awaitable[T]]) -> T:
+        return await asyncio.shield(self._start_task(self._run_locked(work)))
+
+    async def _run_locked(self, work: Callable[[], Awaitable[T]]) -> T:
+        async with self._lock:
+            try:
+                return await work()
+            except OSError as error:
+                raise NetworkError(str(error)) from error
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._executor, work)
+
+    async def _prepare(self, kernel: Rtnetlink) -> None:
+        config = self._config
+        await self._in_thread(lambda: network_sysctls.enable_forwarding(ipv6=bool(config.pod_cidr6)))
+        await kernel.set_link(pod_interfaces.LOOPBACK_INDEX)
+        index = await pod_interfaces.ensure_gateway_interface(kernel)
+        for address in (*config.gateways, *config.addresses):
+            await kernel.add_address(index, address)
+        await kernel.set_link(index)
+        # Without a default route a ClusterIP would be unreachable before NAT sees the packet.
+        for pods, services in (
+            (config.pod_cidr, config.service_cidr),
+            (config.pod_cidr6, config.service_cidr6),
+        ):
+            if pods and services:
+                await kernel.add_route(services, index=index, source=gateway_of(pods))
+        await routing_rules.add(kernel, config)
+        links = await kernel.links()
+        self._ipv6_addresses = pod_interfaces.ipv6_addresses_of(links)
+        if not self._mtu:
+            lans = await route_programming.lan_addresses(kernel)
+            self._mtu = plan_routes(
+                {}, lans, mode=config.mode, pod_cidr=config.pod_cidr or config.pod_cidr6
+            ).pod_mtu
+        await self._in_thread(lambda: self._adopt(pod_interfaces.pods_of(links)))
+        await self._remove_former_gateways(kernel, index)
+        await self._in_thread(lambda: self._masquerade(afresh=True))
+
+    def _adopt(self, found: Mapping[str, str]) -> None:
+        """Update the recorded pod IP addresses to match the existing interfaces. This call blocks."""
+        self._addresses.adopt(found)
+        for uid, address in self._addresses.all().items():
+            is_attached = uid in found or self._path(uid).exists()
+            if not is_attached and not self._addresses.is_allocatable(address):
+                self._addresses.release(uid)
+
+    async def _remove_former_gateways(self, kernel: Rtnetlink, index: int) -> None:
+        """Remove the gateway addresses of the node's former pod CIDR once no pod uses that CIDR."""
+        if not self._config.pod_cidr:
+            return
+        network = IPv4Network(self._config.pod_cidr)
+        if any(IPv4Address(address) not in network for address in self._addresses.all().values()):
+            return
+        cluster_network = IPv4Network(self._config.cluster_cidr)
+        for item in await kernel.addresses(socket.AF_INET):
+            former = (
+                IPv4Address(item.address) in cluster_network and item.address not in self._config.gateways
+            )
+            if item.index == index and former:
+                await kernel.remove_address(item.index, item.address)
+
+    def _masquerade(self, *, afresh: bool = False, loopback: bool = False) -> None:
+        """Restore IP forwarding and any missing masquerading rules for pod traffic. This call blocks.
+
+        If `afresh` is true, the rules are rewritten even if they are complete.
+        """
+        loopback = loopback or any(
+            pod_interfaces.allows_loopback_routing(item.interface) for item in self._list()
+        )
+        network_sysctls.restore_forwarding(ipv6=bool(self._config.pod_cidr6))
+        self._rules.ensure(self._config, afresh=afresh, loopback=loopback)
+
+    def _open_loopback(self, interface: str) -> None:
+        # First add the rules that keep the pod from reaching the node's servers on 127.0.0.0/8.
+        self._masquerade(loopback=True)
+        pod_interfaces.allow_loopback_routing(interface)
+
+    async def _attach(
+        self, kernel: Rtnetlink, uid: str, hostname: str, sysctls: Mapping[str, str], bandwidth: Bandwidth
+    ) -> Attachment:
+        attachment, sock = await self._in_thread(lambda: self._create_namespace(uid))
+        name = attachment.interface
+        path = Path(attachment.netns)
+        gateways = self._config.gateways
+        async with Rtnetlink(sock) as pod:
+            inner = await pod_interfaces.ensure_eth0(kernel, pod, name, netns=path, mtu=self._mtu)
+            await self._in_thread(lambda: network_sysctls.configure_pod(attachment, sysctls))
+            await pod_interfaces.configure_eth0(
+                pod, inner, attachment.addresses, gateways, rate=bandwidth.egress
+            )
+        outer = await kernel.find(name)
+        if outer is None:
+            raise NetworkError(f"interface {name} of pod {uid} was removed while it was being set up")
+        await limit_rate(kernel, outer, bandwidth.ingress)
+        ipv6_address = next((address for address in attachment.addresses if ":" in address), "")
+        self._ipv6_addresses |= {uid: ipv6_address} if ipv6_address else {}
+        await kernel.set_link(outer.index, alias=f"{uid} {hostname} {ipv6_address}".rstrip())
+        if self._config.pod_cidr6:
+            # Unlike ARP, NDP answers only on the interface that has the address.
+            await kernel.add_address(outer.index, gateway_of(self._config.pod_cidr6))
+        for address in attachment.addresses:
+            await kernel.add_route(pod_interfaces.host_cidr(address), index=outer.index)
+        return attachment
+
+    def _reserve(self, uid: str) -> Attachment:
+        attachment = self._attachment(uid, self._addresses.allocate(uid))
+        netns.create(Path(attachment.netns))
+        return attachment
+
+    def _create_namespace(self, uid: str) -> tuple[Attachment, socket.socket]:
+        """Allocate a pod's IP address and create its network namespace. This call blocks.
+
+        Returns:
+            The pod's network details, and an rtnetlink socket that is open in the new namespace.
+        """
+        attachment = self._reserve(uid)
+        return attachment, netns.run_inside(Path(attachment.netns), open_socket)
+
+    async def _detach(self, kernel: Rtnetlink, uid: str) -> None:
+        address = self._addresses.get(uid)
+        if address is not None:
+            await kernel.remove_link(pod_interfaces.host_interface_name(address))
+        await self._in_thread(lambda: self._release(uid, address))
+
+    def _release(self, uid: str, address: str | None) -> None:
+        """Remove a pod's network namespace, and then release its IP address. This call blocks."""
+        netns.remove(self._path(uid))
+        if address is not None:
+            for each in self._attachment(uid, address).addresses:
+                _delete_flows(each)
+            self._ipv6_addresses.pop(uid, None)
+            self._addresses.release(uid)
+
+    def _list(self) -> Sequence[Attachment]:
+        return [self._attachment(uid, address) for uid, address in self._addresses.all().items()]
+
+    async def _set_peers(self, kernel: Rtnetlink, peers: Mapping[str, Peer], own: str) -> None:
+        await self._in_thread(self._masquerade)
+        config = self._config
+        await routing_rules.add(kernel, config)
+        plan = plan_routes(
+            peers,
+            await route_programming.lan_addresses(kernel),
+            mode=config.mode,
+            own=own,
+            pod_cidr=config.pod_cidr or config.pod_cidr6,
+            pod_cidr6=config.pod_cidr6 if config.pod_cidr else "",
+        )
+        problems = await route_programming.program_routes(
+            kernel,
+            plan,
+            own=config.gateways,
+            device_added=lambda: self._in_thread(network_sysctls.configure_vxlan),
+        )
+        nodes = frozenset(peer.address for peer in peers.values()) if plan.device else frozenset[str]()
+        await self._in_thread(lambda: self._rules.filter_vxlan(nodes))
+        self._mtu = config.mtu or plan.pod_mtu or self._mtu
+        await self._update_pod_mtus(kernel)
+        unreachable = [
+            f"no route to {peers[name].pod_cidr} via {peers[name].address} ({name}): {reason}"
+            for name, reason in plan.unreachable.items()
+        ]
+        if unreachable or problems:
+            raise NetworkError("; ".join([*unreachable, *problems]))
+
+    async def _update_pod_mtus(self, kernel: Rtnetlink) -> None:
+        """Apply the current MTU to the interfaces of existing pods."""
+        attached = {item.interface: Path(item.netns) for item in self._list()} if self._mtu else {}
+        for outer in await kernel.links() if attached else ():
+            path = attached.get(outer.name)
+            if path is None or outer.mtu == self._mtu or not is_namespace(path):
+                continue
+            sock = await open_in_thread(partial(netns.run_inside, path, open_socket), self._executor)
+            async with Rtnetlink(sock) as pod:
+                inner = await pod.find("eth0")
+                if inner is not None:
+                    await pod.set_link(inner.index, mtu=self._mtu)
+            # Change the host's end last, because its MTU shows whether the pod has been updated.
+            await kernel.set_link(outer.index, up=outer.up, mtu=self._mtu)
+
+    async def _clear(self, kernel: Rtnetlink) -> None:
+        links = await kernel.links()
+        await self._in_thread(lambda: self._addresses.adopt(pod_interfaces.pods_of(links)))
+        for uid in self._addresses.all():
+            await self._detach(kernel, uid)
+        for link in await kernel.links():
+            if pod_interfaces.is_pod_interface(link.name) or link.name in {
+                pod_interfaces.GATEWAY_INTERFACE,
+                DEVICE,
+                TUNNEL_DEVICE,
+            }:
+                await kernel.remove_link(link.name)
+        for route in await kernel.routes():
+            await kernel.remove_route(route.target)
+        await routing_rules.remove(kernel, self._config)
+        await self._in_thread(lambda: self._rules.clear(self._config))
+
+    def _attachment(self, uid: str, number: str) -> Attachment:
+        config = self._config
+        ipv6_address = (
+            self._ipv6_addresses.get(uid) or pod_address6(config.pod_cidr6, number)
+            if config.pod_cidr6
+            else ""
+        )
+        addresses = [number, ipv6_address] if config.pod_cidr else [ipv6_address, ""]
+        first, second = reversed(addresses) if config.ipv6_first and all(addresses) else addresses
+        return Attachment(
+            uid, str(self._path(uid)), first, pod_interfaces.host_interface_name(number), second
+        )
+
+    def _path(self, uid: str) -> Path:
+        return self._netns_dir / f"{self._prefix}{uid}"
+
+
+def _allocator(config: NodeNetworkConfig, file: Path) -> PodAddressAllocator:
+    return PodAddressAllocator(
+        config.allocation_cidr, file, reserved=frozenset({gateway_of(config.allocation_cidr)})
+    )
+
+
+def _delete_flows(address: str) -> None:
+    """Delete a removed pod's conntrack entries, so that the next pod does not inherit them."""
+    from edgekube.host.network.nftables.conntrack import delete_pod_flows  # noqa: PLC0415 - not needed until a pod is removed
+
+    with contextlib.suppress(NetlinkError):  # The kernel may lack connection tracking.
+        delete_pod_flows(address)
+
+
+def _validate_uid(uid: str) -> None:
+    if not _UID.fullmatch(uid):
+        raise NetworkError(f"pod UID {uid!r} cannot be used as a file name")

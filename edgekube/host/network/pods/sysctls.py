@@ -1,0 +1,70 @@
+"""Sets the sysctls that the pod network needs on the node, its interfaces and each pod.
+
+The settings are described in the kernel's ip-sysctl.rst. All calls block.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from edgekube.host.network import netns, sysctl
+from edgekube.host.network.base import Attachment
+from edgekube.host.network.pods import interfaces as pod_interfaces
+from edgekube.host.network.vxlan import DEVICE
+
+_POD_SYSCTLS = {
+    # As in other container runtimes, any user in a pod may listen on port 80 and send pings.
+    "net.ipv4.ip_unprivileged_port_start": "0",
+    "net.ipv4.ping_group_range": "0 2147483647",
+}
+
+
+def enable_forwarding(*, ipv6: bool) -> None:
+    """Enable IP forwarding on the node, and disable ICMP redirects."""
+    sysctl.write("net/ipv4/ip_forward", "1")
+    # Redirects would use up the ICMP rate limit for a peer, so rejected connections would get no error.
+    for interface in sysctl.children("net/ipv4/conf"):
+        # An interface may be removed during this loop.
+        sysctl.write(f"net/ipv4/conf/{interface}/send_redirects", "0", missing_ok=True)
+    if not ipv6:
+        return
+    for interface in sysctl.children("net/ipv6/conf"):
+        # With accept_ra=1, router advertisements are ignored once forwarding is on. With 2, they are still
+        # accepted.
+        path = f"net/ipv6/conf/{interface}/accept_ra"
+        if sysctl.read(path) == "1":
+            sysctl.write(path, "2", missing_ok=True)
+    sysctl.write("net/ipv6/conf/all/forwarding", "1")
+
+
+def restore_forwarding(*, ipv6: bool) -> None:
+    """Enable IP forwarding again if another program, such as a firewall, has disabled it."""
+    paths = ("net/ipv4/ip_forward", *(("net/ipv6/conf/all/forwarding",) if ipv6 else ()))
+    if any(sysctl.read(path) == "0" for path in paths):
+        enable_forwarding(ipv6=ipv6)
+
+
+def configure_vxlan() -> None:
+    """Set the sysctls of the VXLAN device."""
+    # VXLAN packets are not authenticated.
+    pod_interfaces.ignore_route_advertisements(DEVICE)
+    # Use loose mode (2), because routes can be asymmetric until the peer has programmed its routes.
+    sysctl.write(f"net/ipv4/conf/{DEVICE}/rp_filter", "2", missing_ok=True)
+
+
+def configure_pod(attachment: Attachment, sysctls: Mapping[str, str]) -> None:
+    """Set the sysctls on both ends of a pod's veth pair, including those that the pod requests."""
+    has_ipv6 = any(":" in address for address in attachment.addresses)
+    desired = _POD_SYSCTLS | {name: value for name, value in sysctls.items() if sysctl.is_network(name)}
+
+    def inside() -> None:
+        if has_ipv6:
+            pod_interfaces.enable_ipv6_without_dad("eth0")
+        for name, value in desired.items():
+            sysctl.write(sysctl.path_of(name), value)
+
+    netns.run_inside(Path(attachment.netns), inside)
+    if has_ipv6:
+        pod_interfaces.enable_ipv6_without_dad(attachment.interface)
+    pod_interfaces.ignore_route_advertisements(attachment.interface)
+    # Drop packets with a spoofed source address, which could be used to bypass a NetworkPolicy.
+    sysctl.write(f"net/ipv4/conf/{attachment.interface}/rp_filter", "1", missing_ok=True)

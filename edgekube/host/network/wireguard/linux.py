@@ -1,0 +1,133 @@
+"""Implements the tunnel between locations with a WireGuard device, its peers and routes.
+
+A new private key is generated each time the tunnel opens, and it is never written to disk. The new key also
+makes it safe for the clock to go backward. With a reused key, a peer would reject any handshake whose
+timestamp is older than that of the previous handshake.
+"""
+
+import asyncio
+import errno
+import secrets
+import socket
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import TypeVar
+
+from edgekube.host.network.netlink.rtnetlink import Rtnetlink, ignoring
+from edgekube.host.network.peer_routes import gateway_of
+from edgekube.host.network.wireguard.base import (
+    DEVICE,
+    MTU,
+    PeerCounters,
+    SocketAddress,
+    Tunnel,
+    TunnelPeer,
+    WireGuardControl,
+)
+from edgekube.host.network.wireguard.kernel import KernelWireGuard
+from edgekube.host.network.wireguard.relay_client import find_relay, register
+from edgekube.host.network.wireguard.trap import is_ipv6
+from edgekube.host.network.wireguard.userspace import start_wireguard_go
+from edgekube.lib.aio import open_in_thread
+from edgekube.lib.net.hosts import socket_family
+
+T = TypeVar("T")
+
+_METRIC = 2048
+"""The metric of tunnel routes. It is high so that a route over the LAN is preferred."""
+_DISCARD_PORT = 9
+_ETH_P_IP = 0x0800
+_ETH_P_IPV6 = 0x86DD
+
+
+@asynccontextmanager
+async def open_tunnel(gateways: Sequence[str]) -> AsyncIterator[Tunnel]:
+    """Open the WireGuard tunnel, and remove its device when the context exits.
+
+    Args:
+        gateways: The node's own addresses in its pod CIDRs.
+    """
+    async with AsyncExitStack() as stack:
+        tunnel = _LinuxTunnel(gateways)
+        await tunnel.open(stack)
+        yield tunnel
+
+
+class _LinuxTunnel:
+    _control: WireGuardControl
+
+    def __init__(self, gateways: Sequence[str]) -> None:
+        self._sources = {":" in address: address for address in gateways}
+        self._kernel = Rtnetlink()
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="wireguard")
+        self._peers: set[TunnelPeer] = set()
+        self._relay: SocketAddress = ("", 0)
+        self._index = self._port = self._registrations = 0
+        self.public_key = self._secret = b""
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        stack.callback(self._executor.shutdown, wait=False)
+        stack.callback(self._kernel.close)
+        stack.push_async_callback(self._kernel.remove_link, DEVICE)
+        is_in_kernel = False
+        with ignoring(errno.EOPNOTSUPP):
+            await self._kernel.add_link(DEVICE, "wireguard")
+            is_in_kernel = True
+        if is_in_kernel:
+            control = await open_in_thread(KernelWireGuard, self._executor)
+            stack.push_async_callback(self._in_thread, control.close)
+            self._control = control
+        else:
+            self._control = await start_wireguard_go(stack)
+        self._index = socket.if_nametoindex(DEVICE)
+        await self._kernel.set_link(self._index, mtu=MTU)
+        self.public_key, self._port = await self._in_thread(
+            partial(self._control.set_key, secrets.token_bytes(32))
+        )
+
+    async def connect(self, hosts: Iterable[str], port: int, *, secret: bytes) -> None:
+        self._relay = await find_relay(hosts, port, secret=secret)
+        self._secret = secret
+        self.keep_alive()
+
+    def keep_alive(self) -> None:
+        self._registrations += 1
+        # The network may be down. The caller detects that when the peers stop responding.
+        with suppress(OSError):
+            register(self._relay, self._port, secret=self._secret, counter=self._registrations)
+
+    async def set_peers(self, peers: Iterable[TunnelPeer]) -> None:
+        desired = set(peers)
+        # Remove the route first. A route without a peer refuses connections, but without a route they wait in
+        # the trap.
+        for peer in self._peers - desired:
+            for cidr in peer.cidrs:
+                await self._kernel.remove_route(cidr, metric=_METRIC)
+            await self._in_thread(partial(self._control.remove_peer, peer.key))
+        for peer in desired - self._peers:
+            await self._in_thread(partial(self._control.add_peer, peer, self._relay))
+            for cidr in peer.cidrs:
+                if source := self._sources.get(":" in cidr):
+                    await self._kernel.add_route(cidr, index=self._index, source=source, metric=_METRIC)
+        self._peers = desired
+
+    def send(self, peer: TunnelPeer, packets: Iterable[bytes]) -> None:
+        gateway = gateway_of(peer.cidrs[0])
+        kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+        with (
+            suppress(OSError),
+            socket.socket(socket_family(gateway), kind) as udp,
+        ):
+            udp.sendto(b"", (gateway, _DISCARD_PORT))
+        # Bypass netfilter, because the packets passed NAT and the policy rules before they were trapped.
+        with suppress(OSError), socket.socket(socket.AF_PACKET, kind) as raw:
+            for packet in packets:
+                raw.sendto(packet, (DEVICE, _ETH_P_IPV6 if is_ipv6(packet) else _ETH_P_IP))
+
+    async def counters(self) -> Mapping[bytes, PeerCounters]:
+        return await self._in_thread(self._control.counters)
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._executor, work)

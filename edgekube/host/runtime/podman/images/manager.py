@@ -1,0 +1,282 @@
+"""Pulls, loads, lists and removes images with podman."""
+
+import asyncio
+import re
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+from edgekube.host.runtime.base import (
+    ClusterServers,
+    ContainerRuntimeError,
+    ImageInfo,
+    ImageNotFound,
+    ImagePullError,
+    RegistryCredentials,
+    RegistryUnavailable,
+)
+from edgekube.host.runtime.engine.connection import EngineApiError
+from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
+from edgekube.host.runtime.podman.images.mounts import ImageMounts
+from edgekube.host.runtime.podman.storage.keeper import ImageKeeper
+from edgekube.host.runtime.podman.translate import image as image_info
+from edgekube.host.runtime.registry.lan import Lan
+from edgekube.lib.oci.reference import local_names, parse_reference
+from edgekube.lib.oci.saved_images import read_decompressed, read_image_names
+
+if TYPE_CHECKING:
+    from edgekube.host.runtime.podman.images.pull import ImagePuller
+
+LOAD_TIMEOUT_SECONDS = 600.0
+IMAGE_INDEX = Path("overlay-images", "images.json")
+"""The file in podman's storage that lists all images and their names.
+
+Every change to an image replaces it.
+"""
+MAX_INSPECTED = 64
+IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{64}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PullOptions:
+    """Settings for pulling images."""
+
+    insecure: Sequence[str] = ()
+    """Registries (`host[:port]`) whose TLS certificates are not verified."""
+    downloads: Path | None = None
+    """The folder for partially downloaded blobs."""
+    registries: Path | None = None
+    """The registries.yaml file, which configures mirrors and credentials."""
+    localhost_fallback: str = ""
+    """An IP address to try when a registry on localhost refuses the connection."""
+    lan: Lan | None = None
+    """The nodes on the same LAN with which layers are shared."""
+    servers: ClusterServers | None = None
+    """The servers that store pushed images."""
+
+
+class PodmanImages:
+    """Pulls, lists and removes podman's images.
+
+    `storage` is podman's storage directory. The results of `inspect` and `list` are cached until podman's
+    image index file in that directory changes. `keeper` makes each change durable. It is None for a podman
+    service that the agent does not run itself.
+    """
+
+    def __init__(
+        self,
+        podman: PodmanClientPool,
+        mounts: ImageMounts,
+        *,
+        pulls: PullOptions,
+        storage: Path | None = None,
+        keeper: ImageKeeper | None = None,
+    ) -> None:
+        self._keeper = keeper
+        self._pull_options = pulls
+        self._storage = storage
+        self._inspected: dict[str, tuple[tuple[int, ...], ImageInfo]] = {}
+        """A cache of inspect results by image reference.
+
+        Each entry has the index version from before the request.
+        """
+        self._listed: tuple[tuple[int, ...], Sequence[ImageInfo]] = ((), ())
+        self._podman = podman
+        self._mounts = mounts
+
+    async def inspect(self, image: str) -> ImageInfo:
+        """Return an image by name or ID."""
+        version = self._index_version()
+        if version and (cached := self._inspected.get(image)) and cached[0] == version:
+            return cached[1]
+        with self._keeper.watching() if self._keeper else nullcontext():
+            info = await self._inspect(image)
+        if len(self._inspected) >= MAX_INSPECTED:
+            self._inspected.clear()
+        self._inspected[image] = (version, info)
+        return info
+
+    def _index_version(self) -> tuple[int, ...]:
+        """Return a value that changes whenever any image changes.
+
+        Return () if podman's image index file is unavailable.
+        """
+        if self._storage is None:
+            return ()
+        try:
+            stat = (self._storage / IMAGE_INDEX).stat()
+        except OSError:
+            return ()
+        return stat.st_ino, stat.st_ctime_ns, stat.st_size
+
+    async def _inspect(self, image: str) -> ImageInfo:
+        # Podman gets only full names. It would match `app` with `ghcr.io/someone/app`.
+        *preferred, last = (image,) if IMAGE_ID.fullmatch(image) else local_names(image)
+        for name in preferred:
+            with suppress(ImageNotFound):
+                return await self._inspect_exactly(name)
+        return await self._inspect_exactly(last)
+
+    async def _inspect_exactly(self, image: str) -> ImageInfo:
+        try:
+            return image_info(await self._podman.call(lambda client: client.images.get(image).attrs))
+        except EngineApiError as error:
+            if error.status == 404:
+                raise ImageNotFound(str(error)) from error
+            raise
+
+    async def pull(
+        self,
+        image: str,
+        credentials: RegistryCredentials | None = None,
+        *,
+        max_bytes: int | None = None,
+        on_fallback: Callable[[str], None] = lambda _: None,
+    ) -> str:
+        """Pull an image and return its ID.
+
+        Args:
+            image: The image reference.
+            credentials: The registry credentials, or None to use none.
+            max_bytes: The maximum total size of the layers to download, or None for no limit.
+            on_fallback: Receives the reason whenever a pushed image needs a whole layer instead of a delta.
+
+        Raises:
+            ImagePullError: The pull failed.
+        """
+        puller = await asyncio.to_thread(lambda: self._puller)
+        async with self._changing(ImagePullError):
+            local = None
+            # If podman cannot read the image, a complete pull may repair it.
+            with suppress(ImageNotFound, EngineApiError):
+                local = await self._inspect_exactly(parse_reference(image).exact)
+            pull = partial(puller.pull, image, credentials, max_bytes=max_bytes, on_fallback=on_fallback)
+            try:
+                return await pull(local=local)
+            except RegistryUnavailable:
+                raise
+            except ImagePullError as error:
+                if self._keeper is None or not await self._keeper.repair_after(error):
+                    raise
+            return await pull(local=None)
+
+    def _changing(
+        self, error_type: type[ContainerRuntimeError] = ContainerRuntimeError
+    ) -> AbstractAsyncContextManager[None]:
+        return self._keeper.adding(error_type) if self._keeper else nullcontext()
+
+    async def _make_room(self) -> None:
+        if self._keeper is not None:
+            await self._keeper.make_room()
+
+    async def list(self) -> Sequence[ImageInfo]:
+        """Return all images on the node."""
+        await self._make_room()
+        version = self._index_version()
+        if version and self._listed[0] == version:
+            return list(self._listed[1])
+        with self._keeper.watching() if self._keeper else nullcontext():
+            items = await self._podman.call(lambda client: [found.attrs for found in client.images.list()])
+        self._listed = (version, [image_info(item) for item in items])
+        return list(self._listed[1])
+
+    async def remove(self, image: str) -> None:
+        """Remove an image. Podman refuses if a container uses it."""
+        await self._make_room()
+        try:
+            image_id = (await self.inspect(image)).id
+        except ImageNotFound:
+            return
+        request = ApiRequest("DELETE", f"/images/{quote(image, safe='')}", {"force": "false"})
+        async with self._keeper.removing(image_id) if self._keeper else nullcontext():
+            try:
+                await self._podman.request(request)
+            except EngineApiError as error:
+                if error.status != 404:
+                    raise ContainerRuntimeError(str(error)) from error
+        await self._mounts.forget_removed()
+
+    async def untag(self, name: str) -> None:
+        """Remove the tag `name` from an image without deleting the image."""
+        try:
+            async with self._changing():
+                await self._change_name("untag", name, name=name)
+        except EngineApiError as error:
+            if error.status != 404:
+                raise ContainerRuntimeError(str(error)) from error
+
+    async def _change_name(self, action: str, image: str, *, name: str) -> None:
+        reference = parse_reference(name)
+        query = {"repo": reference.repository, "tag": reference.tag}
+        await self._podman.request(ApiRequest("POST", f"/images/{quote(image, safe='')}/{action}", query))
+
+    async def remove_partial_downloads(self) -> None:
+        """Delete the partial blobs and the finished layers of interrupted pulls."""
+        puller = await asyncio.to_thread(lambda: self._puller)
+        await puller.remove_partial_downloads()
+        if self._keeper is not None:
+            await self._keeper.remove_unused_layers()
+
+    @cached_property
+    def _puller(self) -> "ImagePuller":
+        """The image puller, which is imported on first use because many nodes never pull.
+
+        Access this property in a thread, because the import blocks.
+        """
+        from edgekube.host.runtime.podman.images.pull import ImagePuller  # noqa: PLC0415
+
+        return ImagePuller(
+            self._podman,
+            insecure=self._pull_options.insecure,
+            downloads=self._pull_options.downloads,
+            registries=self._pull_options.registries,
+            lan=self._pull_options.lan,
+            servers=self._pull_options.servers,
+            storage=self._keeper.paths if self._keeper else None,
+            localhost_fallback=self._pull_options.localhost_fallback,
+        )
+
+    async def load(self, archive: Path) -> Sequence[str]:
+        """Stream an archive to podman and return the names of its images.
+
+        The load method of podman-py is not used, because it reads the whole file into memory.
+        """
+
+        def send(client: Any) -> Any:
+            response = client.api.post(
+                "/images/load",
+                data=read_decompressed(archive),
+                headers={"Content-Type": "application/x-tar"},
+                timeout=LOAD_TIMEOUT_SECONDS,
+            )
+            response.raise_for_status()
+            return response.json()
+
+        if not archive.is_file():  # noqa: ASYNC240 - one stat on a local disk
+            raise ContainerRuntimeError(f"cannot load the image archive {archive}: no such file")
+        try:
+            async with self._changing():
+                result = await self._podman.call(send)
+                # For an image without a name, podman returns the ID.
+                names = [name for name in result["Names"] or () if not name.startswith("sha256:")]
+                return await self._restore_docker_hub_names(archive, names)
+        except (EngineApiError, ValueError) as error:
+            raise ContainerRuntimeError(f"{archive}: {error}") from error
+
+    async def _restore_docker_hub_names(self, archive: Path, loaded: Sequence[str]) -> tuple[str, ...]:
+        """Restore the Docker Hub names of images that podman loaded as `localhost/NAME`.
+
+        Podman adds `localhost/` because `docker save` omits the `docker.io` prefix.
+        """
+        if not any(name.startswith("localhost/") for name in loaded):
+            return tuple(loaded)
+        saved = map(local_names, await asyncio.to_thread(read_image_names, archive))
+        renamed = {names[1]: names[0] for names in saved if len(names) > 1 and names[1] in loaded}
+        for wrong, right in renamed.items():
+            await self._change_name("tag", wrong, name=right)
+            await self.untag(wrong)
+        return tuple(renamed.get(name, name) for name in loaded)

@@ -1,0 +1,424 @@
+"""Runs podman's API service on demand as a child of the agent, and restarts it if it fails or hangs.
+
+The service uses as much memory as the agent, and containers do not depend on it. Each container has its own
+monitor process (conmon), which keeps running when the service or the agent exits. The service therefore exits
+when it has had no client for a few seconds. It also always exits with the agent.
+
+The agent owns the listening socket, and passes it to each service process as systemd would (see
+sd_listen_fds(3)). A connection that arrives while no service runs waits in the socket's backlog until the
+agent has started one, so clients need not know whether the service is running.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import resource
+import shutil
+import signal
+import socket
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import urlencode
+
+from edgekube.host.runtime.base import RuntimeUnavailable
+from edgekube.host.runtime.podman.conmon import conmon_paths
+from edgekube.host.runtime.podman.connection import PodmanSocket
+from edgekube.host.runtime.podman.oci_runtime import oci_runtime_path, oci_runtime_program, write_oci_runtime
+from edgekube.host.runtime.podman.seccomp import write_default_profile
+from edgekube.host.runtime.podman.storage.image_store import ImageStore
+from edgekube.host.runtime.podman.storage.keeper import REPAIRED
+from edgekube.host.runtime.podman.storage.paths import StoragePaths
+from edgekube.lib.aio import race
+from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.process.children import (
+    Child,
+    Program,
+    running,
+)
+from edgekube.lib.process.restarts import ProgramSupervisor
+from edgekube.lib.tasks import time_limit
+
+log = logging.getLogger(__name__)
+
+_CONFIGURATION = """\
+# Written at every start.
+[containers]
+# Soft and hard limits are equal, because podman 4.3 swaps them for containers created through its API.
+default_ulimits = ["nofile={files}:{files}", "nproc={processes}:{processes}"]
+default_sysctls = []
+# As in Kubernetes, a container has no process limit of its own.
+pids_limit = 0
+# The default capabilities in Kubernetes (containerd and CRI). Podman's own list is shorter.
+default_capabilities = [
+  "CHOWN", "DAC_OVERRIDE", "FSETID", "FOWNER", "MKNOD", "NET_RAW", "SETGID", "SETUID", "SETFCAP", "SETPCAP",
+  "NET_BIND_SERVICE", "SYS_CHROOT", "KILL", "AUDIT_WRITE",
+]
+http_proxy = false
+seccomp_profile = {seccomp}
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+# Otherwise two processes linger for five minutes after every exec.
+exit_command_delay = 5
+{monitors}
+[network]
+network_backend = "netavark"
+"""
+OPEN_FILES = 1 << 20
+"""The default RLIMIT_NOFILE of a container, as in k3s, unless the agent's own hard limit is lower."""
+PROCESSES = 1 << 22
+"""The default RLIMIT_NPROC of a container, unless the agent's own hard limit is lower.
+
+It is the kernel's maximum number of process IDs, so it does not limit anything.
+"""
+IDLE_SECONDS = 5
+"""The time without clients after which the service exits.
+
+It must be shorter than CHECK_INTERVAL_SECONDS. Otherwise the health checks would keep the service running.
+"""
+PING_TIMEOUT_SECONDS = 5.0
+CHECK_INTERVAL_SECONDS = 10.0
+"""The interval between health checks of the service."""
+MAX_FAILED_PINGS = 3
+"""The service is killed after this many consecutive failed health checks."""
+MAX_STARTUP_CHECKS = 12
+"""The number of check intervals within which a new service must respond.
+
+Startup takes a long time on a slow SD card.
+"""
+MAX_IDLE_CHECKS = 360
+"""The number of check intervals after which a stopped service is started, to verify that it still works."""
+NOT_STARTING = Problem(
+    reason="PodmanNotStarting",
+    message="podman does not start, so the node cannot start containers",
+    remedy="Fix the cause that the message names, for example by freeing disk space or by "
+    "reinstalling podman. If podman's database is damaged, restart the node, which rebuilds it.",
+)
+_ACTIVATION_SCRIPT = """\
+echo 0 2>/dev/null >/proc/self/oom_score_adj
+unset PODMAN_SOCKET
+export LISTEN_PID=$$ LISTEN_FDS=1
+exec "$@" 3<&0 </dev/null
+"""
+"""A shell script that runs its arguments with its stdin as the listening socket.
+
+Podman must get no address, not even from PODMAN_SOCKET. With an address, podman 4.3 would pass the socket on
+to containers. The script also resets the OOM score, so that podman's children do not inherit the agent's
+protection from the OOM killer.
+"""
+
+
+def configuration(conmon: Sequence[str], seccomp: Path) -> str:
+    """Return the contents of podman's containers.conf(5).
+
+    `conmon` lists the paths of the conmon program. If it is empty, podman uses its default. `seccomp` is
+    the file with the default seccomp profile.
+    """
+    return _CONFIGURATION.format(
+        files=_limit(resource.RLIMIT_NOFILE, OPEN_FILES),
+        processes=_limit(resource.RLIMIT_NPROC, PROCESSES),
+        seccomp=json.dumps(str(seccomp.absolute()), ensure_ascii=False),
+        monitors=f"conmon_path = {json.dumps(list(conmon))}" if conmon else "",
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class ServicePaths:
+    """The directories that podman uses.
+
+    `data` survives a reboot and holds the images. `run` must be on a tmpfs, so that a reboot clears it.
+    """
+
+    data: Path
+    run: Path
+
+    @property
+    def socket(self) -> Path:
+        """The path of the Unix socket of podman's API."""
+        return self.run / "podman.sock"
+
+    @property
+    def url(self) -> str:
+        """The URL of podman's API socket, from which `open_runtime` creates a runtime client."""
+        folders = {
+            "state": self.run / "oom",
+            "downloads": self.data / "downloads",
+            "storage": self.storage,
+            "data": self.data,
+        }
+        query = urlencode({name: str(path) for name, path in folders.items()}, safe="/")
+        return f"podman://{self.socket}?{query}"
+
+    @property
+    def storage(self) -> Path:
+        """Podman's `--root` directory. `StoragePaths` describes which of its contents are on the disk."""
+        return self.run / "root"
+
+    @property
+    def log(self) -> Path:
+        """The file with the output of the current or most recent podman service."""
+        return self.run / "podman.log"
+
+
+class PodmanService:
+    """Runs `podman system service` whenever it has clients, and kills it if it stops responding.
+
+    `enter` is a prefix for the command line, such as an nsenter command. `check_interval` is the number of
+    seconds between health checks. The service exits after `idle_seconds` without clients. `problems` receives
+    the reason if podman does not start.
+    """
+
+    def __init__(
+        self,
+        paths: ServicePaths,
+        *,
+        oci_runtime: str = "",
+        enter: Sequence[str] = (),
+        check_interval: float = CHECK_INTERVAL_SECONDS,
+        idle_seconds: int = IDLE_SECONDS,
+        problems: Problems | None = None,
+    ) -> None:
+        self.paths = paths
+        self.store = ImageStore(StoragePaths(paths.storage, paths.data))
+        self._problems = problems or Problems()
+        self._supervisor = ProgramSupervisor("podman", problem=NOT_STARTING, problems=self._problems)
+        self.pid = 0
+        """The PID of the service, or 0 if it is not running."""
+        self._oci_runtime = oci_runtime
+        self._enter = tuple(enter)
+        self._check_interval = check_interval
+        self._idle_seconds = idle_seconds
+        self._is_idle = False
+        self._socket = PodmanSocket(paths.socket, timeout=PING_TIMEOUT_SECONDS)
+
+    @property
+    def url(self) -> str:
+        """The URL of podman's API socket, from which `open_runtime` creates a runtime client."""
+        runtime = (*self._enter, oci_runtime_program(self._oci_runtime))
+        return f"{self.paths.url}&{urlencode({'oci-runtime': runtime}, doseq=True, safe='/')}"
+
+    def is_idle(self) -> bool:
+        """Return whether the service has exited normally, and no client has connected since."""
+        return self._is_idle
+
+    async def run(self) -> None:
+        """Run podman's API service on demand, and restart it with backoff whenever it fails.
+
+        Canceling this task terminates the service.
+        """
+        await self._supervisor.run(self._run_until_failure)
+
+    async def ready(self, *, timeout_seconds: float = MAX_STARTUP_CHECKS * CHECK_INTERVAL_SECONDS) -> None:
+        """Wait until podman's API service responds.
+
+        Raise RuntimeUnavailable after `timeout_seconds`. The default timeout is the full time that the
+        service is allowed for starting.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout_seconds
+        interval = 0.02
+        while True:
+            try:
+                await self._socket.ping()
+            except RuntimeUnavailable:
+                if asyncio.get_running_loop().time() > deadline:
+                    raise
+                await asyncio.sleep(interval)
+                interval = min(interval * 1.1, 1.0)
+            else:
+                return
+
+    def command(self) -> list[str]:
+        """Return podman's command line with its global options, to which the caller adds a subcommand."""
+        paths = self.paths
+        return [
+            # The default is /var/tmp. This short link is used because conmon creates Unix sockets there.
+            "env",
+            f"TMPDIR={paths.storage / 'tmp'}",
+            # The kernel kills the service when the agent exits for any reason (PR_SET_PDEATHSIG in prctl(2)).
+            "setpriv",
+            "--pdeathsig",
+            "KILL",
+            "podman",
+            "--root",
+            str(paths.storage),
+            "--runroot",
+            str(paths.run / "storage"),
+            "--tmpdir",
+            str(paths.run / "tmp"),
+            "--network-config-dir",
+            str(paths.run / "networks"),
+            "--runtime",
+            str(oci_runtime_path(paths.data, self._oci_runtime)),
+            # containerd does not apply the node's OCI hooks or /etc/containers/mounts.conf to pods.
+            f"--hooks-dir={paths.run / 'no-hooks'}",
+            "--default-mounts-file=/dev/null",
+            "--log-level",
+            "warn",
+            # Any other driver would keep its layers on the tmpfs.
+            "--storage-driver",
+            "overlay",
+            # Podman reads and appends to an image's /etc/passwd, which could be a device file for the node's
+            # disk.
+            "--storage-opt",
+            "overlay.mountopt=nodev",
+        ]
+
+    def configure(self) -> Path:
+        """Write podman's configuration and wrapper scripts, and return the path of containers.conf.
+
+        Raises:
+            OSError: A file could not be written.
+        """
+        paths = self.paths
+        settings = paths.run / "containers.conf"
+        seccomp = paths.run / "seccomp.json"
+        write_default_profile(seccomp)
+        write_atomic(settings, configuration(self._write_scripts(), seccomp).encode(), mode=0o644)
+        # Without this cached result, podman tests overlay mounts and then deletes the link to the layers.
+        write_atomic(paths.run / "storage" / "overlay" / "overlay-true", b"")
+        return settings
+
+    def _write_scripts(self) -> list[str]:
+        """Write the wrapper scripts if they are missing or damaged, and return the paths of conmon."""
+        paths = self.paths
+        write_oci_runtime(oci_runtime_path(paths.data, self._oci_runtime), self._oci_runtime, run=paths.run)
+        return conmon_paths(paths.data, paths.run)
+
+    async def _run_until_failure(self) -> None:
+        """Run podman's API service now and for each later client."""
+        for message in await asyncio.to_thread(self.store.prepare):
+            self._problems.repaired(REPAIRED, message)
+        settings = await asyncio.to_thread(self.configure)
+        with _listen(self.paths.socket) as listener:
+            while True:
+                await self._run_once(listener, settings)
+                self._supervisor.mark_working()
+                await self._wait_until_needed(listener)
+                await self._repair_scripts()
+
+    async def _wait_until_needed(self, listener: socket.socket) -> None:
+        """Wait until a connection is in the backlog, podman's program changes or a health check is due.
+
+        Raises:
+            OSError: The socket's file has been deleted.
+        """
+        loop = asyncio.get_running_loop()
+        program = _program_version()
+        connected = asyncio.Event()
+        loop.add_reader(listener, connected.set)
+        self._is_idle = True
+        try:
+            for _ in range(MAX_IDLE_CHECKS):
+                if connected.is_set() or _program_version() != program:
+                    return
+                self.paths.socket.stat()
+                with contextlib.suppress(TimeoutError):
+                    async with time_limit(self._check_interval):
+                        await connected.wait()
+        finally:
+            self._is_idle = False
+            loop.remove_reader(listener)
+
+    async def _repair_scripts(self) -> None:
+        with contextlib.suppress(OSError):
+            await asyncio.to_thread(self._write_scripts)
+
+    async def _run_once(self, listener: socket.socket, settings: Path) -> None:
+        """Run podman's API service until it exits. Raise ProgramFailed unless it exited when idle."""
+        paths = self.paths
+        loop = asyncio.get_running_loop()
+        # conmon writes a file "oom" into the working directory when a container runs out of memory.
+        work = paths.run / "work"
+        for folder in (work, paths.run / "networks"):
+            folder.mkdir(parents=True, exist_ok=True)
+        started_at = loop.time()
+        paths.log.write_bytes(b"")
+        service = (*self.command(), "system", "service", f"--time={self._idle_seconds}")
+        program = Program(
+            (*self._enter, "sh", "-c", _ACTIVATION_SCRIPT, "sh", *service),
+            cwd=work,
+            env=os.environ | {"CONTAINERS_CONF": str(settings)},
+            stdin=listener.fileno(),
+            output=paths.log,
+            find_error=_fatal_error,
+        )
+        async with running(program) as child:
+            self.pid = child.pid
+            try:
+                await race(child.wait_for_success(), self._kill_if_hung(child))
+            finally:
+                self.pid = 0
+            # A program that succeeds at once, such as an empty file, would be restarted without a pause.
+            if loop.time() - started_at <= self._idle_seconds / 2:
+                raise child.failure()
+
+    async def _kill_if_hung(self, child: Child) -> None:
+        """Kill podman's API service if it hangs, and raise ProgramFailed.
+
+        Containers are not affected, and a new service process takes over.
+        """
+        try:
+            await self.ready(timeout_seconds=MAX_STARTUP_CHECKS * self._check_interval)
+        except RuntimeUnavailable:
+            failure = child.failure("it hangs before it responds to a request")
+            self._supervisor.report(failure)
+        else:
+            await self._wait_until_unresponsive()
+            failure = child.failure("it was killed because it was unresponsive")
+        child.send_signal(signal.SIGKILL)
+        raise failure
+
+    async def _wait_until_unresponsive(self) -> None:
+        failed_pings = 0
+        # Use a long timeout. A stalled SD card slows the service down, and killing it would break its current
+        # operation.
+        service = PodmanSocket(self.paths.socket, timeout=self._check_interval)
+        while failed_pings < MAX_FAILED_PINGS:
+            await asyncio.sleep(self._check_interval)
+            try:
+                await service.ping()
+            except RuntimeUnavailable as error:
+                failed_pings += 1
+                log.warning("podman's service does not respond: %s", error)
+            else:
+                failed_pings = 0
+                self._supervisor.mark_working()
+                await self._repair_scripts()
+
+
+@contextlib.contextmanager
+def _listen(path: Path) -> Iterator[socket.socket]:
+    """Yield a listening socket at `path`. Closing it resets the waiting connections and deletes the file."""
+    path.unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(path))
+        try:
+            path.chmod(0o600)
+            listener.listen(socket.SOMAXCONN)
+            yield listener
+        finally:
+            path.unlink(missing_ok=True)
+
+
+def _program_version() -> tuple[int, ...]:
+    """Return a value that changes when podman's program is changed or removed, as in a package upgrade."""
+    try:
+        program = Path(shutil.which("podman") or "podman").stat()
+    except OSError:
+        return ()
+    return program.st_ino, program.st_ctime_ns
+
+
+def _fatal_error(output: str) -> str:
+    """Return the first line of podman's output that is not a log line, or "" if there is none."""
+    return next((line for line in output.splitlines() if line and not line.startswith("time=")), "")
+
+
+def _limit(resource_id: int, desired: int) -> int:
+    """Return `desired`, or this process's hard rlimit for `resource_id` if that is lower."""
+    hard = resource.getrlimit(resource_id)[1]
+    return desired if hard == resource.RLIM_INFINITY else min(desired, hard)

@@ -1,0 +1,414 @@
+"""Saves podman's images durably, restores them at boot, and finds and removes damaged ones.
+
+All methods block, and raise OSError if the disk fails or is full. Such an error never causes an image to be
+removed.
+"""
+
+import contextlib
+import errno
+import hashlib
+import logging
+import os
+import shutil
+import threading
+from collections.abc import Collection, Container, Iterator
+from pathlib import Path
+
+from edgekube.host.runtime.podman.storage.catalog import (
+    DAMAGE_ERRORS,
+    Catalog,
+    SavedImage,
+    SavedLayer,
+    read_catalog,
+    write_catalog,
+)
+from edgekube.host.runtime.podman.storage.checksum import layer_checksum
+from edgekube.host.runtime.podman.storage.index import (
+    Index,
+    Selection,
+    containers_using,
+    locked_index,
+    write_index,
+)
+from edgekube.host.runtime.podman.storage.paths import StoragePaths
+from edgekube.host.runtime.podman.storage.reserve import DiskReserve
+from edgekube.lib.filesystem.beneath import remove_tree
+from edgekube.lib.filesystem.files import sync_file_system, sync_folder, write_atomic, write_unsynced
+from edgekube.lib.json_types import JsonObject
+
+log = logging.getLogger(__name__)
+
+SHORT_LINKS = "l"
+"""The subdirectory of the layers directory that has a symbolic link with a short name for each layer."""
+MOUNT_PROGRAM_FLAG = ".has-mount-program"
+"""A file in the layers directory that podman validates by itself. It needs free space to write it again."""
+RESTORED = "restored"
+"""The file in podman's root directory that holds the path of the data directory once the index is built."""
+
+
+def removal_message(names: Collection[str]) -> str:
+    """Return the text that reports the removal of the damaged images with these names."""
+    if not names:
+        return "Removed a damaged image layer that no image used."
+    return (
+        f"Removed damaged images from the disk: {', '.join(sorted(names))}. "
+        "They are pulled or imported again when a pod needs them."
+    )
+
+
+class ImageStore:
+    """Keeps the catalog on the disk and podman's index on the tmpfs in step."""
+
+    def __init__(self, paths: StoragePaths) -> None:
+        self._paths = paths
+        self._index_lock = threading.Lock()
+        self._save_lock = threading.Lock()
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether podman's root directory has been built from this store's catalog since the last boot."""
+        data = self._paths.data
+        recorded = _read_or_none(self._paths.root / RESTORED)
+        if not recorded:
+            return False
+        # Another path may lead to the same directory. A rebuild would delete the files of running containers.
+        return recorded == bytes(data) or Path(os.fsdecode(recorded)).resolve() == data.resolve()
+
+    def index_version(self) -> tuple[tuple[int, int], ...]:
+        """Return a value that changes whenever podman changes a layer or an image. This call is fast."""
+        files = (self._paths.layer_index.stat(), self._paths.image_index.stat())
+        return tuple((about.st_ino, about.st_ctime_ns) for about in files)
+
+    def prepare(self) -> list[str]:
+        """Prepare the directories for a new podman service, and return a message for each repair.
+
+        The first call after a boot builds podman's root directory. It works even if the disk is full.
+        """
+        paths = self._paths
+        DiskReserve(paths.reserve).make_room()
+        for folder in (*paths.links.values(), paths.layers / SHORT_LINKS, paths.metadata, paths.removals):
+            folder.mkdir(parents=True, exist_ok=True)
+        _remove_all(paths.temporary)
+        return [] if self.is_restored else self._restore()
+
+    def _restore(self) -> list[str]:
+        paths = self._paths
+        repairs = []
+        catalog = read_catalog(paths.catalog)
+        if catalog is None and any(paths.metadata.iterdir()):
+            repairs.append("Removed all images, because both copies of the list of images were damaged.")
+        with contextlib.suppress(OSError):
+            if catalog is not None and write_catalog(paths.catalog, catalog):
+                repairs.append("Restored one copy of the list of images from the other copy.")
+        catalog = catalog or Catalog()
+        # This removes the containers of the last boot, and the layers that a power cut left unfinished.
+        _remove_all(paths.layers, keep={*catalog.layers, SHORT_LINKS, MOUNT_PROGRAM_FLAG})
+        _remove_all(paths.layers / SHORT_LINKS, keep={layer.link for layer in catalog.layers.values()})
+        _remove_all(paths.volumes)
+        index = self._build_root(catalog)
+        # A power cut may have interrupted a removal before or after podman began to delete files.
+        suspects = {layer for marker in paths.removals.iterdir() for layer in index.layers_of(marker.name)}
+        partly_removed = frozenset(key for key in suspects if self.is_damaged(catalog.layers[key]))
+        self.discard(Selection(layers=partly_removed))
+        if damage := self.check_metadata(catalog):
+            repairs.append(removal_message(self.discard(damage) or ()))
+        write_unsynced(paths.root / RESTORED, bytes(paths.data))
+        try:
+            self.save()
+            _remove_all(paths.removals)
+        except OSError as error:
+            log.warning("cannot save the list of images: %s", error)
+        return repairs
+
+    def _build_root(self, catalog: Catalog) -> Index:
+        paths = self._paths
+        paths.root.mkdir(parents=True, exist_ok=True, mode=0o700)
+        _remove_all(paths.root)
+        for link, target in paths.links.items():
+            _set_link(link, target.absolute())
+        for key, layer in catalog.layers.items():
+            if layer.tar_headers:
+                _set_link(paths.tar_headers(key), paths.metadata.absolute() / layer.tar_headers)
+        for key, image in catalog.images.items():
+            for name, stored_name in image.files.items():
+                if stored_name:
+                    _set_link(paths.image_folder(key) / name, paths.metadata.absolute() / stored_name)
+                else:
+                    write_unsynced(paths.image_folder(key) / name, b"")
+        index = Index(
+            {key: layer.entry for key, layer in catalog.layers.items()},
+            {key: image.entry for key, image in catalog.images.items()},
+        )
+        write_index(paths, index)
+        return index
+
+    def catalog(self) -> Catalog:
+        """Return the catalog on the disk, or an empty one if it is lost."""
+        return read_catalog(self._paths.catalog) or Catalog()
+
+    def layers_of(self, image: str) -> list[str]:
+        """Return the IDs of the layers of the image with this ID."""
+        with self._index() as index:
+            return index.layers_of(image)
+
+    def save(self) -> None:
+        """Make podman's finished layers and images durable. Nothing is written if nothing has changed."""
+        paths = self._paths
+        with self._save_lock:
+            if not self.is_restored:
+                raise OSError(errno.ENOENT, "podman's root directory has not been built", str(paths.root))
+            old = self.catalog()
+            with self._index() as index:
+                finished = index.finished()
+                headers = {key: self._save_tar_headers(key) for key in finished.layers}
+                images = {key: self._saved_image(entry) for key, entry in finished.images.items()}
+            layers = {
+                key: self._saved_layer(entry, old.layers.get(key), tar_headers=headers[key])
+                for key, entry in finished.layers.items()
+            }
+            new = Catalog(layers, images)
+            if new.metadata - old.metadata or any(old.layers.get(key) != layers[key] for key in layers):
+                sync_file_system(paths.layers)
+            write_catalog(paths.catalog, new)
+            _remove_all(paths.metadata, keep=new.metadata)
+
+    def _saved_image(self, entry: JsonObject) -> SavedImage:
+        files = self._paths.image_folder(entry["id"]).glob("*")
+        return SavedImage(entry, {path.name: self._move_to_disk(path) for path in files})
+
+    def _saved_layer(self, entry: JsonObject, old: SavedLayer | None, *, tar_headers: str) -> SavedLayer:
+        if old is not None and _is_same_layer(old, entry):
+            return SavedLayer(entry, old.link, old.checksum, tar_headers)
+        folder = self._paths.layers / entry["id"]
+        return SavedLayer(entry, (folder / "link").read_text(), layer_checksum(folder / "diff"), tar_headers)
+
+    def _save_tar_headers(self, layer: str) -> str:
+        """Move a layer's tar headers to the disk and return their name there, or delete them if it is full.
+
+        An image can make its tar headers arbitrarily large, so they must not stay on the tmpfs. Containers do
+        not need them.
+        """
+        path = self._paths.tar_headers(layer)
+        try:
+            return self._move_to_disk(path)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            path.unlink()
+            return ""
+
+    def _move_to_disk(self, path: Path) -> str:
+        """Replace a file on the tmpfs with a link to a metadata file, and return the name of that file.
+
+        Return "" if the file is missing or empty. Podman 4 has an empty file in every image, and the loss of
+        one shared file must not damage all images.
+        """
+        if path.is_symlink():
+            return path.readlink().name
+        if not path.exists() or not path.stat().st_size:
+            return ""
+        stored = self._paths.metadata.absolute() / _sha256(path)
+        if not _is_intact(stored):
+            # `save` syncs only for new names, so a file that replaces a damaged one is synced here.
+            _copy(path, stored, sync=stored.exists())
+        _set_link(path, stored)
+        return stored.name
+
+    def begin_removal(self, image: str) -> None:
+        """Record that an image is about to be removed, so that the next boot verifies its layers."""
+        (self._paths.removals / image).touch()
+        sync_folder(self._paths.removals)
+
+    def end_removal(self, image: str) -> None:
+        """Save the result of a removal that `begin_removal` has recorded."""
+        self.save()
+        (self._paths.removals / image).unlink(missing_ok=True)
+
+    def check_metadata(self, catalog: Catalog) -> Selection:
+        """Return the layers that are missing and the images whose metadata is damaged.
+
+        This also rebuilds the small files that connect the layers. It does not read the files in the layers.
+        """
+        with self._index() as index:
+            missing = set()
+            for key, entry in index.finished().layers.items():
+                folder = self._paths.layers / key
+                layer = catalog.layers.get(key)
+                if layer is not None and _is_same_layer(layer, entry) and _is_folder(folder / "diff"):
+                    parents = [catalog.layers.get(parent) for parent in index.chain(key)[1:]]
+                    self._connect(key, layer.link, parents=[parent.link for parent in parents if parent])
+                elif not (_is_folder(folder / "diff") and _read_or_none(folder / "link")):
+                    missing.add(key)
+            damaged = frozenset(
+                key
+                for key in index.images
+                for path in self._paths.image_folder(key).glob("*")
+                if path.is_symlink() and not _is_intact(path.readlink())
+            )
+        return Selection(layers=frozenset(missing), images=damaged)
+
+    def _connect(self, layer: str, link: str, *, parents: list[str]) -> None:
+        """Restore the short name of a layer and the list of its parents' short names, if they are damaged."""
+        layers = self._paths.layers
+        files = {"link": link, "lower": ":".join(f"{SHORT_LINKS}/{parent}" for parent in parents)}
+        try:
+            _set_link(layers / SHORT_LINKS / link, Path("..", layer, "diff"))
+            for name, text in files.items():
+                if text and _read_or_none(layers / layer / name) != text.encode():
+                    log.warning("restoring the damaged file %s", layers / layer / name)
+                    write_atomic(layers / layer / name, text.encode(), mode=0o644)
+        except OSError as error:
+            log.warning("cannot restore the links of image layer %s: %s", layer, error)
+
+    def is_damaged(self, layer: SavedLayer, stop: threading.Event | None = None) -> bool:
+        """Read all files of a layer, and return whether they differ from when the layer was saved.
+
+        Return False if podman has removed or replaced the layer.
+
+        Raises:
+            InterruptedError: `stop` was set.
+        """
+        key = layer.entry["id"]
+        try:
+            differs = layer_checksum(self._paths.layers / key / "diff", stop) != layer.checksum
+        except OSError as error:
+            if error.errno not in DAMAGE_ERRORS:
+                raise
+            differs = True
+        has_headers = not layer.tar_headers or _is_intact(self._paths.metadata / layer.tar_headers)
+        if has_headers and not differs:
+            return False
+        with self._index() as index:
+            if not _is_same_layer(layer, index.layers.get(key)):
+                return False
+            if not has_headers:
+                # Containers do not need the tar headers, so the layer stays usable without them.
+                self._paths.tar_headers(key).unlink(missing_ok=True)
+        return differs
+
+    def users(self, selection: Selection) -> tuple[frozenset[str], Collection[str]]:
+        """Return the IDs of the images, and those of the containers, that depend on the selection."""
+        with self._index() as index:
+            affected = index.with_dependents(selection)
+            return affected.images, containers_using(self._paths, affected)
+
+    def discard(self, selection: Selection) -> list[str] | None:
+        """Remove layers and images, and everything that is built on them. Call `save` afterward.
+
+        Podman's API is not used, because it fails for damaged images and cannot remove single layers. The
+        intact layers of a removed image are kept, so that the next pull does not download them again.
+
+        Returns:
+            The names of the removed images, or None if nothing was removed because a container uses them.
+        """
+        with self._index() as index:
+            return self._discard(index, index.with_dependents(selection))
+
+    def discard_unused_layers(self) -> None:
+        """Remove the layers that belong to no image. Call `save` afterward."""
+        with self._index() as index:
+            self._discard(index, Selection(layers=index.unused_layers()))
+
+    def _discard(self, index: Index, affected: Selection) -> list[str] | None:
+        paths = self._paths
+        if containers_using(paths, affected):
+            return None
+        # A rename is atomic, so a power cut cannot leave a partly deleted layer.
+        moved = {paths.layers / key: paths.layers / f"{key}.removed" for key in affected.layers}
+        for folder, target in moved.items():
+            with contextlib.suppress(FileNotFoundError):
+                folder.rename(target)
+            paths.tar_headers(folder.name).unlink(missing_ok=True)
+        for key in affected.images:
+            _remove(paths.image_folder(key))
+        if affected:
+            write_index(paths, index.without(affected))
+        for target in moved.values():
+            _remove(target)
+        return [index.name_of(key) for key in affected.images]
+
+    @contextlib.contextmanager
+    def _index(self) -> Iterator[Index]:
+        with self._index_lock, locked_index(self._paths) as index:
+            yield index
+
+
+def _is_same_layer(layer: SavedLayer, entry: JsonObject | None) -> bool:
+    """Return whether podman's entry is the saved layer, and not a later download of the same layer."""
+    return entry is not None and entry.get("created") == layer.entry.get("created")
+
+
+def _is_intact(metadata: Path) -> bool:
+    try:
+        return _sha256(metadata) == metadata.name
+    except OSError as error:
+        if error.errno in DAMAGE_ERRORS:
+            return False
+        raise
+
+
+def _sha256(path: Path) -> str:
+    """Hash a file in chunks, because an image can make its tar headers arbitrarily large."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _copy(source: Path, target: Path, *, sync: bool) -> None:
+    """Atomically replace `target` with a copy of `source`, without reading the whole file into memory."""
+    new = target.with_name(f".{target.name}.new")
+    try:
+        shutil.copy(source, new)
+        if sync:
+            sync_file_system(target.parent)
+        new.replace(target)
+    finally:
+        new.unlink(missing_ok=True)
+    if sync:
+        sync_folder(target.parent)
+
+
+def _is_folder(path: Path) -> bool:
+    try:
+        return path.is_dir()
+    except OSError as error:
+        if error.errno in DAMAGE_ERRORS:
+            return False
+        raise
+
+
+def _read_or_none(path: Path) -> bytes | None:
+    """Return the content of a file, or None if it is missing or the disk has lost it."""
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        if error.errno in DAMAGE_ERRORS:
+            return None
+        raise
+
+
+def _set_link(path: Path, target: Path) -> None:
+    """Atomically make `path` a symbolic link to `target`, unless it already is one."""
+    if path.is_symlink() and path.readlink() == target:
+        return
+    path.parent.mkdir(parents=True, exist_ok=True)
+    new = path.with_name(f".{path.name}.new")
+    new.unlink(missing_ok=True)
+    new.symlink_to(target)
+    new.replace(path)
+
+
+def _remove_all(folder: Path, *, keep: Container[str] = ()) -> None:
+    for path in tuple(folder.iterdir()):
+        if path.name not in keep:
+            _remove(path)
+
+
+def _remove(path: Path) -> None:
+    """Remove a file or a directory tree. A failure is only logged, because it merely wastes space."""
+    try:
+        if path.is_dir() and not path.is_symlink():
+            remove_tree(path)
+        else:
+            path.unlink(missing_ok=True)
+    except OSError as error:
+        log.warning("cannot remove %s: %s", path, error)

@@ -1,0 +1,139 @@
+"""Reads and changes podman's lists of layers, images and containers while podman is running.
+
+This is the only module that depends on the format of these files, which is the same in podman 4 and 5. See
+layers.go, images.go and pkg/lockfile in https://github.com/containers/storage.
+"""
+
+import fcntl
+import os
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from edgekube.host.runtime.podman.storage.paths import StoragePaths
+from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.json_types import JsonObject
+
+WRITER_ID_BYTES = 64
+"""The size of the value in a lock file. Podman reloads a list when this value changes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """The IDs of some layers and images."""
+
+    layers: frozenset[str] = frozenset()
+    images: frozenset[str] = frozenset()
+
+    def __bool__(self) -> bool:
+        return bool(self.layers or self.images)
+
+
+@dataclass(frozen=True, slots=True)
+class Index:
+    """The entries of podman's layers and images, by ID."""
+
+    layers: dict[str, JsonObject]
+    images: dict[str, JsonObject]
+
+    def finished(self) -> "Index":
+        """Return the entries without containers' layers, and without anything that is still being written."""
+        return Index(
+            {
+                key: layer
+                for key, layer in self.layers.items()
+                if layer.get("diff-digest") and not (layer.get("flags") or {}).get("incomplete")
+            },
+            {
+                key: image
+                for key, image in self.images.items()
+                if "manifest" in image.get("big-data-names", ())
+            },
+        )
+
+    def chain(self, layer: str) -> list[str]:
+        """Return the ID of a layer and those of all layers below it, from the top down."""
+        found = []
+        while layer in self.layers:
+            found.append(layer)
+            layer = self.layers[layer].get("parent", "")
+        return found
+
+    def layers_of(self, image: str) -> list[str]:
+        """Return the IDs of an image's layers. The result is empty for an unknown image."""
+        return self.chain(self.images.get(image, {}).get("layer", ""))
+
+    def unused_layers(self) -> frozenset[str]:
+        """Return the finished layers that belong to no image, such as those of an interrupted pull."""
+        used = {layer for image in self.images for layer in self.layers_of(image)}
+        return frozenset(self.finished().layers.keys() - used)
+
+    def with_dependents(self, selection: Selection) -> Selection:
+        """Return a selection together with all layers and images that are built on its layers."""
+        layers = frozenset(key for key in self.layers if not selection.layers.isdisjoint(self.chain(key)))
+        images = frozenset(
+            key
+            for key, image in self.images.items()
+            if key in selection.images or image.get("layer") in layers
+        )
+        return Selection(layers=layers, images=images)
+
+    def without(self, selection: Selection) -> "Index":
+        """Return the entries that are not selected."""
+        return Index(
+            {key: layer for key, layer in self.layers.items() if key not in selection.layers},
+            {key: image for key, image in self.images.items() if key not in selection.images},
+        )
+
+    def name_of(self, image: str) -> str:
+        """Return the first name of an image, or its ID if it has no name."""
+        return str((self.images[image].get("names") or (image,))[0])
+
+
+@contextmanager
+def locked_index(paths: StoragePaths) -> Iterator[Index]:
+    """Take podman's locks and yield its index, which podman cannot change inside the `with` block.
+
+    This waits while podman unpacks a layer. The locks are POSIX record locks, so they do not exclude other
+    threads of this process.
+    """
+    with ExitStack() as stack:
+        # Podman takes the locks in the same order.
+        for path in (paths.layer_index, paths.image_index):
+            fcntl.lockf(stack.enter_context(path.with_suffix(".lock").open("ab")), fcntl.LOCK_EX)
+        yield Index(_read(paths.layer_index), _read(paths.image_index))
+
+
+def write_index(paths: StoragePaths, index: Index) -> None:
+    """Replace podman's index, and make podman reload it. This releases the locks of `locked_index`."""
+    files = {paths.image_index: index.images, paths.layer_index: index.layers}
+    for path, entries in files.items():
+        write_unsynced(path, msgspec.json.encode(list(entries.values())))
+    for path in files:
+        path.with_suffix(".lock").write_bytes(os.urandom(WRITER_ID_BYTES))
+
+
+def containers_using(paths: StoragePaths, selection: Selection) -> Collection[str]:
+    """Return the IDs of the containers that run a selected image or mount it as a volume."""
+    ids = [each.encode() for each in selection.layers | selection.images]
+    found = []
+    for file in paths.bundles.glob("*containers.json"):
+        for key, container in _read(file).items():
+            configuration = _content(paths.bundles / key / "userdata" / "config.json")
+            if container.get("image") in selection.images or any(each in configuration for each in ids):
+                found.append(key)
+    return found
+
+
+def _read(path: Path) -> dict[str, JsonObject]:
+    return {entry["id"]: entry for entry in msgspec.json.decode(_content(path) or b"[]") or ()}
+
+
+def _content(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""

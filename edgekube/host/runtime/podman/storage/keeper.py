@@ -1,0 +1,283 @@
+"""Decides when podman's images are saved, verified and repaired.
+
+All layers are verified once after the agent starts, in the background. The layers of one image are verified
+again when a container of that image fails. All layers are verified again when podman cannot add a layer.
+"""
+
+import asyncio
+import logging
+import re
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+
+from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntimeError, RuntimeUnavailable
+from edgekube.host.runtime.podman.storage.catalog import SavedLayer
+from edgekube.host.runtime.podman.storage.image_store import ImageStore, removal_message
+from edgekube.host.runtime.podman.storage.index import Selection
+from edgekube.host.runtime.podman.storage.paths import StoragePaths
+from edgekube.host.runtime.podman.storage.reserve import PORTIONS, DiskReserve
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.filesystem.files import sync_file_system
+from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.process.programs import run_program
+from edgekube.lib.supervisor import Component, Restart, supervise
+
+log = logging.getLogger(__name__)
+
+REPAIRED = "ImageStoreRepaired"
+FAILING = "ImageStoreFailing"
+POLL_SECONDS = 3.0
+"""The interval at which changes to podman's index are saved and suspect images are verified."""
+MAX_VERIFY_INTERVAL_SECONDS = 6 * 3600.0
+"""The longest interval between verifications of an intact image whose containers keep failing."""
+MAX_DISCARD_ATTEMPTS = 5
+LAYER_ERROR = re.compile(r"\b(blob|layer|integrity)\b")
+"""Matches podman's errors about a layer, but not those about an image's name or the credentials."""
+ALL_IMAGES = "*"
+"""Takes the place of an image ID in the backoff between verifications."""
+
+
+class ImageKeeper:
+    """Saves, verifies and repairs podman's images.
+
+    Args:
+        paths: The locations of podman's files.
+        problems: Receives the repairs, and the errors that prevent them.
+        remove_container: Kills and removes the container with the given ID.
+        on_discarded: Called after damaged images have been removed.
+    """
+
+    def __init__(
+        self,
+        paths: StoragePaths,
+        *,
+        problems: Problems,
+        remove_container: Callable[[str], Awaitable[None]],
+        on_discarded: Callable[[], Awaitable[None]],
+    ) -> None:
+        self.paths = paths
+        self._store = ImageStore(paths)
+        self._reserve = DiskReserve(paths.reserve)
+        self._problems = problems
+        self._remove_container = remove_container
+        self._on_discarded = on_discarded
+        self._additions = 0
+        self._repairing = asyncio.Lock()
+        self._stop = threading.Event()
+        self._saved_version: object = None
+        self._has_failure = False
+        self._suspects: set[str] = set()
+        self._not_before: dict[str, float] = {}
+        self._backoff = Backoff[str](first=10.0, limit=MAX_VERIFY_INTERVAL_SECONDS)
+        self.damaged: frozenset[str] = frozenset()
+        """The IDs of the images that are known to be damaged, but have not been removed yet."""
+
+    @asynccontextmanager
+    async def adding(self, error_type: type[ContainerRuntimeError]) -> AsyncIterator[None]:
+        """Make the images and names that podman changes inside the `with` block durable when it ends.
+
+        An exception of `error_type` is raised if they cannot be saved.
+        """
+        self._additions += 1
+        try:
+            with self.watching():
+                yield
+            try:
+                await asyncio.to_thread(self._store.save)
+            except OSError as error:
+                raise error_type(f"cannot save the image to the disk: {error}") from error
+        finally:
+            self._additions -= 1
+
+    @asynccontextmanager
+    async def removing(self, image: str) -> AsyncIterator[None]:
+        """Protect the removal of the image with this ID, inside the `with` block, against a power cut."""
+        # Errors are ignored, because removing an image is the way to recover from a full disk.
+        with suppress(OSError):
+            await asyncio.to_thread(self._store.begin_removal, image)
+        yield
+        self._forget(image)
+        with suppress(OSError):
+            await asyncio.to_thread(self._store.end_removal, image)
+
+    async def make_room(self) -> None:
+        """Release reserved space if the disk is full. Call this before a request that helps to free space."""
+        await asyncio.to_thread(self._reserve.make_room)
+
+    async def remove_unused_layers(self) -> None:
+        """Remove the layers of interrupted pulls, unless a pull is running."""
+        if not self._additions:
+            with suppress(OSError):
+                await asyncio.to_thread(self._store.discard_unused_layers)
+                await asyncio.to_thread(self._store.save)
+
+    @contextmanager
+    def watching(self, image: str = "") -> Iterator[None]:
+        """Call `suspect` if podman rejects a request inside the `with` block."""
+        try:
+            yield
+        except (RuntimeUnavailable, ContainerNotFound):
+            raise
+        except ContainerRuntimeError:
+            self.suspect(image)
+            raise
+
+    def suspect(self, image: str = "") -> None:
+        """Schedule a check of all images' metadata, and of the layers of the image with this ID, if any."""
+        self._has_failure = True
+        if image:
+            self._suspects.add(image)
+
+    async def run(self) -> None:
+        """Verify all images once, and then save changes and verify suspect images until canceled."""
+        while not self._store.is_restored:  # noqa: ASYNC110 - the podman service restores it at boot
+            await asyncio.sleep(POLL_SECONDS / 10)
+        self._stop = threading.Event()
+        try:
+            await supervise(
+                Component("verify", self._verify_all_once, restart=Restart.ON_FAILURE),
+                Component("save-and-repair", self._save_and_repair),
+            )
+        finally:
+            self._stop.set()
+
+    async def _save_and_repair(self) -> None:
+        while True:
+            if self._reserve.portions < PORTIONS:
+                await asyncio.to_thread(self._reserve.fill)
+            await asyncio.sleep(POLL_SECONDS)
+            await self._attempt(self.save_changes, "save")
+            await self._attempt(self.verify_suspects, "repair")
+
+    async def _verify_all_once(self) -> None:
+        backoff = Backoff[str](first=POLL_SECONDS, limit=MAX_VERIFY_INTERVAL_SECONDS)
+        while not await self._attempt(self.verify_all, "verify"):  # noqa: ASYNC110 - retries after errors
+            await asyncio.sleep(backoff.next(""))
+
+    async def _attempt(self, work: Callable[[], Awaitable[None]], verb: str) -> bool:
+        """Run `work`, report its error as a problem, and return whether it succeeded."""
+        try:
+            await work()
+        except RuntimeUnavailable:
+            return False
+        except (OSError, ContainerRuntimeError) as error:
+            problem = Problem(
+                reason=FAILING,
+                message=f"The agent cannot {verb} the container images in {self.paths.data}: "
+                f"{getattr(error, 'strerror', None) or error}",
+                remedy="Free some space if the disk is full. Otherwise, restart the node and check its disk.",
+            )
+            self._problems.report(problem, key=verb)
+            self.suspect()
+            return False
+        self._problems.clear(FAILING, key=verb)
+        return True
+
+    async def save_changes(self) -> None:
+        """Save what podman has changed by itself, such as the finished layers of a pull in progress."""
+        version = self._store.index_version()
+        if version != self._saved_version:
+            await asyncio.to_thread(self._store.save)
+            self._saved_version = version
+
+    async def verify_all(self) -> None:
+        """Read all layers with the lowest I/O priority, and remove the damaged images."""
+        await self._check_metadata()
+        layers = (await asyncio.to_thread(self._store.catalog)).layers
+        if not layers:
+            return
+        # The thread keeps its CPU priority. Otherwise it could hold the GIL while it waits for the CPU.
+        thread = ThreadPoolExecutor(1, "verify-images")
+        in_thread = partial(asyncio.get_running_loop().run_in_executor, thread)
+        try:
+            thread_id = await in_thread(threading.get_native_id)
+            await run_program("ionice", "--class", "idle", "--pid", str(thread_id))
+            for layer in layers.values():
+                if await in_thread(self._store.is_damaged, layer, self._stop):
+                    await self._repair_if_damaged(layer)
+        finally:
+            thread.shutdown(wait=False)
+        log.info("verified %d image layers", len(layers))
+
+    async def verify_suspects(self) -> None:
+        """Run the checks that `suspect` has scheduled, and remove the damaged images."""
+        if self._has_failure:
+            await self._check_metadata()
+            self._has_failure = False
+        now = asyncio.get_running_loop().time()
+        for image in [image for image in self._suspects if self._not_before.get(image, now) <= now]:
+            self._not_before[image] = now + self._backoff.next(image)
+            await self._verify_layers(await asyncio.to_thread(self._store.layers_of, image))
+            self._suspects.discard(image)
+
+    async def repair_after(self, failure: ContainerRuntimeError) -> bool:
+        """Remove the damaged layers that may have failed a pull, and return whether there were any.
+
+        Podman copies a layer that it already has instead of downloading it, and fails if the layer is
+        damaged. Its error does not always identify the layer, so all layers are read. The pause between
+        verifications that find nothing grows, because a faulty image causes similar errors.
+        """
+        now = asyncio.get_running_loop().time()
+        if not LAYER_ERROR.search(str(failure)) or now < self._not_before.get(ALL_IMAGES, now):
+            return False
+        self._not_before[ALL_IMAGES] = now + self._backoff.next(ALL_IMAGES)
+        try:
+            has_damage = await self._verify_layers((await asyncio.to_thread(self._store.catalog)).layers)
+        except OSError as error:
+            raise type(failure)(f"{failure}. The node's layers cannot be verified: {error}") from error
+        finally:
+            # If the pull is canceled during a repair, `run` completes the repair.
+            self._suspects.update(self.damaged)
+        if has_damage:
+            self._forget(ALL_IMAGES)
+        return has_damage
+
+    async def _verify_layers(self, keys: Iterable[str]) -> bool:
+        """Remove the damaged layers among those with these IDs, and return whether there were any."""
+        saved = (await asyncio.to_thread(self._store.catalog)).layers
+        has_damage = False
+        for key in keys:
+            if key in saved and await asyncio.to_thread(self._store.is_damaged, saved[key], self._stop):
+                await self._repair_if_damaged(saved[key])
+                has_damage = True
+        return has_damage
+
+    async def _check_metadata(self) -> None:
+        async with self._repairing:
+            catalog = await asyncio.to_thread(self._store.catalog)
+            if damage := await asyncio.to_thread(self._store.check_metadata, catalog):
+                await self._repair(damage)
+
+    async def _repair_if_damaged(self, layer: SavedLayer) -> None:
+        """Read a layer a second time, because the first read may have failed only temporarily."""
+        async with self._repairing:
+            if await asyncio.to_thread(self._store.is_damaged, layer, self._stop):
+                await self._repair(Selection(layers=frozenset({layer.entry["id"]})))
+
+    async def _repair(self, damage: Selection) -> None:
+        """Remove damaged images and their containers. The kubelet then gets the images again."""
+        # This raises an error if the whole disk has failed, in which case the images may well be intact.
+        await asyncio.to_thread(sync_file_system, self.paths.data)
+        for _ in range(MAX_DISCARD_ATTEMPTS):
+            self.damaged, containers = await asyncio.to_thread(self._store.users, damage)
+            for container in containers:
+                await self._remove_container(container)
+            names = await asyncio.to_thread(self._store.discard, damage)
+            if names is not None:
+                break
+        else:
+            raise ContainerRuntimeError("podman does not remove the containers of a damaged image")
+        for image in self.damaged:
+            self._forget(image)
+        self.damaged = frozenset()
+        self._problems.repaired(REPAIRED, removal_message(names))
+        await self._on_discarded()
+        await asyncio.to_thread(self._store.save)
+
+    def _forget(self, image: str) -> None:
+        self._suspects.discard(image)
+        self._not_before.pop(image, None)
+        self._backoff.forget(image)

@@ -1,0 +1,151 @@
+"""Defines the binary deltas between image layers, and runs xdelta3 to create and apply them.
+
+A delta (RFC 3284) turns one uncompressed layer, the *base*, into another. Deltas between compressed layers
+would be useless, because a small change alters the rest of a gzip stream.
+
+A server adds two paths to the registry API of a pushed image:
+
+- `deltas/MANIFEST?from=INDEX,INDEX` returns a `DeltaList` for the manifest with this digest. The query lists
+  the digests of the images that the node has, with the newest first.
+- `deltas/LAYER/DELTA` returns the delta with the digest DELTA, and supports range requests.
+"""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import tempfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import IO
+
+import msgspec
+
+from edgekube.lib.aio import open_in_thread
+from edgekube.lib.debian_packages import install_command
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.oci.manifests import Digest
+from edgekube.lib.process.helper_users import DELTA_USER, helper_environment
+
+MAX_BASE_IMAGES = 8
+"""The maximum number of images that a node offers as bases."""
+PROGRAM = "xdelta3"
+COMMON_FLAGS = ("-c", "-q", "-D", "-R")
+"""Write to standard output, and never start an external program to compress or decompress the data."""
+CREATE_FLAGS = ("-e", "-A=", "-6", "-S", "lzma")
+"""`-A=` omits the file names, so that every server creates the same delta from the same layers."""
+APPLY_FLAGS = ("-d", "-B", str(16 << 20))
+"""`-B` is the size of the cache for the base. It limits the memory usage, and does not affect the result."""
+NICENESS = 5
+"""xdelta3 gets a quarter of a core that it shares with a busy process. At 19, it would get less than 2%."""
+MAX_CPU_SECONDS = 300
+"""The CPU time of one run of xdelta3. Unlike the elapsed time, it does not depend on the machine's load."""
+
+
+class DeltaError(EdgekubeError):
+    """A delta cannot be created or applied."""
+
+
+class LimitExceeded(DeltaError):
+    """A delta needs too much space or CPU time, so another attempt would also fail."""
+
+
+class Delta(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """A delta that a node can download instead of a layer."""
+
+    layer: Digest
+    """The digest of the compressed layer in the manifest."""
+    layer_bytes: int
+    """The size of the layer without compression."""
+    base: Digest
+    """The diff ID of the base."""
+    digest: Digest
+    size: int
+
+
+class DeltaList(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """The deltas for the layers of one manifest. A layer is omitted if it has no useful delta."""
+
+    deltas: tuple[Delta, ...] = ()
+    reasons: tuple[str, ...] = ()
+    """The reasons why deltas are missing. They appear in the events of pods."""
+    is_complete: bool = True
+    """False if the server is still creating deltas. The node then repeats its request."""
+    is_postponed: bool = False
+    """True if the server was too busy to create a delta, and accepts another attempt later."""
+
+
+def require_program() -> str:
+    """Return the path of xdelta3. Raise DeltaError if it is not installed."""
+    path = shutil.which(PROGRAM)
+    if path is None:
+        raise DeltaError(f"{PROGRAM} is not installed. Install it with: {install_command(PROGRAM)}")
+    return path
+
+
+@contextlib.asynccontextmanager
+async def anonymous_file(folder: Path) -> AsyncIterator[IO[bytes]]:
+    """Provide a temporary file that has no name, so that neither a crash nor a power cut leaves it behind."""
+    file = await open_in_thread(lambda: tempfile.TemporaryFile(dir=folder))  # noqa: SIM115 - closed below
+    try:
+        yield file
+    finally:
+        # Closing a large file frees its blocks, which can take seconds on an SD card.
+        await asyncio.to_thread(file.close)
+
+
+async def create_delta(base: IO[bytes], layer: IO[bytes], *, output: IO[bytes], max_bytes: int) -> None:
+    """Write the delta between two uncompressed layers. `base` must be an `anonymous_file`.
+
+    Raises:
+        LimitExceeded: The delta would have more than `max_bytes`, or needs too much CPU time.
+        DeltaError: xdelta3 is missing or has failed.
+        OSError: A file cannot be written, or the program cannot be started.
+    """
+    await _run(CREATE_FLAGS, base, source=layer, output=output, max_bytes=max_bytes)
+
+
+async def apply_delta(base: IO[bytes], delta: IO[bytes], *, output: IO[bytes], max_bytes: int) -> None:
+    """Write the layer that a delta describes. `base` must be an `anonymous_file`.
+
+    The caller must verify the result. The exceptions are those of `create_delta`.
+    """
+    await _run(APPLY_FLAGS, base, source=delta, output=output, max_bytes=max_bytes)
+
+
+async def _run(
+    flags: tuple[str, ...], base: IO[bytes], *, source: IO[bytes], output: IO[bytes], max_bytes: int
+) -> None:
+    """Run xdelta3 without privileges, with a reduced CPU priority and as the OOM killer's first victim."""
+    priorities = ("-n", str(NICENESS), "choom", "-n", "1000", "--")
+    # The soft limit sends SIGXCPU. The hard limit sends SIGKILL, as the OOM killer does.
+    limits = ("--core=0", f"--fsize={max_bytes}", f"--cpu={MAX_CPU_SECONDS}:{MAX_CPU_SECONDS + 5}")
+    arguments = (*flags, *COMMON_FLAGS, "-s", f"/dev/fd/{base.fileno()}")
+    for file in (base, source):
+        file.flush()
+        os.lseek(file.fileno(), 0, os.SEEK_SET)
+    # The program opens the base again under its own user. No other user can find a file without a name.
+    os.fchmod(base.fileno(), 0o444)
+    process = await asyncio.create_subprocess_exec(
+        *DELTA_USER.command("nice", *priorities, "prlimit", *limits, require_program(), *arguments),
+        stdin=source,
+        stdout=output,
+        stderr=asyncio.subprocess.PIPE,
+        pass_fds=(base.fileno(),),
+        cwd="/",
+        env=helper_environment(),
+    )
+    try:
+        _, message = await process.communicate()
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        exit_code = await process.wait()
+    if exit_code == -signal.SIGXFSZ:
+        raise LimitExceeded(f"the output of {PROGRAM} has more than {max_bytes} bytes")
+    if exit_code == -signal.SIGXCPU:
+        raise LimitExceeded(f"{PROGRAM} needs more than {MAX_CPU_SECONDS} s of CPU time")
+    if exit_code:
+        reason = message.decode(errors="replace").partition("\n")[0]
+        raise DeltaError(f"{PROGRAM} failed with exit code {exit_code}: {reason}")

@@ -1,0 +1,228 @@
+"""A temporary pull-through registry on the loopback address that makes one image pull resumable.
+
+After an interrupted pull, podman downloads each blob from the start and cannot reuse partial data
+(https://github.com/containers/podman/issues/7497). Podman therefore pulls from this registry, which pulls
+from the real one and caches blobs on disk as they arrive.
+
+A failed download resumes where it stopped, even in a later pull or after a reboot. Podman does not request
+layers that it already has.
+"""
+
+import asyncio
+import secrets
+from collections.abc import Sequence
+from contextlib import aclosing
+from pathlib import Path
+from typing import Self
+
+from edgekube.host.runtime.base import PullTooLarge, RegistryCredentials
+from edgekube.host.runtime.registry.blobs import BlobCache
+from edgekube.host.runtime.registry.client import (
+    RegistryClient,
+    RegistryConnectionError,
+    RegistryRefusal,
+    basic_authorization,
+)
+from edgekube.host.runtime.registry.layer_exchange import LayerExchange
+from edgekube.lib.net.http1 import HttpError, Request, ServerConnection
+from edgekube.lib.oci.reference import ImageReference
+
+REPOSITORY = "edgekube-pull"
+ROOT = f"/v2/{REPOSITORY}/"
+MANIFEST_ATTEMPTS = 3
+"""The number of consecutive manifest requests that must fail before the pull fails."""
+MANIFEST_RETRY_SECONDS = 0.5
+"""The delay between manifest requests."""
+MANIFEST_DEADLINE_SECONDS = 10.0
+"""No manifest request is retried after this time, because an unresponsive registry delays pulls from others.
+"""
+MAX_MANIFEST_BYTES = 4 << 20
+OCI_MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
+MANIFEST_TYPES = (
+    "application/vnd.oci.image.index.v1+json",
+    OCI_MANIFEST_TYPE,
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+    "application/vnd.docker.distribution.manifest.v2+json",
+)
+HEADERS = {"Docker-Distribution-Api-Version": "registry/2.0", "Connection": "close"}
+FORWARDED_HEADERS = ("content-type", "docker-content-digest", "content-length")
+
+
+class PullThroughRegistry:
+    """A local registry that serves one image's manifests and blobs inside an `async with` block.
+
+    `owner` identifies the repository and credentials of the pull. It keeps cached blobs private to pulls with
+    the same values (see BlobCache).
+    """
+
+    def __init__(
+        self,
+        reference: ImageReference,
+        upstreams: Sequence[RegistryClient],
+        folder: Path,
+        *,
+        owner: str,
+        exchange: LayerExchange | None = None,
+    ) -> None:
+        self._reference = reference
+        self._upstreams = upstreams
+        self.blobs = BlobCache(folder, upstreams, owner=owner, exchange=exchange)
+        self.credentials = RegistryCredentials("edgekube", secrets.token_hex(16))
+        self.connection_error = ""
+        """The reason why the registry was unreachable, or "" if it was reachable."""
+        self.refusals: list[str] = []
+        """The error message from each registry, if none of them returned the manifest."""
+        self.failed = asyncio.Event()
+        """An event that is set together with `connection_error`, when the pull can no longer succeed."""
+        self._replacement: bytes | None = None
+        self._server: asyncio.Server | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def __aenter__(self) -> Self:
+        """Delete expired image blobs from the cache, and start the local pull-through registry."""
+        await asyncio.to_thread(self.blobs.expire)
+        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        """Stop the local pull-through registry, and close all its connections."""
+        assert self._server is not None
+        self._server.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    @property
+    def name(self) -> str:
+        """The temporary image name under which podman pulls from this local registry."""
+        assert self._server is not None
+        port = self._server.sockets[0].getsockname()[1]
+        end = f"@{self._reference.digest}" if self._reference.digest else f":{self._reference.tag}"
+        return f"127.0.0.1:{port}/{REPOSITORY}{end}"
+
+    @staticmethod
+    def owns_name(name: str) -> bool:
+        """Return whether an image name is a temporary name that a pull-through registry created.
+
+        Such a name starts with `127.0.0.1:` and may be left over from an earlier pull.
+        """
+        return name.startswith("127.0.0.1:") and f"/{REPOSITORY}" in name
+
+    async def current_digest(self) -> str:
+        """Return the digest that the image has in the registry, or "" if a HEAD request does not reveal it.
+
+        Docker Hub does not count HEAD requests against its rate limit.
+
+        Raises:
+            RegistryConnectionError: The registry is unreachable or busy.
+        """
+        name = self._reference.digest or self._reference.tag
+        request = Request("HEAD", "", {"accept": ", ".join(MANIFEST_TYPES)})
+        status, headers, _ = await self._fetch_manifest(request, f"manifests/{name}")
+        if status != 200:
+            return ""
+        return self._reference.digest or headers.get("docker-content-digest", "")
+
+    async def fetch(self, path: str) -> bytes:
+        """Return a manifest or another small document, given its path within the repository.
+
+        Raises:
+            RegistryConnectionError: The registry is unreachable or busy.
+            RegistryRefusal: No registry returned the document.
+        """
+        request = Request("GET", "", {"accept": ", ".join(MANIFEST_TYPES)})
+        status, _, body = await self._fetch_manifest(request, path)
+        if status != 200:
+            message = "; ".join(self.refusals)
+            self.refusals = []
+            raise RegistryRefusal(message, status)
+        return body
+
+    def replace_manifest(self, manifest: bytes | None) -> None:
+        """Serve this OCI manifest in the next pull, or the registry's own manifest if it is None."""
+        self._replacement = manifest
+        self.blobs.record_progress()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._tasks.add(task)
+        try:
+            connection = ServerConnection(reader, writer)
+            await self._handle_request(await connection.read_request(), connection)
+            writer.close()
+        except (RegistryConnectionError, PullTooLarge) as error:
+            self.connection_error = str(error)
+            self.failed.set()
+        except (RegistryRefusal, OSError, HttpError):
+            pass  # Podman reports the closed connection, or retries with plain HTTP after a TLS handshake.
+        finally:
+            self._tasks.discard(task)
+            if not writer.is_closing():
+                writer.transport.abort()
+
+    async def _handle_request(self, request: Request, connection: ServerConnection) -> None:
+        target = request.target
+        kind, _, name = target.removeprefix(ROOT).partition("/")
+        if request.headers.get("authorization") != basic_authorization(self.credentials):
+            await connection.respond(401, HEADERS | {"WWW-Authenticate": 'Basic realm="edgekube"'})
+        elif kind == "manifests" and self._replacement is not None:
+            headers = {"content-type": OCI_MANIFEST_TYPE, "content-length": str(len(self._replacement))}
+            await connection.respond(200, HEADERS | headers, self._replacement)
+        elif kind == "manifests" and target.startswith(ROOT):
+            status, headers, body = await self._fetch_manifest(request, f"manifests/{name}")
+            await connection.respond(status, HEADERS | headers, body)
+        elif kind == "blobs" and target.startswith(ROOT) and request.method == "GET":
+            await connection.start_response(200, HEADERS)
+            async with aclosing(self.blobs.read(name)) as chunks:
+                async for chunk in chunks:
+                    await connection.send(chunk)
+            await connection.end_response()
+        else:
+            await connection.respond(200 if target == "/v2/" else 404, HEADERS)
+
+    async def _fetch_manifest(self, request: Request, path: str) -> tuple[int, dict[str, str], bytes]:
+        """Fetch a manifest, retrying after connection errors so that one lost response is not fatal."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + MANIFEST_DEADLINE_SECONDS
+        for _ in range(MANIFEST_ATTEMPTS - 1):
+            try:
+                return await self._fetch_manifest_once(request, path)
+            except RegistryConnectionError:
+                if loop.time() >= deadline:
+                    raise
+            await asyncio.sleep(MANIFEST_RETRY_SECONDS)
+        return await self._fetch_manifest_once(request, path)
+
+    async def _fetch_manifest_once(self, request: Request, path: str) -> tuple[int, dict[str, str], bytes]:
+        """Try once to fetch a manifest, from the first registry or mirror that has it.
+
+        Return the HTTP status, the headers and the body.
+        """
+        status = 404
+        unreachable: list[str] = []
+        accept = {"Accept": request.headers.get("accept", "*/*")}
+        refusals = []
+        for upstream in self._upstreams:
+            try:
+                async with upstream.request(path, accept, method=request.method) as response:
+                    headers = {
+                        key: response.headers[key] for key in FORWARDED_HEADERS if key in response.headers
+                    }
+                    if request.method == "HEAD":
+                        return 200, headers, b""
+                    body = await response.read(MAX_MANIFEST_BYTES)
+                    self.blobs.add_manifest(self._reference.repository, body)
+                    return 200, headers | {"content-length": str(len(body))}, body
+            except RegistryConnectionError as error:
+                unreachable = [str(error)]
+            except RegistryRefusal as error:
+                if request.method == "HEAD" and error.status == 405:
+                    return 405, {}, b""  # A GET request to this mirror may succeed, so do not skip it.
+                status = error.status
+                refusals.append(str(error))
+        if unreachable:
+            raise RegistryConnectionError("; ".join((*refusals, *unreachable)))
+        if request.method == "GET":
+            self.refusals = refusals
+        return status, {}, b""

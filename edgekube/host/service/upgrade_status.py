@@ -1,0 +1,91 @@
+"""Read the state of this machine's last upgrade, which the script `upgrade.sh` records."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from edgekube.lib.problems import Problems
+
+FOLDER = Path("/var/lib/edgekube-upgrade")
+FILE = FOLDER / "status"
+ROLLBACK_LINK = Path("/etc/systemd/system/multi-user.target.wants/edgekube-rollback.service")
+"""The link that enables the rollback at boot. It exists from the start of an upgrade until its end."""
+SUCCEEDED = "succeeded"
+ROLLED_BACK = "rolled-back"
+FAILED = "failed"
+"""The upgrade ended before it had changed anything."""
+MAX_BYTES = 4096
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpgradeStatus:
+    """The state of an upgrade between two versions of the Debian package.
+
+    Attributes:
+        state: The result, or the current step, such as "installing".
+        reason: Why the upgrade did not succeed, or "".
+    """
+
+    state: str
+    old_version: str
+    new_version: str
+    reason: str
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the state is final."""
+        return self.state in {SUCCEEDED, ROLLED_BACK, FAILED}
+
+    def describe(self) -> str:
+        """Return the state and its reason as sentences."""
+        outcomes = {
+            SUCCEEDED: "has succeeded",
+            ROLLED_BACK: "was rolled back",
+            FAILED: "has failed without changing anything",
+        }
+        outcome = outcomes.get(self.state, f"is in progress ({self.state})")
+        return f"The upgrade from {self.old_version} to {self.new_version} {outcome}. {self.reason}".rstrip()
+
+
+def is_in_progress() -> bool:
+    """Return whether an upgrade or its rollback has started and has not ended."""
+    return ROLLBACK_LINK.is_symlink()
+
+
+def load(file: Path = FILE) -> UpgradeStatus | None:
+    """Return the state of the last upgrade, or None if there was none or the file is damaged."""
+    try:
+        with file.open("rb") as stream:
+            lines = stream.read(MAX_BYTES).decode(errors="replace").splitlines()
+        fields = dict(line.partition("=")[::2] for line in lines)
+        return UpgradeStatus(
+            state=fields["state"],
+            old_version=fields["from"],
+            new_version=fields["to"],
+            reason=fields["reason"],
+        )
+    except (OSError, KeyError):
+        return None
+
+
+def last_rollback(
+    file: Path = FILE, *, build: Path = Path("/usr/lib/edgekube/BUILD")
+) -> UpgradeStatus | None:
+    """Return the last upgrade if it was rolled back, unless another version has been installed since then.
+
+    Args:
+        file: The status file.
+        build: The file that contains the version of the installed package.
+    """
+    status = load(file)
+    if status is None or status.state != ROLLED_BACK:
+        return None
+    try:
+        return status if build.read_bytes().strip() == status.old_version.encode() else None
+    except OSError:
+        return None
+
+
+def report_rollback(problems: Problems) -> None:
+    """Publish a rollback as an event. A lasting problem would fail the health check of the next upgrade."""
+    if status := last_rollback():
+        problems.repaired("UpgradeRolledBack", status.describe())

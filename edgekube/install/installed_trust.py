@@ -1,0 +1,79 @@
+"""Check that a machine's installed settings refer to the cluster that it belongs to.
+
+This module applies the checks in `trust` for `edgekube install` and `edgekube status`.
+"""
+
+from pathlib import Path
+
+from edgekube.config.joining import trust
+from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
+from edgekube.config.paths import AgentPaths, ServerPaths
+from edgekube.host.board.base import PreflightFailure
+from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
+
+
+def stored_token(settings: Settings, root: Path = Path("/")) -> JoinToken | None:
+    """Return the join token installed on the machine at `root`, or None if it has no valid one."""
+    file = Path("/", str(settings.values.get("token-file", TOKEN_FILE)))
+    return _read_if_valid(below(root, file))
+
+
+def is_member(settings: Settings, root: Path = Path("/")) -> bool:
+    """Return True if the installed agent or server already belongs to a cluster."""
+    if SERVER not in settings.services:
+        return _agent_paths(settings, root).api_authority.exists()
+    server = _server_paths(settings, root)
+    return server.member.exists() or server.store.exists()
+
+
+def conflicts(
+    settings: Settings, token: JoinToken | None, *, root: Path = Path("/")
+) -> list[PreflightFailure]:
+    """Return an error for each setting that names a different cluster than the machine joined.
+
+    On a running machine, this function connects to the configured server. That takes up to three seconds if
+    the server is offline.
+
+    Args:
+        settings: The installed settings, or those that are about to be installed.
+        token: The join token that goes with the settings, or None if there is no token.
+        root: The directory where the machine's file system is mounted.
+    """
+    agent = _agent_paths(settings, root)
+    server = _server_paths(settings, root)
+    url = str(settings.values.get("server", ""))
+    found = []
+    if settings.role == AGENT and agent.membership.exists():
+        found.append(_conflict(token, url, certificate=agent.api_authority, data_dir=agent.root, root=root))
+    if SERVER in settings.services and url and is_member(settings, root):
+        found.append(_conflict(token, url, certificate=server.api_authority, data_dir=server.root, root=root))
+    if settings.role == BOTH and agent.membership.exists():
+        # This agent joins its own machine's server, which may be about to join the token's cluster.
+        own_token = _read_if_valid(server.node_token) or (token if url else None)
+        found.append(
+            _conflict(own_token, "", certificate=agent.api_authority, data_dir=agent.root, root=root)
+        )
+    return [failure for failure in found if failure is not None]
+
+
+def _conflict(
+    token: JoinToken | None, url: str, *, certificate: Path, data_dir: Path, root: Path
+) -> PreflightFailure | None:
+    if token is not None and (failure := trust.token_mismatch(token, certificate, data_dir=data_dir)):
+        return failure
+    return trust.server_mismatch(url, certificate, data_dir=data_dir) if root == Path("/") else None
+
+
+def _read_if_valid(file: Path) -> JoinToken | None:
+    try:
+        return JoinToken.read(file)
+    except InvalidToken:
+        return None
+
+
+def _agent_paths(settings: Settings, root: Path) -> AgentPaths:
+    return AgentPaths(below(root, settings.data_dir / AGENT))
+
+
+def _server_paths(settings: Settings, root: Path) -> ServerPaths:
+    return ServerPaths(below(root, settings.data_dir / SERVER))

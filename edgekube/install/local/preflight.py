@@ -1,0 +1,118 @@
+"""Check that this machine meets edgekube's system requirements, and report any failures."""
+
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from edgekube.config.options import API_PORT, BROKER_PORT
+from edgekube.host.board.base import PreflightFailure
+from edgekube.host.board.checks.cgroups import NOT_APPLIED, REBOOT_PENDING
+from edgekube.host.board.checks.inputs import BOOT_ID, REBOOT_NOTE, CheckInputs
+from edgekube.host.board.linux import LinuxBoard
+from edgekube.host.board.preflight import Depth, preflight_failures
+from edgekube.install.local import installation
+from edgekube.install.settings import AGENT, SANDBOX, SERVER, Settings
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.files import write_atomic
+
+
+class PreflightError(EdgekubeError):
+    """The machine failed a required system check, so edgekube cannot start."""
+
+
+def check(report: Callable[[str], None]) -> None:
+    """Run the preflight checks for `edgekube up` or `edgekube lab up` on this machine.
+
+    Each warning is passed to `report`.
+
+    Raises:
+        PreflightError: A check failed that prevents the node from starting.
+    """
+    failures = run_checks(LinuxBoard().check_inputs(), Depth.START)
+    for failure in failures:
+        if not prevents_start(failure):
+            report(replace(failure, fatal=False).describe())
+    raise_if_fatal(failures)
+
+
+def prevents_start(failure: PreflightFailure) -> bool:
+    """Return whether a failed system check must keep the node from starting.
+
+    A problem that the node can report as a Node condition does not keep it from starting. For example,
+    Raspberry Pi OS disables the memory cgroup by default, but only pods with a memory limit need that cgroup.
+    """
+    return failure.fatal and not failure.condition
+
+
+def raise_if_fatal(failures: Sequence[PreflightFailure]) -> None:
+    """Raise PreflightError if any of these failed system checks must keep the node from starting."""
+    if failures := list(filter(prevents_start, failures)):
+        raise PreflightError("this machine is not ready:\n" + "\n".join(each.describe() for each in failures))
+
+
+def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> Sequence[PreflightFailure]:
+    """Run the preflight checks and return the failures.
+
+    Args:
+        inputs: The facts about the machine that the checks examine.
+        depth: How thorough the checks are.
+        remember: Whether to record on disk that a check has recommended a reboot. After the next boot, the
+            check can then report that the reboot did not help.
+    """
+    files = inputs.files
+    note_file = inputs.files.path(REBOOT_NOTE)
+    boot = files.text(BOOT_ID)
+    advised = files.text(REBOOT_NOTE)
+    failures = preflight_failures(inputs, depth)
+    needs_reboot = any(failure.reason in {REBOOT_PENDING, NOT_APPLIED} for failure in failures)
+    with contextlib.suppress(OSError):
+        if remember and needs_reboot and not advised:
+            write_atomic(note_file, boot.encode(), mode=0o644)
+        elif remember and advised and not needs_reboot:
+            note_file.unlink()
+    return failures
+
+
+def failures_of(
+    settings: Settings, depth: Depth = Depth.MACHINE, *, remember: bool = True
+) -> Sequence[PreflightFailure]:
+    """Run the preflight checks that apply to a machine's settings, and return the failures.
+
+    Args:
+        settings: The installed settings. If they are empty, the checks for a new node are run.
+        depth: How thorough the checks are.
+        remember: Whether to record on disk that a check has recommended a reboot.
+    """
+    values = settings.values
+    member = installation.member(settings)
+    ports = {"port": API_PORT, "broker-port": BROKER_PORT} if SERVER in settings.services else {}
+    brokers = [urlsplit(url) for url in member.facts.brokers] if member and settings.role == AGENT else []
+    addresses = [(url.hostname or "", url.port or BROKER_PORT) for url in brokers]
+    if addresses and (host := urlsplit(str(values.get("server", ""))).hostname):
+        addresses.insert(0, (host, addresses[0][1]))
+    inputs = replace(
+        LinuxBoard().check_inputs(),
+        server=bool({SERVER, SANDBOX} & set(settings.services)),
+        agent=settings.role != SERVER,
+        data_dir=str(settings.data_dir.resolve()),
+        brokers=tuple(dict.fromkeys(addresses)),
+        ports={
+            key: int(text) for key, port in ports.items() if (text := str(values.get(key, port))).isdecimal()
+        },
+        certificates=_certificate_dates(settings) if depth >= Depth.CLUSTER else {},
+    )
+    return run_checks(inputs, depth, remember=remember)
+
+
+def _certificate_dates(settings: Settings) -> dict[str, tuple[float, float]]:
+    from edgekube.lib import pki  # noqa: PLC0415 - takes seconds to load on a small board
+
+    files: list[Path] = sorted(settings.data_dir.glob("*/tls/*.crt"))
+    found = {}
+    for file in files:
+        with contextlib.suppress(OSError, ValueError):
+            pem = file.read_bytes()
+            found[str(file)] = pki.not_before(pem).timestamp(), pki.not_after(pem).timestamp()
+    return found

@@ -1,0 +1,105 @@
+"""Assemble the dashboard components that run only on the elected leader server."""
+
+import asyncio
+import time
+from collections.abc import Iterable
+
+from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, VOLUME_SUMMARIES, WORKLOAD_PROBLEMS
+from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.registry.read_only import ReadOnlyObjects
+from edgekube.apiserver.server import ApiServer
+from edgekube.client.control.informer import Informers
+from edgekube.client.typed import Client
+from edgekube.config.options import ServerOptions
+from edgekube.lib.metrics import MetricFamily
+from edgekube.lib.supervisor import Runnable, supervise
+from edgekube.server.app.dashboards.broker import dashboard_broker_options
+from edgekube.server.app.dashboards.mqtt import MqttDashboards
+from edgekube.server.health.api_publisher import ApiPublisher, differs_in_metrics_only
+from edgekube.server.health.boards import BoardController
+from edgekube.server.health.history import UsageHistory
+from edgekube.server.health.history_file import HistoryFile
+from edgekube.server.health.history_recorder import HistoryRecorder
+from edgekube.server.health.interruptions import InterruptionLog
+from edgekube.server.health.metrics import collect_metrics, collect_volume_metrics, collect_workload_metrics
+from edgekube.server.health.volumes import VolumeSummaryController
+from edgekube.server.health.workloads import WorkloadController
+
+MQTT_USER = "system:edgekube-mqtt"
+
+
+class Dashboards:
+    """Runs the components that provide data to dashboards.
+
+    They serve the read-only resources such as Boards, usage history, metrics and MQTT topics.
+    """
+
+    name = "dashboards"
+
+    def __init__(
+        self, api: ApiServer, informers: Informers, *, options: ServerOptions, history_file: HistoryFile
+    ) -> None:
+        self._api = api
+        self._history_file = history_file
+        self._is_restored = False
+        self.controller = BoardController(informers)
+        boards = self.controller.boards
+        storage = api.services.registry.storage
+        self.history = UsageHistory(boards)
+        self._log = InterruptionLog(boards)
+        interruptions = self._log.interruptions
+        workloads = WorkloadController(informers)
+        self.workload_problems = workloads.problems
+        volumes = VolumeSummaryController(informers)
+        self.volume_summaries = volumes.summaries
+        self._parts: tuple[Runnable, ...] = (
+            self.controller,
+            self.history,
+            self._log,
+            HistoryRecorder(history_file, self.history, boards=boards, interruptions=interruptions),
+            MqttDashboards(
+                Client(api.local(User(MQTT_USER, (MASTERS,)))),
+                informers,
+                boards=boards,
+                problems=workloads.problems,
+                volumes=volumes.summaries,
+                own=dashboard_broker_options(options),
+                commanding=lambda key: Client(
+                    api.local(User(f"{MQTT_USER}:{key or 'users'}", (MASTERS,))),
+                    field_manager="edgekube-mqtt",
+                ),
+            ),
+            ApiPublisher(
+                boards, ReadOnlyObjects(storage, BOARDS), name="boards-api", can_wait=differs_in_metrics_only
+            ),
+            ApiPublisher(interruptions, ReadOnlyObjects(storage, INTERRUPTIONS), name="interruptions-api"),
+            volumes,
+            ApiPublisher(
+                volumes.summaries, ReadOnlyObjects(storage, VOLUME_SUMMARIES), name="volume-summaries-api"
+            ),
+            workloads,
+            ApiPublisher(
+                workloads.problems, ReadOnlyObjects(storage, WORKLOAD_PROBLEMS), name="workload-problems-api"
+            ),
+        )
+
+    async def run(self) -> None:
+        """Run all dashboard components until canceled."""
+        self._api.collectors.append(self._metrics)
+        self._api.services.histories[BOARDS] = self.history.encode
+        try:
+            async with self._history_file.recording:
+                if not self._is_restored:
+                    saved = await asyncio.to_thread(self._history_file.load)
+                    self._is_restored = True
+                    self.history.restore(saved.usage)
+                    self._log.restore(saved, was_server_down=not self._history_file.was_written)
+                await supervise(*self._parts)
+        finally:
+            self._api.collectors.remove(self._metrics)
+            del self._api.services.histories[BOARDS]
+
+    def _metrics(self) -> Iterable[MetricFamily]:
+        yield from collect_metrics(self.controller.boards, self.controller.samples)
+        yield from collect_workload_metrics(self.workload_problems)
+        yield from collect_volume_metrics(tuple(self.volume_summaries), now=time.time())

@@ -1,0 +1,103 @@
+"""Check the functions of a server, and publish its problems and repairs through the API."""
+
+import shlex
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from edgekube.api.kinds.edgekube_v1 import ServerProblem
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.apiserver.store.base import Store
+from edgekube.apiserver.store.write_monitor import WriteMonitor
+from edgekube.client.control.events import EventBroadcaster
+from edgekube.client.typed import Client
+from edgekube.config.paths import ServerPaths
+from edgekube.lib.aio import SharedCall
+from edgekube.lib.problems import READ_LOG, HealthCheck, Problem, Problems, disk_remedy
+from edgekube.lib.supervisor import Component, LoopGroup
+from edgekube.server.health.servers import plan_server_problems
+
+PeerProblems = Callable[[], Coroutine[Any, Any, Mapping[str, Sequence[Problem] | None]]]
+"""Returns the problems of each other server by its name, or None for a server that does not respond."""
+
+NOT_WRITABLE = "StoreNotWritable"
+NOT_WRITABLE_MESSAGE = "The server cannot write to its store, so the cluster cannot be changed."
+CONTROLLERS_STUCK = Problem(
+    reason="ControllersStuck", message="The server's controllers do not work.", remedy=READ_LOG
+)
+
+
+class ServerHealthMonitor:
+    """Monitors one server. The API server must write through the `store` attribute.
+
+    Args:
+        store: The cluster's store.
+        problems: The problems of this server.
+        name: The name of this server.
+        data_dir: The data directory of this server.
+        peers: The source of the other servers' problems, or None if there is only one server.
+    """
+
+    def __init__(
+        self, store: Store, problems: Problems, *, name: str, data_dir: Path, peers: PeerProblems | None
+    ) -> None:
+        self.store = WriteMonitor(store, key=f"/health/{name}", file=ServerPaths(data_dir).name)
+        self._problems = problems
+        self._name = name
+        self._peers = SharedCall(peers) if peers else None
+        self._not_writable = disk_remedy(NOT_WRITABLE, NOT_WRITABLE_MESSAGE, path=data_dir)
+        if peers:
+            self._not_writable = Problem(
+                reason=NOT_WRITABLE,
+                message=NOT_WRITABLE_MESSAGE,
+                remedy="Most servers must be running, and their disks must be writable. List their states:",
+                command="sudo edgekube etcd member-list",
+            )
+
+    async def server_problems(self) -> Sequence[ServerProblem]:
+        """Return the current problems of all servers."""
+        others = await self._peers() if self._peers else {}
+        return plan_server_problems({**others, self._name: self._problems.current})
+
+    def mark_started(
+        self,
+        *,
+        broker: Callable[[], Awaitable[str]],
+        broker_log: Path,
+        controllers: Callable[[], Awaitable[str]],
+    ) -> None:
+        """Record that the server has started, and register its health checks.
+
+        Args:
+            broker: Returns why the MQTT broker delivers no messages, or "" if it works.
+            broker_log: The log file of the MQTT broker.
+            controllers: Returns why the controllers make no progress, or "" if they do.
+        """
+        no_delivery = Problem(
+            reason="BrokerNotDelivering",
+            message="The MQTT broker does not deliver messages, so nodes cannot reach this server.",
+            remedy="Read the broker's log:",
+            command=f"sudo tail -n 50 {shlex.quote(str(broker_log))}",
+        )
+        self._problems.mark_started(
+            self._name,
+            HealthCheck(run=self.store.probe, problem=self._not_writable),
+            HealthCheck(run=broker, problem=no_delivery, is_periodic=True),
+            HealthCheck(run=controllers, problem=CONTROLLERS_STUCK, is_periodic=True),
+        )
+
+    async def run(self, client: Client) -> None:
+        """Report failing writes as a problem, and record each repair as an event, until canceled."""
+        events = EventBroadcaster(client, time.time)
+        recorder = events.recorder("edgekube-server")
+        # A server is not an API object, so its events refer to the namespace of the system components.
+        about = core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="kube-system"))
+        async with LoopGroup() as group:
+            group.start(Component("writes", partial(self.store.run, self._problems, self._not_writable)))
+            group.start(Component("events", events.run))
+            while True:
+                await self._problems.changed.until(lambda: self._problems.has_repairs)
+                for repair in self._problems.take_repairs():
+                    recorder.warning(about, repair.reason, f"Server {self._name}: {repair.message}")

@@ -1,0 +1,69 @@
+"""Assembles the parts that a server needs only if backups are configured."""
+
+from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.resource import Key, key_of
+from edgekube.client.control.informer import Informer
+from edgekube.client.control.reconcile import Controller
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.client.typed import Client
+from edgekube.lib.aio import race
+from edgekube.lib.problems import Problems
+from edgekube.lib.supervisor import Component, LoopGroup, supervise
+from edgekube.server.backups.administration import Administration
+from edgekube.server.backups.destination import DestinationConnection
+from edgekube.server.backups.gateway import BackupGateway
+from edgekube.server.backups.server_schedule import ServerSchedule
+from edgekube.server.backups.settings import Settings
+from edgekube.server.backups.volume_schedule import VolumeSchedule
+from edgekube.server.snapshots.archive import Snapshots
+
+
+class Components:
+    """The backup components of one server. The caller must run `destination`."""
+
+    def __init__(
+        self,
+        client: Client,
+        settings: Settings,
+        *,
+        volumes: Informer[LocalVolume],
+        snapshots: Snapshots,
+        problems: Problems,
+    ) -> None:
+        self._client = client
+        self._settings = settings
+        writer = ObjectWriter(client, volumes)
+        self.destination = DestinationConnection(settings)
+        self._server = ServerSchedule(settings, self.destination, snapshots=snapshots, problems=problems)
+        self.gateway = BackupGateway(self.destination, volumes=volumes, reader=writer)
+        self.administration = Administration(
+            settings,
+            self.destination,
+            volumes=writer,
+            snapshots=snapshots,
+            on_server_backup=self._server.retry,
+        )
+
+    async def lead(self, volumes: Informer[LocalVolume]) -> None:
+        """Run the schedules until canceled. `volumes` is the leader's informer."""
+        schedule = VolumeSchedule(
+            volumes,
+            ObjectWriter(self._client, volumes),
+            settings=self._settings,
+            destination=self.destination,
+            on_first_backup=self._server.request_backup,
+        )
+        controller = Controller[Key]("volume-backups", schedule, workers=3)
+        controller.watch(volumes, lambda volume: [key_of(volume)])
+        settings = self._settings
+        async with LoopGroup() as group:
+            group.start(controller)
+            while True:
+                for volume in volumes:
+                    controller.queue.add(key_of(volume))
+                change = settings.changed.until_changed(settings.encoded, settings.encoded())
+                if settings.encoded():
+                    await race(supervise(Component("server-backups", self._server.run)), change)
+                else:
+                    await change
+                self._server.request_backup()

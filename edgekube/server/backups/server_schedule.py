@@ -1,0 +1,127 @@
+"""Uploads and verifies the server's snapshots on schedule. Only the leader runs this."""
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from edgekube.api.edge.backups import BackupConfiguration
+from edgekube.api.errors import StatusError
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import time_limit
+from edgekube.server.backups.destination import DestinationConnection, Repositories
+from edgekube.server.backups.records import Record, seconds_until_due
+from edgekube.server.backups.settings import Settings
+from edgekube.server.backups.volume_schedule import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
+from edgekube.server.snapshots.archive import Snapshots
+
+FAILED = "ServerBackupFailed"
+VERIFIED = "server-verified"
+"""The directory with one file, whose name is the Unix time of the last successful verification."""
+
+
+def last_complete_backup(records: Sequence[Record]) -> int | None:
+    """Return the time of the server's newest backup, or None if it may lack a volume that has a backup."""
+    last = next((record.time for record in reversed(records) if not record.volume), None)
+    first_backups = (record.time for record in records if record.volume and record.number == 1)
+    return None if last is None or any(first > last for first in first_backups) else last
+
+
+class ServerSchedule:
+    """Keeps the server's backups current, and reports a failure as a problem of the server."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        destination: DestinationConnection,
+        *,
+        snapshots: Snapshots,
+        problems: Problems,
+    ) -> None:
+        self._settings = settings
+        self._destination = destination
+        self._snapshots = snapshots
+        self._problems = problems
+        self._wake = asyncio.Event()
+        self._is_outdated = False
+
+    def request_backup(self) -> None:
+        """Upload a snapshot soon, because a recovery would need something that the last one lacks."""
+        self._is_outdated = True
+        self._wake.set()
+
+    def retry(self) -> None:
+        """Check now whether a reported failure has ended."""
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Upload and verify snapshots until canceled."""
+        backoff = Backoff[str](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
+        try:
+            while True:
+                self._wake.clear()
+                try:
+                    configuration = self._settings.current()
+                    async with self._destination.open() as repositories:
+                        last = await self._back_up(repositories, configuration)
+                        self._report(await self._maintain(repositories, configuration))
+                except StatusError as error:
+                    self._report(f"the backup of the server failed: {error}")
+                    await self._sleep(backoff.next(FAILED))
+                else:
+                    backoff.forget(FAILED)
+                    await self._wait_until_due(configuration.schedule, last)
+        finally:
+            self._problems.clear(FAILED)
+
+    async def _wait_until_due(self, schedule: str, last: float) -> None:
+        while not self._wake.is_set() and (wait := seconds_until_due(schedule, last=last, now=time.time())):
+            await self._sleep(wait)
+
+    async def _sleep(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with time_limit(seconds):
+                await self._wake.wait()
+
+    async def _back_up(self, repositories: Repositories, configuration: BackupConfiguration) -> int:
+        """Upload a snapshot if one is due, and return the time of the newest one."""
+        last = last_complete_backup(await repositories.records())
+        if (
+            last
+            and not self._is_outdated
+            and seconds_until_due(configuration.schedule, last=last, now=time.time())
+        ):
+            return last
+        self._is_outdated = False
+        try:
+            return (await repositories.back_up_server(self._snapshots)).time
+        except StatusError:
+            self._is_outdated = True
+            raise
+
+    async def _maintain(self, repositories: Repositories, configuration: BackupConfiguration) -> str:
+        """Verify and prune the server's backups if that is due. Return the damage, or ""."""
+        files = repositories.files
+        times = [int(name) for name in await files.names(VERIFIED) if name.isdecimal()]
+        if seconds_until_due(configuration.verify_schedule, last=max(times, default=None), now=time.time()):
+            return ""
+        if damage := await repositories.server.maintain(configuration.retention):
+            return damage
+        for earlier in times:
+            await files.delete(f"{VERIFIED}/{earlier}")
+        await files.write(f"{VERIFIED}/{int(time.time())}", b"\n")
+        return ""
+
+    def _report(self, message: str) -> None:
+        if not message:
+            self._problems.clear(FAILED)
+            return
+        self._problems.report(
+            Problem(
+                reason=FAILED,
+                message=message,
+                remedy="The existing backups are kept. After you have fixed the cause, run:",
+                command="sudo edgekube backup run",
+            )
+        )

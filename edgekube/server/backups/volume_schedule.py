@@ -1,0 +1,224 @@
+"""Requests, records and verifies the backups of each volume. Only the leader runs this controller."""
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable
+from enum import Enum, auto
+
+from edgekube.api.edge.backups import Backup, BackupConfiguration, is_backup_requested
+from edgekube.api.edge.local_volumes import LocalVolume, VolumeNodeStatus, primary_of, report_of
+from edgekube.api.resource import Key, key_of
+from edgekube.client.control.object_cache import Lister
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.clock import format_time, parse_time
+from edgekube.server.backups.destination import DestinationConnection
+from edgekube.server.backups.records import CLOCK_CHECK_SECONDS, Record, seconds_until_due
+from edgekube.server.backups.settings import BackupError, Settings
+
+FIRST_RETRY_SECONDS = 60.0
+MAX_RETRY_SECONDS = 3600.0
+MAINTENANCE_WAIT_SECONDS = 10.0
+
+
+class Step(Enum):
+    """The next thing to do for a volume."""
+
+    RESET = auto()
+    """Start with an empty status, because the destination is new."""
+    MARK_DUE = auto()
+    REQUEST = auto()
+    CONCLUDE = auto()
+    """Record the outcome that the node has reported."""
+    MAINTAIN = auto()
+    """Verify the backups and apply the retention."""
+
+
+def _primary_report(volume: LocalVolume) -> VolumeNodeStatus | None:
+    primary = primary_of(volume)
+    return report_of(volume, primary.node) if primary else None
+
+
+def _has_outcome(volume: LocalVolume) -> bool:
+    report = _primary_report(volume)
+    attempt = report.backup if report else None
+    if attempt is None or attempt.request != volume.spec.backup_request:
+        return False
+    return is_backup_requested(volume) and attempt.state in {"Succeeded", "Failed"}
+
+
+def _is_settled(volume: LocalVolume) -> bool:
+    """Return whether the primary has the data, and no backup, move or restore is in progress."""
+    spec = volume.spec
+    report = _primary_report(volume)
+    is_busy = is_backup_requested(volume) or spec.source or spec.handover or spec.request
+    return report is not None and report.state == "Ready" and not is_busy
+
+
+def plan(volume: LocalVolume, configuration: BackupConfiguration, *, now: float) -> Step | float:
+    """Return the next step, or the seconds after which to check the volume again."""
+    status = volume.status.backup
+    if status is None or status.destination != configuration.destination.url:
+        return Step.RESET
+    if status.is_in_maintenance or _has_outcome(volume):
+        return Step.MAINTAIN if status.is_in_maintenance else Step.CONCLUDE
+    last = parse_time(status.time) if status.time else None
+    until_backup = seconds_until_due(configuration.schedule, last=last, now=now)
+    if volume.spec.is_ephemeral:
+        until_backup = CLOCK_CHECK_SECONDS
+    if not (until_backup or status.due_since) and primary_of(volume):
+        return Step.MARK_DUE
+    if not _is_settled(volume):
+        return until_backup or CLOCK_CHECK_SECONDS
+    verified = parse_time(status.verified_at) if status.verified_at else now
+    until_maintenance = seconds_until_due(configuration.verify_schedule, last=verified, now=now)
+    # Maintenance comes first, because backups may be failing for lack of space.
+    if not until_maintenance:
+        return Step.MAINTAIN
+    return Step.REQUEST if status.due_since else min(until_backup, until_maintenance)
+
+
+async def patch_status(writer: ObjectWriter[LocalVolume], volume: LocalVolume, **fields: object) -> None:
+    """Change fields of `status.backup`, which are given by their JSON names. Empty values are removed."""
+    backup = {name: value or None for name, value in fields.items()}
+    await writer.patch(key_of(volume), {"status": {"backup": backup}}, subresource="status")
+
+
+class VolumeSchedule:
+    """Carries out the steps of `plan`. It calls `on_first_backup` when a volume gets its first backup."""
+
+    def __init__(
+        self,
+        volumes: Lister[LocalVolume],
+        writer: ObjectWriter[LocalVolume],
+        *,
+        settings: Settings,
+        destination: DestinationConnection,
+        on_first_backup: Callable[[], None],
+    ) -> None:
+        self._volumes = volumes
+        self._writer = writer
+        self._settings = settings
+        self._destination = destination
+        self._on_first_backup = on_first_backup
+        self._backoff = Backoff[Key](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
+        self._retry_times: dict[Key, float] = {}
+        self._maintenance = asyncio.Lock()
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Perform one step. Each step changes the volume, which causes the next call."""
+        volume = self._volumes.get(key)
+        if volume is None or not self._settings.encoded():
+            self._forget_failures(key)
+            if volume and volume.status.backup:
+                await self._writer.patch(key, {"spec": {"backupRequest": None}})
+                await self._writer.patch(key, {"status": {"backup": None}}, subresource="status")
+            return None
+        return await self._advance(volume, self._settings.current())
+
+    async def _advance(self, volume: LocalVolume, configuration: BackupConfiguration) -> float | None:
+        key = key_of(volume)
+        step = plan(volume, configuration, now=time.time())
+        delay = self._retry_times.get(key, 0.0) - time.monotonic()
+        match step:
+            case Step.RESET:
+                self._forget_failures(key)
+                empty = dict.fromkeys(("id", "time", "error", "verifiedAt", "damage", "isInMaintenance"))
+                await patch_status(self._writer, volume, destination=configuration.destination.url, **empty)
+            case Step.MARK_DUE:
+                await patch_status(self._writer, volume, dueSince=format_time(time.time()))
+            case Step.REQUEST if delay > 0:
+                return delay
+            case Step.REQUEST:
+                await self._writer.patch(
+                    key, _if_unchanged(volume, spec={"backupRequest": secrets.token_hex(8)})
+                )
+            case Step.CONCLUDE:
+                await self._conclude(volume)
+            case Step.MAINTAIN if self._maintenance.locked():
+                # Waiting for the lock would occupy the workers that the other steps need.
+                return MAINTENANCE_WAIT_SECONDS
+            case Step.MAINTAIN:
+                async with self._maintenance:
+                    await self._maintain(volume, configuration)
+            case _:
+                return step
+        return None
+
+    def _forget_failures(self, key: Key) -> None:
+        self._backoff.forget(key)
+        self._retry_times.pop(key, None)
+
+    async def _conclude(self, volume: LocalVolume) -> None:
+        key = key_of(volume)
+        request = volume.spec.backup_request
+        status = volume.status.backup
+        assert status is not None
+        try:
+            record = await self._record(volume)
+        except BackupError as error:
+            self._retry_times[key] = time.monotonic() + self._backoff.next(key)
+            due_since = status.due_since or format_time(time.time())
+            await patch_status(self._writer, volume, request=request, dueSince=due_since, error=str(error))
+            return
+        self._forget_failures(key)
+        await patch_status(
+            self._writer,
+            volume,
+            request=request,
+            id=record.snapshot,
+            time=format_time(record.time),
+            verifiedAt=status.verified_at or format_time(record.time),
+            dueSince="",
+            error=status.damage,
+        )
+        if not status.id:
+            self._on_first_backup()
+
+    async def _record(self, volume: LocalVolume) -> Record:
+        report = _primary_report(volume)
+        assert report is not None
+        assert report.backup is not None
+        if report.backup.state == "Failed":
+            raise BackupError(report.backup.message or f"{report.node} could not take the backup")
+        backup = Backup(
+            id=report.backup.id,
+            time="",
+            claim_namespace=volume.spec.claim_namespace,
+            claim_name=volume.spec.claim_name,
+            node=report.node,
+            size_bytes=report.used_bytes,
+        )
+        async with self._destination.open() as repositories:
+            return await repositories.of(volume.metadata.name).add_record(
+                backup, request=report.backup.request
+            )
+
+    async def _maintain(self, volume: LocalVolume, configuration: BackupConfiguration) -> None:
+        # The flag closes the gateways of all servers. If this server fails, the next leader starts again.
+        start = _if_unchanged(volume, status={"backup": {"isInMaintenance": True}})
+        await self._writer.patch(key_of(volume), start, subresource="status")
+        try:
+            async with self._destination.open() as repositories:
+                damage = await repositories.of(volume.metadata.name).maintain(configuration.retention)
+        except BackupError as error:
+            damage = f"the server could not verify and prune the backups: {error}"
+        await patch_status(
+            self._writer,
+            volume,
+            isInMaintenance=False,
+            verifiedAt=format_time(time.time()),
+            **damage_fields(volume, damage),
+        )
+
+
+def damage_fields(volume: LocalVolume, damage: str) -> dict[str, str]:
+    """Return the status fields for the result of a verification, which must not hide a failed backup."""
+    status = volume.status.backup
+    failure = status.error if status and status.error != status.damage else ""
+    return {"damage": damage, "error": failure or damage}
+
+
+def _if_unchanged(volume: LocalVolume, **patch: object) -> dict[str, object]:
+    return {"metadata": {"resourceVersion": volume.metadata.resource_version}, **patch}

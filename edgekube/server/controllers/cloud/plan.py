@@ -1,0 +1,196 @@
+"""Converts Services and Nodes to the cloud provider's types, and selects the nodes for a load balancer.
+
+The functions in this module do no I/O.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+from hashlib import blake2b
+from ipaddress import ip_address, ip_network
+from typing import Any
+
+from edgekube.api.edge.reserved_ports import MACHINE_PORTS
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.api.types import core_v1, discovery_v1, meta_v1
+from edgekube.api.validation.networking.service_traffic import SOURCE_RANGES
+from edgekube.client.control.writer import metadata_patch
+from edgekube.server.cloud.base import CloudNode, LoadBalancer, LoadBalancerStatus
+from edgekube.server.controllers.nodes.health import is_node_ready
+
+FINALIZER = "service.kubernetes.io/load-balancer-cleanup"
+VOLUME_FINALIZER = "cloud.edgekube.io/volume"
+CLASS_PREFIX = "edgekube.io/"
+EXCLUDE_LABEL = "node.kubernetes.io/exclude-from-external-load-balancers"
+_ORDER = {"ExternalIP": 0, "InternalIP": 1}
+_LAN_PREFIX_LENGTHS = {4: 24, 6: 64}
+"""The assumed prefix length of a LAN for each IP version. The nodes' real netmasks are not known here."""
+
+
+def wants_load_balancer(service: core_v1.Service, provider: str) -> bool:
+    """Return whether the named cloud provider should run a load balancer for the Service."""
+    return (
+        service.spec.type == "LoadBalancer"
+        and has_class_of(service, provider)
+        and not service.metadata.deletion_timestamp
+    )
+
+
+def has_class_of(service: core_v1.Service, provider: str) -> bool:
+    """Return whether a Service has no `loadBalancerClass`, or one that the named cloud provider serves."""
+    return service.spec.load_balancer_class in {None, "", CLASS_PREFIX + provider, CLASS_PREFIX + "edge"}
+
+
+def load_balancer_of(service: core_v1.Service) -> LoadBalancer:
+    """Convert a Service to the load balancer description that the cloud provider receives."""
+    meta = service.metadata
+    spec = service.spec
+    ingress = service.status.load_balancer.ingress if service.status.load_balancer else ()
+    ranges = ",".join(spec.load_balancer_source_ranges) or meta.annotations.get(SOURCE_RANGES, "")
+    return LoadBalancer(
+        uid=meta.uid,
+        name=f"{meta.namespace}/{meta.name}",
+        ports=frozenset((port.protocol or "TCP", port.port) for port in spec.ports),
+        ip_families=spec.ip_families or ("IPv4",),
+        requested_ip=spec.load_balancer_ip,
+        annotations=meta.annotations,
+        current_ips=tuple(item.ip for item in ingress if item.ip),
+        node_ports={(port.protocol or "TCP", port.port): port.node_port or 0 for port in spec.ports},
+        source_ranges=tuple(ranges.replace(",", " ").split()),
+        provider=(spec.load_balancer_class or "").removeprefix(CLASS_PREFIX),
+    )
+
+
+def finalizer_patch(meta: meta_v1.ObjectMeta, *, present: bool, **fields: Any) -> dict[str, Any]:
+    """Return a merge patch that adds or removes `VOLUME_FINALIZER`.
+
+    Args:
+        meta: The metadata of the object to patch.
+        present: True to add the finalizer, or False to remove it.
+        **fields: Other metadata fields to set in the same patch.
+    """
+    names = [name for name in meta.finalizers if name != VOLUME_FINALIZER] + [VOLUME_FINALIZER] * present
+    return metadata_patch(meta.uid, finalizers=names or None, resourceVersion=meta.resource_version, **fields)
+
+
+def server_addresses(slices: Iterable[discovery_v1.EndpointSlice]) -> frozenset[str]:
+    """Return the addresses of API servers, from the EndpointSlices of the Service `kubernetes`."""
+    return frozenset(
+        address for item in slices for endpoint in item.endpoints for address in endpoint.addresses
+    )
+
+
+def reserve_ports(
+    nodes: Iterable[CloudNode], servers: Collection[str], server_ports: Collection[int]
+) -> list[CloudNode]:
+    """Return the nodes with `reserved_ports` set to the ports that load balancers must not use.
+
+    Args:
+        nodes: The nodes of a load balancer.
+        servers: The IP addresses of the servers.
+        server_ports: The ports of the API server and the MQTT broker, which are reserved only on servers.
+    """
+    found = []
+    for node in nodes:
+        ports = MACHINE_PORTS.union(server_ports if set(node.addresses) & set(servers) else ())
+        found.append(replace(node, reserved_ports=frozenset(("TCP", port) for port in ports)))
+    return found
+
+
+def cloud_node(node: core_v1.Node) -> CloudNode:
+    """Convert a Node to the description that the cloud provider receives."""
+    known = [a for a in node.status.addresses if a.type in _ORDER and _is_machine_address(a.address)]
+    addresses = sorted(known, key=lambda address: _ORDER[address.type])
+    return CloudNode(
+        name=node.metadata.name,
+        addresses=tuple(dict.fromkeys(a.address for a in addresses)),
+        provider_id=node.spec.provider_id,
+        labels=node.metadata.labels,
+    )
+
+
+def _is_machine_address(text: str) -> bool:
+    """Return whether `text` is an IP address that other machines could use to reach a node.
+
+    A node can report any string as its address.
+    """
+    try:
+        address = ip_address(text)
+    except ValueError:
+        return False
+    special = address.is_unspecified or address.is_loopback or address.is_multicast or address.is_reserved
+    return not (special or "%" in text or getattr(address, "ipv4_mapped", None))
+
+
+def target_nodes(
+    service: core_v1.Service, nodes: Iterable[core_v1.Node], slices: Iterable[discovery_v1.EndpointSlice]
+) -> list[CloudNode]:
+    """Return the ready nodes that a Service's load balancer sends traffic to.
+
+    Args:
+        service: The Service. With `externalTrafficPolicy: Local`, only nodes that have a ready endpoint
+            count.
+        nodes: All nodes.
+        slices: The EndpointSlices of the Service.
+    """
+    endpoint_nodes = (
+        _nodes_with_ready_endpoints(slices) if service.spec.external_traffic_policy == "Local" else None
+    )
+    return [
+        cloud_node(node)
+        for node in sorted(nodes, key=lambda node: node.metadata.name)
+        if is_node_ready(node)
+        and EXCLUDE_LABEL not in node.metadata.labels
+        and not node.metadata.deletion_timestamp
+        and (endpoint_nodes is None or node.metadata.name in endpoint_nodes)
+    ]
+
+
+def _nodes_with_ready_endpoints(slices: Iterable[discovery_v1.EndpointSlice]) -> Collection[str]:
+    return {
+        endpoint.node_name
+        for item in slices
+        for endpoint in item.endpoints
+        if endpoint.conditions is None or endpoint.conditions.ready is not False
+    }
+
+
+def choose_announcer(service: core_v1.Service, addresses: Sequence[str], nodes: Sequence[CloudNode]) -> str:
+    """Choose the node that announces a Service's load balancer addresses on the LAN.
+
+    The current node is kept if possible. Otherwise, rendezvous hashing picks one, which spreads the addresses
+    of a failed node over the other nodes.
+
+    Args:
+        service: The Service.
+        addresses: The IP addresses to announce. Nodes on the same LAN as these addresses are preferred.
+        nodes: The candidate nodes.
+
+    Returns:
+        The name of the node, or "" if there are no candidates.
+    """
+    neighbors = [node for node in nodes if _is_on_same_lan(node, addresses)] or list(nodes)
+    names = {node.name for node in neighbors}
+    current = service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION, "")
+    if current in names:
+        return current
+    uid = service.metadata.uid
+    return max(names, key=lambda name: blake2b(f"{uid} {name}".encode()).digest(), default="")
+
+
+def _is_on_same_lan(node: CloudNode, addresses: Sequence[str]) -> bool:
+    for text in addresses:
+        address = ip_address(text)
+        lan = ip_network(f"{address}/{_LAN_PREFIX_LENGTHS[address.version]}", strict=False)
+        if any(ip_address(own) in lan for own in node.addresses):
+            return True
+    return False
+
+
+def load_balancer_status(assigned: LoadBalancerStatus) -> core_v1.LoadBalancerStatus:
+    """Build a Service's `status.loadBalancer` from the addresses that the cloud provider chose."""
+    if assigned.hostname:
+        return core_v1.LoadBalancerStatus(ingress=(core_v1.LoadBalancerIngress(hostname=assigned.hostname),))
+    mode = "Proxy" if assigned.proxied else "VIP"
+    return core_v1.LoadBalancerStatus(
+        ingress=tuple(core_v1.LoadBalancerIngress(ip=address, ip_mode=mode) for address in assigned.addresses)
+    )

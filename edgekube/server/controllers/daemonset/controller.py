@@ -1,0 +1,211 @@
+"""Runs one pod of each DaemonSet on every eligible node, like Kubernetes' pkg/controller/daemon."""
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+import msgspec
+
+from edgekube.api.errors import StatusError
+from edgekube.api.helpers.selectors import is_empty
+from edgekube.api.kinds import apps_v1 as apps
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import apps_v1, core_v1
+from edgekube.client.control.index import Index, namespace_of
+from edgekube.client.control.reconcile import Controller
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.tasks import TaskGroup
+from edgekube.server.controllers.context import ControllerContext
+from edgekube.server.controllers.controller_refs import (
+    claim_objects,
+    count_owned,
+    is_outside_replica_sets,
+    owner_keys,
+    owner_or_adopter_keys,
+    owner_or_namespace,
+)
+from edgekube.server.controllers.controller_revisions import (
+    REVISION_LABEL,
+    ControllerRevisions,
+    RevisionTemplates,
+)
+from edgekube.server.controllers.daemonset.daemon_pods import new_pod
+from edgekube.server.controllers.daemonset.plan import ObservedDaemonSet, Plan, plan, status
+from edgekube.server.controllers.daemonset.rollout import at_revision, describe
+from edgekube.server.controllers.pod_creation import create_in_batches, reporting_refusal
+from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
+from edgekube.server.controllers.rollouts.workload import policy_name, without_successors
+
+KIND = "DaemonSet"
+WORKERS = 2
+BURST = 250
+"""The maximum number of pods that one reconcile creates, and the maximum that it deletes."""
+MAX_REPLACE_DELAY_SECONDS = 900.0
+"""The longest backoff between replacements of a pod that keeps failing."""
+
+
+class DaemonSetReconciler:
+    """Keeps one pod of each DaemonSet on every eligible node."""
+
+    def __init__(self, context: ControllerContext) -> None:
+        self.sets = context.informers.of(apps.DAEMON_SETS)
+        self.pods = context.informers.of(core.PODS)
+        self.nodes = context.informers.of(core.NODES)
+        self.revisions = ControllerRevisions(context)
+        self.rollouts = RolloutReconciler(context, KIND)
+        self._writer = ObjectWriter(context.client, self.sets)
+        self._pod_writer = ObjectWriter(context.client, self.pods)
+        self._clock = context.clock
+        self._times = context.recorded_times()
+        self._tick = context.tick
+        self._events = context.events.recorder("daemonset-controller")
+        self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
+        self._in_namespace = Index(self.sets, namespace_of)
+        self._failures = Backoff[tuple[str, str]](first=1.0, limit=MAX_REPLACE_DELAY_SECONDS)
+        self._backoff_until: dict[tuple[str, str], float] = {}
+
+    def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
+        """Return the keys of the DaemonSets to reconcile when a pod changes."""
+        return owner_or_adopter_keys(
+            pod, KIND, by_namespace=self._in_namespace, selector_of=lambda owner: owner.spec.selector
+        )
+
+    def all_keys(self) -> Iterable[Key]:
+        """Return the keys of all DaemonSets, which are reconciled whenever a node changes."""
+        return [key_of(daemon_set) for daemon_set in self.sets]
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Create and delete one DaemonSet's pods, and update its status and revisions."""
+        owner = self.sets.get(key)
+        if owner is None or is_empty(owner.spec.selector):
+            self.rollouts.forget(key)
+            return None
+        candidates = (
+            *self._by_owner.of(owner.metadata.uid),
+            *self._by_owner.of(owner.metadata.namespace),
+        )
+        pods = await claim_objects(
+            owner, owner.spec.selector, candidates, owners=self._writer, objects=self._pod_writer
+        )
+        if owner.metadata.deletion_timestamp:
+            return None
+        previous_collisions = (owner.status.collision_count or 0) if owner.status else 0
+        history, collisions = await self.revisions.sync(owner, previous_collisions, self._writer)
+        templates = RevisionTemplates(history)
+        directions = Directions()
+        if self.rollouts.concerns(owner):
+            nodes = self.nodes if policy_name(owner) else ()
+            workload = describe(owner, pods, templates=templates, nodes=nodes)
+            directions = await self.rollouts.reconcile(workload)
+            pods = self._by_owner.of(owner.metadata.uid)
+
+        def revision_on(node: str) -> str:
+            return directions.revision_for(node) if directions.rollout else templates.current
+
+        def owner_on(node: str) -> apps_v1.DaemonSet:
+            return at_revision(owner, templates, revision_on(node))
+
+        observed = ObservedDaemonSet(
+            owner=owner,
+            nodes=tuple(self.nodes),
+            pods=without_successors(pods) if directions.rollout else pods,
+            revision_hash=templates.current,
+            now=self._clock(),
+            parse=self._times.parse,
+            held=directions.held,
+            staged_owner=owner_on if directions.rollout else None,
+        )
+        planned = plan(observed)
+        async with reporting_refusal(lambda _error: self._write_status(owner, status(observed, collisions))):
+            backoff_delay = await self._apply_plan(
+                owner, planned, lambda node: new_pod(owner_on(node), node, revision_on(node))
+            )
+        if not planned.has_changes:
+            await self._write_status(owner, status(observed, collisions))
+            live = {pod.metadata.labels.get(REVISION_LABEL, "") for pod in pods}
+            await self.revisions.truncate(
+                owner, history, templates.names(live | directions.revisions_in_use())
+            )
+        return earliest(planned.requeue_after, backoff_delay, directions.requeue_after)
+
+    async def _apply_plan(
+        self, owner: apps_v1.DaemonSet, planned: Plan, pod_for: Callable[[str], core_v1.Pod]
+    ) -> float | None:
+        """Delete and create the DaemonSet pods that `planned` lists. `pod_for` builds the pod for a node.
+
+        Returns:
+            The seconds until the next failed pod may be replaced, or None if no failed pod is waiting for its
+            backoff to end.
+        """
+        failed, backoff_delay = self._failed_pods_to_replace(owner, planned.failed)
+        try:
+            async with TaskGroup() as group:
+                for pod in (*planned.delete, *failed)[:BURST]:
+                    group.create_task(self._delete(owner, pod))
+            await create_in_batches(
+                planned.create[:BURST],
+                lambda node: self._create(owner, pod_for(node)),
+                owner=owner,
+                owners=self.sets,
+            )
+        except ExceptionGroup as group_error:
+            error = group_error.exceptions[0]
+            if isinstance(error, StatusError):
+                self._events.warning(owner, "FailedCreate", f"Error creating: {error}")
+            raise error from group_error
+        return backoff_delay
+
+    def _failed_pods_to_replace(
+        self, owner: apps_v1.DaemonSet, failed: Sequence[core_v1.Pod]
+    ) -> tuple[Sequence[core_v1.Pod], float | None]:
+        """Return the failed DaemonSet pods whose replacement backoff has ended.
+
+        The second result is the seconds until the next pod's backoff ends, or None if no pod is waiting.
+        """
+        due = []
+        delays = []
+        now = self._tick()
+        for pod in failed:
+            backoff_key = (owner.metadata.uid, pod.spec.node_name)
+            backoff_until = self._backoff_until.get(backoff_key, 0.0)
+            if now < backoff_until:
+                delays.append(backoff_until - now)
+                continue
+            if now - backoff_until > 2 * MAX_REPLACE_DELAY_SECONDS:
+                self._failures.forget(backoff_key)
+            self._backoff_until[backoff_key] = now + self._failures.next(backoff_key)
+            description = f"{pod.metadata.namespace}/{pod.metadata.name} on node {pod.spec.node_name}"
+            self._events.warning(
+                owner, "FailedDaemonPod", f"Found failed daemon pod {description}, will try to kill it"
+            )
+            due.append(pod)
+        return due, min(delays, default=None)
+
+    async def _create(self, owner: apps_v1.DaemonSet, pod: core_v1.Pod) -> None:
+        pod = await self._pod_writer.create(pod)
+        self._events.normal(owner, "SuccessfulCreate", f"Created pod: {pod.metadata.name}")
+
+    async def _delete(self, owner: apps_v1.DaemonSet, pod: core_v1.Pod) -> None:
+        if await self._pod_writer.delete(pod):
+            self._events.normal(owner, "SuccessfulDelete", f"Deleted pod: {pod.metadata.name}")
+
+    async def _write_status(self, owner: apps_v1.DaemonSet, desired: apps_v1.DaemonSetStatus) -> None:
+        if desired != owner.status:
+            await self._writer.update(msgspec.structs.replace(owner, status=desired), subresource="status")
+
+
+def build(context: ControllerContext) -> Controller[Key]:
+    """Create the DaemonSet controller."""
+    reconciler = DaemonSetReconciler(context)
+    controller = Controller("daemonset", reconciler, workers=WORKERS)
+    controller.watch(reconciler.sets, lambda found: [key_of(found)])
+    owned = context.informers.index(core.PODS, owner_or_namespace)
+    pods = context.informers.subset(core.PODS, is_outside_replica_sets)
+    controller.watch(pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned))
+    controller.watch(
+        reconciler.nodes, lambda _node: reconciler.all_keys(), size=lambda _key: len(reconciler.nodes)
+    )
+    controller.watch(reconciler.revisions.reader, lambda revision: owner_keys(revision, KIND))
+    reconciler.rollouts.watch(controller)
+    return controller

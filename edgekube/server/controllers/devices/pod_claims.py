@@ -1,0 +1,219 @@
+"""Creates the ResourceClaims of pods.
+
+Claims are generated from ResourceClaimTemplates and from extended resource limits such as
+`edgekube.io/camera: 1` (KEP-5004).
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.resource_claims import (
+    EXTENDED,
+    are_claims_generated,
+    generated_claim,
+    pod_resource_claims,
+)
+from edgekube.api.errors import Forbidden, Invalid, is_namespace_terminating
+from edgekube.api.helpers.node_affinity import matches_node, matches_node_selector
+from edgekube.api.kinds.core_v1 import NODES, PODS
+from edgekube.api.kinds.resource_v1 import DEVICE_CLASSES, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, meta_v1, resource_v1
+from edgekube.client.control.index import Index
+from edgekube.client.control.reconcile import Controller
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.server.controllers.context import ControllerContext
+from edgekube.server.controllers.controller_refs import controller_reference
+from edgekube.server.controllers.devices.extended_resources import (
+    classes_by_resource,
+    extended_names,
+    extended_template,
+    request_mappings,
+)
+from edgekube.server.controllers.pods import is_active
+
+RETRY_SECONDS = 10.0
+FAILED = "FailedResourceClaimCreation"
+
+
+def claim_statuses(
+    pod: core_v1.Pod, claims: Mapping[str, Key], *, classes: Mapping[str, str]
+) -> dict[str, Any]:
+    """Return the fields of a pod's status that list its generated ResourceClaims.
+
+    Args:
+        pod: The pod.
+        claims: The key of each ResourceClaim, by the name of its entry in `spec.resourceClaims`. The claim
+            for extended resources is listed under `EXTENDED`.
+        classes: The DeviceClass name for each of the pod's extended resources.
+    """
+    status: dict[str, Any] = {
+        "resourceClaimStatuses": [
+            {"name": entry.name, "resourceClaimName": claims[entry.name].name}
+            if entry.name in claims
+            else {"name": entry.name}
+            for entry in pod.spec.resource_claims
+            if entry.resource_claim_template_name
+        ]
+    }
+    if EXTENDED in claims:
+        status["extendedResourceClaimStatus"] = {
+            "resourceClaimName": claims[EXTENDED].name,
+            "requestMappings": list(request_mappings(pod.spec, classes)),
+        }
+    return status
+
+
+def _may_need_claims(pod: core_v1.Pod) -> bool:
+    return bool(pod.spec.resource_claims or (not pod.spec.node_name and extended_names(pod.spec)))
+
+
+class PodClaimReconciler:
+    """Creates the ResourceClaims that each pod needs, and records them in the pod's status.
+
+    This controller does not allocate claims. A pod that was bound to a node without the scheduler can
+    therefore use only claims that are already allocated.
+    """
+
+    def __init__(self, context: ControllerContext) -> None:
+        self.pods = context.informers.of(PODS)
+        self.claims = context.informers.of(RESOURCE_CLAIMS)
+        self.templates = context.informers.of(RESOURCE_CLAIM_TEMPLATES)
+        self.classes = context.informers.of(DEVICE_CLASSES)
+        self.nodes = context.informers.of(NODES)
+        self._writer = ObjectWriter(context.client, self.claims)
+        self._pod_writer = ObjectWriter(context.client, self.pods)
+        self._events = context.events.recorder("resource_claim")
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Create one pod's missing ResourceClaims and list them in the pod's status.
+
+        The pod can be scheduled only after that.
+        """
+        pod = self.pods.get(key)
+        if pod is None or not is_active(pod) or pod.status.phase == "Running":
+            return None
+        claims = pod_resource_claims(pod)
+        classes = self._driver_classes(pod)
+        if pod.spec.node_name:
+            claims.pop(EXTENDED, None)
+        elif classes:
+            claims[EXTENDED] = generated_claim(pod, EXTENDED)
+        templates = {entry.name: entry.resource_claim_template_name for entry in pod.spec.resource_claims}
+        for entry, claim in claims.items():
+            if templates.get(entry) == "" or self.claims.get(claim) is not None:
+                continue
+            if problem := await self._create(pod, entry, template_name=templates.get(entry), classes=classes):
+                self._events.warning(pod, FAILED, f"PodResourceClaim {entry}: {problem}")
+                return RETRY_SECONDS
+        if not are_claims_generated(pod) or (
+            EXTENDED in claims and not pod.status.extended_resource_claim_status
+        ):
+            patch = {
+                "metadata": {"uid": pod.metadata.uid},
+                "status": claim_statuses(pod, claims, classes=classes),
+            }
+            await self._pod_writer.patch(key, patch, subresource="status")
+        for claim in claims.values() if pod.spec.node_name else ():
+            await self._reserve(pod, self.claims.get(claim))
+        return None
+
+    def _driver_classes(self, pod: core_v1.Pod) -> dict[str, str]:
+        """Map a pod's extended resources to their DeviceClasses.
+
+        A resource is skipped if a device plugin provides it on a node that the pod can run on.
+        """
+        known = classes_by_resource(self.classes)
+        return {
+            name: known[name]
+            for name in extended_names(pod.spec) & known.keys()
+            if not any(
+                node.status.allocatable.get(name, "0") != "0"
+                and matches_node(pod.spec, node.metadata.name, node.metadata.labels)
+                for node in self.nodes
+            )
+        }
+
+    async def _reserve(self, pod: core_v1.Pod, claim: resource_v1.ResourceClaim | None) -> None:
+        """Reserve an allocated ResourceClaim for a pod that is already bound to a node.
+
+        The claim is reserved only if that node can access the claim's devices.
+        """
+        meta = pod.metadata
+        node = self.nodes.get(Key("", pod.spec.node_name))
+        if (
+            node is None
+            or claim is None
+            or claim.status.allocation is None
+            or claim.metadata.deletion_timestamp
+        ):
+            return
+        consumers = claim.status.reserved_for
+        node_selector = claim.status.allocation.node_selector
+        is_accessible = node_selector is None or matches_node_selector(
+            node_selector, node.metadata.name, node.metadata.labels
+        )
+        if is_accessible and all(each.uid != meta.uid for each in consumers):
+            consumer = resource_v1.ResourceClaimConsumerReference(
+                resource="pods", name=meta.name, uid=meta.uid
+            )
+            status = replace(claim.status, reserved_for=(*consumers, consumer))
+            await self._writer.update(replace(claim, status=status), subresource="status")
+
+    async def _create(
+        self, pod: core_v1.Pod, entry: str, *, template_name: str | None, classes: Mapping[str, str]
+    ) -> str:
+        """Create a ResourceClaim for a pod.
+
+        If `template_name` is None, the claim is generated from the pod's extended resource limits.
+
+        Returns:
+            "" on success, or the reason why the claim cannot be created.
+        """
+        key = generated_claim(pod, entry)
+        if template_name is None:
+            template = extended_template(pod.spec, classes)
+            annotations = {}
+        elif found := self.templates.get(Key(key.namespace, template_name)):
+            template = found.spec
+            annotations = {"resource.kubernetes.io/pod-claim-name": entry}
+        else:
+            return f'resource claim template "{template_name}" not found'
+        template_meta = template.metadata or meta_v1.ObjectMeta()
+        meta = meta_v1.ObjectMeta(
+            name=key.name,
+            namespace=key.namespace,
+            labels=template_meta.labels,
+            annotations=template_meta.annotations | annotations,
+            owner_references=(controller_reference(pod),),
+        )
+        try:
+            await self._writer.create(
+                resource_v1.ResourceClaim(
+                    metadata=meta, spec=template.spec or resource_v1.ResourceClaimSpec()
+                )
+            )
+        except (Forbidden, Invalid) as error:
+            if is_namespace_terminating(error):
+                raise
+            return str(error)
+        return ""
+
+
+def build(context: ControllerContext) -> Controller[Key]:
+    """Create the controller that generates ResourceClaims for pods."""
+    reconciler = PodClaimReconciler(context)
+    controller = Controller("pod-resource-claims", reconciler)
+    consumers = Index(
+        reconciler.pods, lambda pod: pod_resource_claims(pod).values() if _may_need_claims(pod) else ()
+    )
+    controller.watch(reconciler.pods, lambda pod: [key_of(pod)] if _may_need_claims(pod) else [])
+    controller.watch(reconciler.claims, lambda claim: [key_of(pod) for pod in consumers.of(key_of(claim))])
+    controller.watch(
+        reconciler.classes, lambda _class: [key_of(pod) for pod in reconciler.pods if _may_need_claims(pod)]
+    )
+    controller.wait_for(reconciler.templates)
+    controller.wait_for(reconciler.nodes)
+    return controller

@@ -1,0 +1,204 @@
+"""Keeps the desired number of pods running for ReplicaSets and ReplicationControllers.
+
+It follows Kubernetes' pkg/controller/replicaset. A ReplicationController is a ReplicaSet whose selector is a
+plain map, so `ReplicaSetAdapter` converts it and the same code handles both.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Generic, TypeVar
+
+import msgspec
+
+from edgekube.api.errors import StatusError, is_namespace_terminating
+from edgekube.api.helpers.selectors import is_empty
+from edgekube.api.kinds import apps_v1 as apps
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key, Object, Resource, key_of
+from edgekube.api.types import apps_v1, core_v1
+from edgekube.client.control.index import Index, namespace_of
+from edgekube.client.control.reconcile import Controller
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.lib.tasks import TaskGroup
+from edgekube.server.controllers.context import ControllerContext
+from edgekube.server.controllers.controller_refs import (
+    claim_objects,
+    count_owned,
+    get_controller_of,
+    is_controlled_by,
+    owner_keys,
+    owner_or_adopter_keys,
+    owner_or_namespace,
+)
+from edgekube.server.controllers.pod_creation import create_in_batches
+from edgekube.server.controllers.replicaset import replication_controller
+from edgekube.server.controllers.replicaset.plan import (
+    Plan,
+    new_pod,
+    plan,
+    with_replica_failure,
+    without_replica_failure,
+)
+from edgekube.server.controllers.rollouts.workload import policy_name
+
+WORKERS = 4
+
+
+T = TypeVar("T", bound=Object)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaSetAdapter(Generic[T]):
+    """Lets the ReplicaSet controller manage a similar kind, such as ReplicationController.
+
+    It converts the objects to ReplicaSets, and converts the resulting status back.
+    """
+
+    resource: Resource[T]
+    kind: str
+    as_replica_set: Callable[[T], apps_v1.ReplicaSet]
+    status: Callable[[T, apps_v1.ReplicaSetStatus], T]
+    """Returns a copy of the object with the given status."""
+
+
+class ReplicaSetReconciler(Generic[T]):
+    """Creates and deletes pods until each ReplicaSet has `spec.replicas` of them."""
+
+    def __init__(self, context: ControllerContext, adapter: ReplicaSetAdapter[T]) -> None:
+        self.sets = context.informers.of(adapter.resource)
+        self.pods = context.informers.of(core.PODS)
+        self.deployments = context.informers.subset(apps.DEPLOYMENTS, _has_policy)
+        self._adapter = adapter
+        self._set_writer = ObjectWriter(context.client, self.sets)
+        self._pod_writer = ObjectWriter(context.client, self.pods)
+        self._clock = context.clock
+        self._times = context.recorded_times()
+        self._events = context.events.recorder(f"{adapter.kind.lower()}-controller")
+        self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
+        self._sets_by_owner = Index(self.sets, lambda rs: [ref.uid for ref in [get_controller_of(rs)] if ref])
+        self._in_namespace = Index(self.sets, namespace_of)
+
+    def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
+        """Return the keys of the ReplicaSets to reconcile when a pod changes."""
+        return owner_or_adopter_keys(
+            pod,
+            self._adapter.kind,
+            by_namespace=self._in_namespace,
+            selector_of=lambda owner: self._adapter.as_replica_set(owner).spec.selector,
+        )
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Create or delete one ReplicaSet's pods, and update its status."""
+        stored = self.sets.get(key)
+        if stored is None or is_empty((replica_set := self._adapter.as_replica_set(stored)).spec.selector):
+            return None
+        candidates = (
+            *self._by_owner.of(replica_set.metadata.uid),
+            *self._by_owner.of(replica_set.metadata.namespace),
+        )
+        pods = await claim_objects(
+            replica_set,
+            replica_set.spec.selector,
+            candidates,
+            owners=self._set_writer,
+            objects=self._pod_writer,
+        )
+        planned = plan(
+            replica_set, pods, self._related_pods(replica_set), self._clock(), parse=self._times.parse
+        )
+        if self._is_staged(replica_set):
+            planned = replace(planned, create=0, delete=())
+        try:
+            await self._apply_plan(replica_set, planned)
+        except ExceptionGroup as group:
+            error = group.exceptions[0]
+            if isinstance(error, StatusError):
+                await self._report_failure(stored, planned, error)
+            raise error from group
+        # Creating or deleting pods triggers another reconcile, which writes the updated counts.
+        if not (planned.create or planned.delete):
+            await self._write_status(stored, without_replica_failure(planned.status))
+        return planned.requeue_after
+
+    def keys_of_deployment(self, deployment: apps_v1.Deployment) -> Iterable[Key]:
+        """Return the keys of a Deployment's ReplicaSets."""
+        return [key_of(replica_set) for replica_set in self._sets_by_owner.of(deployment.metadata.uid)]
+
+    def _is_staged(self, replica_set: apps_v1.ReplicaSet) -> bool:
+        """Return whether the Deployment controller manages a ReplicaSet's pods, in a staged rollout."""
+        owners = (self.deployments.get(key) for key in owner_keys(replica_set, "Deployment"))
+        return any(owner is not None and is_controlled_by(replica_set, owner) for owner in owners)
+
+    def _related_pods(self, owner: apps_v1.ReplicaSet) -> Iterable[core_v1.Pod]:
+        """Return the pods of all ReplicaSets that have the same controller as this one."""
+        reference = get_controller_of(owner)
+        siblings = self._sets_by_owner.of(reference.uid) if reference else (owner,)
+        return (pod for sibling in siblings for pod in self._by_owner.of(sibling.metadata.uid))
+
+    async def _apply_plan(self, owner: apps_v1.ReplicaSet, planned: Plan) -> None:
+        await create_in_batches([owner] * planned.create, self._create, owner=owner, owners=self.sets)
+        async with TaskGroup() as group:
+            for pod in planned.delete:
+                group.create_task(self._delete(owner, pod))
+
+    async def _create(self, owner: apps_v1.ReplicaSet) -> None:
+        pod = await self._pod_writer.create(new_pod(owner))
+        self._events.normal(owner, "SuccessfulCreate", f"Created pod: {pod.metadata.name}")
+
+    async def _delete(self, owner: apps_v1.ReplicaSet, pod: core_v1.Pod) -> None:
+        if await self._pod_writer.delete(pod):
+            self._events.normal(owner, "SuccessfulDelete", f"Deleted pod: {pod.metadata.name}")
+
+    async def _report_failure(self, owner: T, planned: Plan, error: StatusError) -> None:
+        reason, action = ("FailedCreate", "creating") if planned.create else ("FailedDelete", "deleting")
+        message = str(error)
+        if is_namespace_terminating(error):
+            return
+        self._events.warning(self._adapter.as_replica_set(owner), reason, f"Error {action}: {message}")
+        await self._write_status(
+            owner, with_replica_failure(planned.status, reason=reason, message=message, now=self._clock())
+        )
+
+    async def _write_status(self, owner: T, status: apps_v1.ReplicaSetStatus) -> None:
+        if status != self._adapter.as_replica_set(owner).status:
+            await self._set_writer.update(self._adapter.status(owner, status), subresource="status")
+
+
+def _has_policy(deployment: apps_v1.Deployment) -> bool:
+    return bool(policy_name(deployment))
+
+
+def _set_status(owner: apps_v1.ReplicaSet, status: apps_v1.ReplicaSetStatus) -> apps_v1.ReplicaSet:
+    return msgspec.structs.replace(owner, status=status)
+
+
+REPLICA_SETS = ReplicaSetAdapter(apps.REPLICA_SETS, "ReplicaSet", lambda rs: rs, _set_status)
+REPLICATION_CONTROLLERS = ReplicaSetAdapter(
+    core.REPLICATION_CONTROLLERS,
+    "ReplicationController",
+    replication_controller.as_replica_set,
+    replication_controller.with_status,
+)
+
+
+def _build_controller(context: ControllerContext, adapter: ReplicaSetAdapter[T]) -> Controller[Key]:
+    reconciler = ReplicaSetReconciler(context, adapter)
+    controller = Controller(adapter.kind.lower(), reconciler, workers=WORKERS)
+    controller.watch(reconciler.sets, lambda rs: [key_of(rs)])
+    owned = context.informers.index(core.PODS, owner_or_namespace)
+    controller.watch(
+        reconciler.pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned)
+    )
+    controller.watch(reconciler.deployments, reconciler.keys_of_deployment)
+    return controller
+
+
+def build(context: ControllerContext) -> Controller[Key]:
+    """Create the ReplicaSet controller."""
+    return _build_controller(context, REPLICA_SETS)
+
+
+def build_replication(context: ControllerContext) -> Controller[Key]:
+    """Create the controller for ReplicationControllers."""
+    return _build_controller(context, REPLICATION_CONTROLLERS)

@@ -1,0 +1,402 @@
+"""Decides the next steps of a staged rollout, and computes its new status.
+
+Each call goes through these stages:
+
+1. Start a new rollout if the template has changed or the owner has requested a retry.
+2. Collect the failed nodes, and roll back if there are too many or the owner has aborted the rollout.
+3. Assign the nodes to waves, which determines the revision that each node must run.
+4. Move each pod toward that revision, within the workload's `maxUnavailable`.
+5. Finish the current wave if its nodes have passed the soak. The next call opens the following wave.
+
+The functions in this module do no I/O.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from edgekube.api.edge import pod_rollouts
+from edgekube.api.intstr import scaled
+from edgekube.api.kinds.edgekube_rollouts_v1 import (
+    LAST_WAVE,
+    StagedRolloutStatus,
+    Wave,
+)
+from edgekube.api.types import apps_v1
+from edgekube.server.controllers.nodes.health import is_node_ready
+from edgekube.server.controllers.rollouts import summary
+from edgekube.server.controllers.rollouts.members import Member, members_of
+from edgekube.server.controllers.rollouts.observed import ObservedRollout, is_in_progress
+from edgekube.server.controllers.rollouts.progress import node_progress
+from edgekube.server.controllers.rollouts.steps import (
+    REPLACEMENTS,
+    Action,
+    Decision,
+    Goal,
+    Step,
+    cannot_start,
+    decide,
+)
+from edgekube.server.controllers.rollouts.waves import Candidate, assign_waves
+from edgekube.server.controllers.rollouts.workload import (
+    Replica,
+    Workload,
+    policy_name,
+    replicas_of,
+    update_id,
+)
+
+_NO_CAPACITY = Decision(
+    "Waiting", "MaxUnavailable", "The workload's maxUnavailable allows no further update."
+)
+_ORDERED = Decision(
+    "Waiting",
+    "OrderedReady",
+    "The pod cannot be recreated while another pod has no usable node, because the StatefulSet's "
+    "podManagementPolicy is OrderedReady.",
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The new status of a rollout, and the changes to its pods. The status must be stored first."""
+
+    status: StagedRolloutStatus
+    steps: Sequence[Step]
+    revisions: Mapping[str, str]
+    """The revision that each node must run. Other nodes must run the stable revision."""
+    requeue_after: float | None
+
+
+def plan(observed: ObservedRollout) -> Plan:
+    """Plan the next steps of a staged rollout."""
+    replicas = replicas_of(observed.workload)
+    status = _start(observed, replicas)
+    owed = _owed_replacements(observed, replicas, status=status)
+    members = members_of(observed, replicas, status=status, owed=owed)
+    status = _stop_on_failure(observed, members, status=status)
+    halt = _halt(observed)
+    waves = _waves(observed, status)
+    finished = {wave.name for wave in status.waves if wave.phase == "Complete"}
+    unfinished = (index for index, wave in enumerate(waves) if wave.name not in finished)
+    current = len(waves) if status.phase == "Complete" else next(unfinished, len(waves) - 1)
+    assigned = assign_waves(waves, _candidates(members), current=current)
+    opened = {wave.name for wave in waves[: current + 1]}
+    goals = {
+        name: _goal(observed, member, status=status, is_open=assigned.get(name) in opened, halt=halt)
+        for name, member in members.items()
+    }
+    usable = {name for name, member in members.items() if member.outage is None}
+    busy = _unavailable(observed, replicas, status=status, usable=usable, owed=owed)
+    decisions = _decisions(observed, replicas, goals=goals, usable=usable, busy=busy)
+    steps = [
+        Step(decision.action, replica, goals[replica.node])
+        for replica in replicas
+        if (decision := decisions.get(replica.pod.metadata.uid)) and decision.action
+    ]
+    nodes = tuple(
+        node_progress(observed, member, status=status, goal=goals[name], decisions=decisions)
+        for name, member in members.items()
+    )
+    status = replace(
+        status,
+        nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
+        replacements=owed | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status),
+    )
+    if not halt and observed.refusal:
+        halt = summary.Halt("Blocked", "Rejected", f"The API server rejects the update: {observed.refusal}")
+    return Plan(
+        status=summary.summarize(status, [wave.name for wave in waves], current=current, halt=halt),
+        steps=[*steps, *_unplaced_steps(replicas, status)],
+        revisions={name: goal.revision for name, goal in goals.items()},
+        requeue_after=_next_deadline(observed, replicas),
+    )
+
+
+def _start(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
+    """Return the stored status with the workload's current data, or the status of a new rollout."""
+    workload = observed.workload
+    rollout = observed.rollout
+    old = rollout.status
+    stable = old.stable_revision
+    if stable not in workload.revisions:
+        stable = _most_common_revision(observed, replicas)
+    template = workload.template_of(workload.revision).spec
+    status = replace(
+        old,
+        workload_kind=workload.owner.kind,
+        workload_name=workload.owner.metadata.name,
+        workload_generation=workload.generation,
+        observed_generation=rollout.metadata.generation or 0,
+        policy=policy_name(workload.owner),
+        revision=workload.revision,
+        stable_revision=stable,
+        revisions=dict(workload.revisions),
+        attempt=rollout.spec.attempt,
+        images=tuple(dict.fromkeys(each.image for each in (*template.containers, *template.init_containers))),
+    )
+    if old.revision == workload.revision and old.attempt == rollout.spec.attempt:
+        return status
+    if old.revision == workload.revision and old.phase != "RolledBack":
+        return replace(status, nodes=tuple(node for node in old.nodes if node.state != "Failed"))
+    # Waves protect nothing if no pod can run, as after a typo in the first version of a workload.
+    is_needless = stable == workload.revision or (
+        not (old.replacements or workload.has_excluded_pods)
+        and all(cannot_start(replica.pod) for replica in replicas)
+    )
+    is_undone = stable == workload.revision and old.phase != "Complete"
+    withdrawn = old.revision if is_undone else old.withdrawn_revision
+    return replace(
+        status,
+        phase="Complete" if is_needless else "Progressing",
+        stable_revision=workload.revision if is_needless else stable,
+        previous_revision=stable,
+        withdrawn_revision="" if withdrawn == workload.revision else withdrawn,
+        started_at=observed.timestamp,
+        waves=(),
+        nodes=(),
+    )
+
+
+def _most_common_revision(observed: ObservedRollout, replicas: Sequence[Replica]) -> str:
+    """Choose the stable revision of a workload that has none, such as one that has just opted in."""
+    workload = observed.workload
+    known = [replica for replica in replicas if replica.revision in workload.revisions]
+    ready = [replica for replica in known if observed.is_ready(replica.pod)]
+    counts = Counter(replica.revision for replica in ready or known)
+    return max(
+        counts,
+        key=lambda revision: (counts[revision], -workload.revisions[revision]),
+        default=workload.revision,
+    )
+
+
+def _owed_replacements(
+    observed: ObservedRollout, replicas: Sequence[Replica], *, status: StagedRolloutStatus
+) -> dict[str, str]:
+    """Return the entries of `status.replacements` whose pod is gone and has not been created again."""
+    workload = observed.workload
+    names = {replica.pod.metadata.name for replica in replicas}
+    gone = {name: node for name, node in status.replacements.items() if name not in names}
+    if workload.daemon_nodes is None:
+        return gone if workload.missing > 0 else {}
+    empty = workload.daemon_nodes.keys() - {replica.node for replica in replicas}
+    return {name: node for name, node in gone.items() if node in empty}
+
+
+def _new_replacements(
+    observed: ObservedRollout,
+    replicas: Sequence[Replica],
+    *,
+    steps: Sequence[Step],
+    goals: Mapping[str, Goal],
+    status: StagedRolloutStatus,
+) -> dict[str, str]:
+    """Return the node of each pod whose replacement must get the revision of that node."""
+    recreated = [step.replica for step in steps if step.action is Action.RECREATE]
+    if isinstance(observed.workload.owner, apps_v1.StatefulSet):
+        # A database must not change its version only because its pod was deleted by hand.
+        recreated += [
+            replica
+            for replica in replicas
+            if replica.node in goals and goals[replica.node].revision != status.stable_revision
+        ]
+    return {replica.pod.metadata.name: replica.node for replica in recreated}
+
+
+def _stop_on_failure(
+    observed: ObservedRollout, members: Mapping[str, Member], *, status: StagedRolloutStatus
+) -> StagedRolloutStatus:
+    if not is_in_progress(status):
+        return status
+    if observed.rollout.spec.aborted_revision == status.revision:
+        return summary.rolled_back(status, "Aborted", cause="The rollout was aborted.")
+    failed = [(name, member.failure) for name, member in members.items() if member.failure]
+    allowed = scaled(observed.rules.max_failures, len(members), round_up=False)
+    if observed.policy is None or len(failed) <= allowed:
+        return status
+    name, failure = failed[0]
+    return summary.rolled_back(status, "TooManyFailures", cause=f"Node {name} failed: {failure.message}")
+
+
+def _halt(observed: ObservedRollout) -> summary.Halt | None:
+    """Return the reason why no further pod may be updated, or None if there is none."""
+    workload = observed.workload
+    if observed.policy is None:
+        name = policy_name(workload.owner)
+        message = f"RolloutPolicy {name} does not exist in this namespace. Create it to continue."
+        return summary.Halt("Blocked", "PolicyNotFound", message)
+    if workload.suspension:
+        return summary.Halt("Paused", "WorkloadPaused", workload.suspension)
+    if observed.rollout.spec.paused:
+        return summary.Halt("Paused", "Paused", "The rollout is paused.")
+    return None
+
+
+def _waves(observed: ObservedRollout, status: StagedRolloutStatus) -> list[Wave]:
+    if observed.policy is None:
+        # Keep the finished waves, so that the rollout continues where it was when the policy returns.
+        named = tuple(Wave(name=wave.name, nodes=0) for wave in status.waves if wave.name != LAST_WAVE)
+        return [*named, Wave(name=LAST_WAVE)]
+    return [*observed.policy.waves, Wave(name=LAST_WAVE)]
+
+
+def _candidates(members: Mapping[str, Member]) -> list[Candidate]:
+    return [
+        Candidate(
+            name=name,
+            labels=member.node.metadata.labels,
+            is_usable=member.outage is None,
+            has_started=member.has_started,
+            wave=member.before.wave if member.before else "",
+        )
+        for name, member in members.items()
+        if not member.pin
+    ]
+
+
+def _goal(
+    observed: ObservedRollout,
+    member: Member,
+    *,
+    status: StagedRolloutStatus,
+    is_open: bool,
+    halt: summary.Halt | None,
+) -> Goal:
+    """Return the revision that a node must run. A return from a bad revision needs no window."""
+    revisions = observed.workload.revisions
+    withdrawn = status.withdrawn_revision
+    runs_withdrawn = bool(withdrawn) and any(replica.revision == withdrawn for replica in member.replicas)
+    is_urgent = False
+    if member.pin in revisions:
+        revision = member.pin
+    elif member.pin:
+        known = (replica.revision for replica in member.replicas if replica.revision in revisions)
+        revision = next(known, status.stable_revision)
+    elif status.phase == "RolledBack":
+        revision = status.stable_revision
+        is_urgent = runs_withdrawn
+    elif member.failure:
+        revision = (
+            status.previous_revision if status.previous_revision in revisions else status.stable_revision
+        )
+        is_urgent = True
+    else:
+        is_due = is_open and (halt is None or member.has_started)
+        revision = status.revision if is_due else status.stable_revision
+        is_urgent = runs_withdrawn and revision == status.stable_revision
+    return Goal(
+        revision=revision,
+        id=update_id(revision, status.attempt),
+        window=None if is_urgent else observed.rules.maintenance_window,
+        may_start=member.outage is None and (is_urgent or halt is None),
+    )
+
+
+def _decisions(
+    observed: ObservedRollout,
+    replicas: Sequence[Replica],
+    *,
+    goals: Mapping[str, Goal],
+    usable: Collection[str],
+    busy: int,
+) -> dict[str, Decision]:
+    """Return a decision for each pod that has not reached its goal, by UID.
+
+    `busy` is the number of replicas that already count against `maxUnavailable`. Replacing a pod that is not
+    ready does not count.
+    """
+    workload = observed.workload
+    # An OrderedReady StatefulSet does not create a pod again while another of its pods is not ready.
+    may_recreate = not _is_ordered(workload) or all(replica.node in usable for replica in replicas)
+    decisions = {}
+    for replica in replicas:
+        if replica.node not in goals:
+            continue
+        pod = replica.pod
+        node = observed.nodes[replica.node]
+        decision = decide(
+            workload, replica, goal=goals[replica.node], node=node, is_overdue=observed.is_overdue(pod)
+        )
+        if decision is None:
+            continue
+        if decision.action in REPLACEMENTS and observed.is_ready(pod):
+            if decision.action is Action.RECREATE and not may_recreate:
+                decision = _ORDERED
+            elif busy >= workload.max_unavailable:
+                decision = _NO_CAPACITY
+            else:
+                busy += 1
+        decisions[pod.metadata.uid] = decision
+    return decisions
+
+
+def _is_ordered(workload: Workload) -> bool:
+    owner = workload.owner
+    return isinstance(owner, apps_v1.StatefulSet) and owner.spec.pod_management_policy != "Parallel"
+
+
+def _unavailable(
+    observed: ObservedRollout,
+    replicas: Sequence[Replica],
+    *,
+    status: StagedRolloutStatus,
+    usable: Collection[str],
+    owed: Mapping[str, str],
+) -> int:
+    """Count the replicas on usable nodes that count against `maxUnavailable`.
+
+    For a DaemonSet or a Deployment, these are only the pods that are being replaced or are starting. A broken
+    pod in a later wave would otherwise block the rollout that may repair it. For a StatefulSet, every pod
+    that is not ready counts, because its replicas may need a quorum.
+    """
+    workload = observed.workload
+    is_strict = isinstance(workload.owner, apps_v1.StatefulSet)
+    incoming = status.stable_revision if status.phase == "RolledBack" else status.revision
+    count = sum(node in usable for node in owed.values())
+    if is_strict:
+        stranded = sum(
+            pod.spec.node_name not in observed.nodes or not is_node_ready(observed.nodes[pod.spec.node_name])
+            for pod in workload.pods
+            if pod.metadata.deletion_timestamp
+        )
+        count = max(count, workload.missing - stranded)
+    for replica in replicas:
+        if replica.node not in usable:
+            continue
+        pod = replica.pod
+        is_new = replica.revision == incoming
+        if replica.trial is not None and replica.trial.state != pod_rollouts.ROLLED_BACK:
+            count += 1
+        elif observed.is_ready(pod):
+            count += is_new and observed.age(pod) < observed.min_ready_seconds
+        else:
+            count += is_strict or (is_new and not observed.is_overdue(pod))
+    return count
+
+
+def _unplaced_steps(replicas: Sequence[Replica], status: StagedRolloutStatus) -> list[Step]:
+    """Recreate the pods that fit on no node and do not have the stable revision."""
+    goal = Goal(revision=status.stable_revision, id=update_id(status.stable_revision, status.attempt))
+    return [
+        Step(Action.RECREATE, replica, goal)
+        for replica in replicas
+        if not replica.node and replica.revision != goal.revision and cannot_start(replica.pod)
+    ]
+
+
+def _next_deadline(observed: ObservedRollout, replicas: Sequence[Replica]) -> float | None:
+    """Return the seconds until a pod has been ready or not ready for long enough to change the plan."""
+    rules = observed.rules
+    remaining = (
+        limit - observed.age(replica.pod)
+        for replica in replicas
+        for limit in (
+            (observed.min_ready_seconds, rules.soak_seconds)
+            if observed.is_ready(replica.pod)
+            else (rules.ready_timeout_seconds,)
+        )
+    )
+    return min((seconds for seconds in remaining if seconds > 0), default=None)

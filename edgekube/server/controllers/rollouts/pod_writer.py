@@ -1,0 +1,171 @@
+"""Carries out the steps of a rollout by patching, creating and deleting pods."""
+
+from collections.abc import Iterator, Mapping
+
+from msgspec.structs import replace
+
+from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.pod_rollouts import InPlaceUpdate, PodUpdate, Replacement
+from edgekube.api.errors import StatusError, is_rejection
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import key_of
+from edgekube.api.types import core_v1
+from edgekube.client.control.informer import Informer
+from edgekube.client.control.writer import ObjectWriter, metadata_patch
+from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
+from edgekube.server.controllers.controller_revisions import REVISION_LABEL
+from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
+from edgekube.server.controllers.rollouts.workload import Replica, Workload, policy_name
+
+_NO_UPDATE = {pod_rollouts.UPDATE_ANNOTATION: None, pod_rollouts.IN_PLACE_ANNOTATION: None}
+
+
+class StepWriter:
+    """Applies the steps of one reconcile to the pods of one workload."""
+
+    def __init__(
+        self,
+        client: Client,
+        pods: Informer[core_v1.Pod],
+        *,
+        workload: Workload,
+        ready_timeout_seconds: int,
+        min_ready_seconds: int,
+    ) -> None:
+        self._client = client
+        self._writer = ObjectWriter(client, pods)
+        self._workload = workload
+        self._ready_timeout_seconds = ready_timeout_seconds
+        self._min_ready_seconds = min_ready_seconds
+        self._previews: dict[str, core_v1.Pod] = {}
+
+    async def apply(self, step: Step) -> None:
+        """Carry out a step.
+
+        Raises:
+            StatusError: The API server has rejected the change, or would reject the new pod.
+        """
+        action, replica, goal = step
+        match action:
+            case Action.DOWNLOAD:
+                update = pod_update(await self._preview(replica, goal), goal)
+                await self._patch(replica.pod, {pod_rollouts.UPDATE_ANNOTATION: pod_rollouts.encode(update)})
+            case Action.SWITCH:
+                await self._writer.create(self._successor(replica, goal))
+            case Action.SWITCH_IN_PLACE:
+                await self._switch_in_place(replica, goal)
+            case Action.RECREATE:
+                await self._preview(replica, goal)
+                await self._writer.delete(replica.pod)
+            case Action.COMMIT:
+                await self._commit(replica, goal)
+            case Action.CANCEL:
+                await self._cancel(replica)
+
+    async def _preview(self, replica: Replica, goal: Goal) -> core_v1.Pod:
+        """Return a pod of the new revision as admission would store it.
+
+        Admission adds the image pull Secrets of the service account, and a webhook may add or change images.
+        """
+        if goal.revision not in self._previews:
+            pod = self._workload.new_pod(goal.revision, replica.node or "unscheduled")
+            meta = replace(pod.metadata, name="", generate_name="preview-", owner_references=())
+            try:
+                pod = await self._client.create(core.PODS, replace(pod, metadata=meta), dry_run=True)
+            except StatusError as error:
+                # Without a policy, the workload's controller reports a rejection when it creates the pod. A
+                # quota may have room once the old pod is gone.
+                is_tolerated = not policy_name(self._workload.owner) or "exceeded quota" in str(error)
+                if not (is_rejection(error) and is_tolerated):
+                    raise
+                secrets = pod.spec.image_pull_secrets or replica.pod.spec.image_pull_secrets
+                pod = replace(pod, spec=replace(pod.spec, image_pull_secrets=secrets))
+            self._previews[goal.revision] = pod
+        return self._previews[goal.revision]
+
+    def _successor(self, replica: Replica, goal: Goal) -> core_v1.Pod:
+        pod = self._workload.new_pod(goal.revision, replica.node)
+        replacement = Replacement(
+            name=replica.pod.metadata.name,
+            uid=replica.pod.metadata.uid,
+            id=goal.id,
+            ready_timeout_seconds=self._ready_timeout_seconds,
+            min_ready_seconds=self._min_ready_seconds,
+            overlap=self._workload.surges,
+        )
+        annotations = {
+            **pod.metadata.annotations,
+            pod_rollouts.REPLACES_ANNOTATION: pod_rollouts.encode(replacement),
+        }
+        return replace(
+            pod,
+            metadata=replace(pod.metadata, annotations=annotations),
+            spec=replace(pod.spec, node_name=replica.node),
+        )
+
+    async def _switch_in_place(self, replica: Replica, goal: Goal) -> None:
+        running = {container.name: container.image for container in replica.pod.spec.containers}
+        preview = await self._preview(replica, goal)
+        images = {each.name: each.image for each in preview.spec.containers if each.name in running}
+        update = InPlaceUpdate(
+            id=goal.id,
+            ready_timeout_seconds=self._ready_timeout_seconds,
+            min_ready_seconds=self._min_ready_seconds,
+            previous_images=running,
+        )
+        annotations = {pod_rollouts.IN_PLACE_ANNOTATION: pod_rollouts.encode(update)}
+        await self._patch(replica.pod, annotations, images=images)
+
+    async def _commit(self, replica: Replica, goal: Goal) -> None:
+        if replica.successors:
+            await self._writer.delete(replica.pod)
+            return
+        label = self._workload.new_pod(goal.revision, replica.node).metadata.labels[REVISION_LABEL]
+        patch = metadata_patch(
+            replica.pod.metadata.uid, annotations=_NO_UPDATE, labels={REVISION_LABEL: label}
+        )
+        await self._writer.patch(key_of(replica.pod), patch)
+
+    async def _cancel(self, replica: Replica) -> None:
+        for successor in replica.successors:
+            await self._writer.delete(successor)
+        in_place = pod_rollouts.in_place_update_of(replica.pod)
+        await self._patch(replica.pod, _NO_UPDATE, images=in_place.previous_images if in_place else None)
+
+    async def _patch(
+        self,
+        pod: core_v1.Pod,
+        annotations: Mapping[str, str | None],
+        *,
+        images: Mapping[str, str] | None = None,
+    ) -> None:
+        patch = metadata_patch(pod.metadata.uid, annotations=annotations)
+        if images:
+            containers = [
+                {"name": each.name, "image": images.get(each.name, each.image)}
+                for each in pod.spec.containers
+            ]
+            patch["spec"] = {"containers": containers}
+        await self._writer.patch(key_of(pod), patch, kind=STRATEGIC_MERGE_PATCH)
+
+
+def pod_update(pod: core_v1.Pod, goal: Goal) -> PodUpdate:
+    """Return the request to download the images of a new pod."""
+    pulls = list(_images(pod.spec))
+    return PodUpdate(
+        id=goal.id,
+        images=tuple(dict.fromkeys(image for image, _ in pulls)),
+        always_pull=tuple(dict.fromkeys(image for image, policy in pulls if policy == "Always")),
+        never_pull=tuple(dict.fromkeys(image for image, policy in pulls if policy == "Never")),
+        pull_secrets=tuple(secret.name for secret in pod.spec.image_pull_secrets),
+        window=goal.window,
+    )
+
+
+def _images(spec: core_v1.PodSpec) -> Iterator[tuple[str, str]]:
+    """Yield each image of a pod together with its pull policy."""
+    for container in (*spec.init_containers, *spec.containers):
+        yield container.image, container.image_pull_policy
+    for volume in spec.volumes:
+        if volume.image is not None:
+            yield volume.image.reference, volume.image.pull_policy

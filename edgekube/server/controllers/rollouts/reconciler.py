@@ -1,0 +1,310 @@
+"""Runs the rollouts of one kind of workload, on behalf of that workload's controller."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
+from edgekube.api.edge.staged_rollouts import rollout_name
+from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating, is_rejection
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_rollouts_v1 import (
+    ROLLOUT_POLICIES,
+    STAGED_ROLLOUTS,
+    StagedRollout,
+    StagedRolloutStatus,
+)
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.client.control.reconcile import Controller
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.lib.clock import format_time
+from edgekube.server.controllers.context import ControllerContext
+from edgekube.server.controllers.controller_refs import (
+    adoption_patch,
+    controller_reference,
+    get_controller_of,
+    is_controlled_by,
+    owner_keys,
+)
+from edgekube.server.controllers.pods import is_active
+from edgekube.server.controllers.rollouts import download_first
+from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
+from edgekube.server.controllers.rollouts.observed import ObservedRollout
+from edgekube.server.controllers.rollouts.plan import plan
+from edgekube.server.controllers.rollouts.pod_writer import StepWriter
+from edgekube.server.controllers.rollouts.steps import Action, Step
+from edgekube.server.controllers.rollouts.workload import Owner, Workload, policy_name, update_id
+
+MAX_STEPS = 50
+"""The number of steps that one reconcile applies. Their pod changes trigger the next reconcile."""
+STATUS_INTERVAL_SECONDS = 3.0
+"""The shortest time between two status writes that only report progress, which limits flash writes."""
+REJECTION_RETRY_SECONDS = 15.0
+MIN_REQUEUE_SECONDS = 0.5
+"""The shortest requeue delay. Each pod has its own deadlines, and each reconcile reads all pods."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Directions:
+    """The constraints under which a workload's controller creates and deletes pods."""
+
+    held: frozenset[str] = frozenset()
+    """The UIDs of the pods that must not be deleted for an update yet."""
+    rollout: StagedRollout | None = None
+    """The staged rollout, if there is one. The controller must then not update pods itself."""
+    revisions: Mapping[str, str] = field(default_factory=dict)
+    requeue_after: float | None = None
+
+    def revision_for(self, node: str) -> str:
+        """Return the revision that a new pod on a node gets in a staged rollout. The node may be ""."""
+        assert self.rollout is not None
+        status = self.rollout.status
+        pin = self.rollout.spec.pins.get(node, "")
+        return self.revisions.get(node, pin if pin in status.revisions else status.stable_revision)
+
+    def revisions_in_use(self) -> set[str]:
+        """Return the revisions that must stay in the workload's history."""
+        if self.rollout is None:
+            return set()
+        status = self.rollout.status
+        return {status.stable_revision, status.previous_revision, *self.rollout.spec.pins.values()}
+
+
+@dataclass(slots=True)
+class _Memory:
+    """The state of one workload that is kept between reconciles. Losing it only causes a delay."""
+
+    update_id: str = ""
+    health: Mapping[str, PodHealth] = field(default_factory=dict)
+    download_failures: set[str] = field(default_factory=set)
+    next_status_write: float = 0.0
+    refusal: str = ""
+    retry_at: float = 0.0
+
+
+class RolloutReconciler:
+    """Downloads images ahead of updates, and runs the staged rollouts of one kind of workload."""
+
+    def __init__(self, context: ControllerContext, kind: str) -> None:
+        self._kind = kind
+        self._client = context.client
+        self._rollouts = context.informers.of(STAGED_ROLLOUTS)
+        self._policies = context.informers.of(ROLLOUT_POLICIES)
+        self._nodes = context.informers.of(core.NODES)
+        self._pods = context.informers.of(core.PODS)
+        self._metered = context.informers.index(core.NODES, _if_metered)
+        self._updating = context.informers.index(core.PODS, _namespace_if_updating)
+        self._writer = ObjectWriter(context.client, self._rollouts)
+        self._events = context.events.recorder("rollout-controller")
+        self._clock = context.clock
+        self._tick = context.tick
+        self._memories: dict[Key, _Memory] = {}
+
+    def watch(self, controller: Controller[Key]) -> None:
+        """Make a workload's controller reconcile when a rollout, a policy or a node changes."""
+        controller.watch(self._rollouts, lambda rollout: owner_keys(rollout, self._kind))
+        controller.watch(self._policies, lambda _policy: self._staged_keys())
+        controller.watch(self._nodes, lambda _node: self._staged_keys(), size=lambda _key: len(self._nodes))
+
+    def concerns(self, owner: Owner) -> bool:
+        """Return whether `reconcile` may have work for a workload. This check is cheap."""
+        return bool(
+            policy_name(owner)
+            or self._metered.count(True)
+            or self._updating.count(owner.metadata.namespace)
+            or self._rollouts.get(_rollout_key(owner))
+        )
+
+    def forget(self, key: Key) -> None:
+        """Free the memory of a workload that no longer exists."""
+        self._memories.pop(key, None)
+
+    async def reconcile(self, workload: Workload) -> Directions:
+        """Advance a workload's rollout. The caller must read the workload's pods again afterward."""
+        memory = self._memories.setdefault(key_of(workload.owner), _Memory())
+        nodes = {node.metadata.name: node for node in self._nodes}
+        if policy_name(workload.owner):
+            return await self._stage(workload, nodes, memory=memory)
+        return await self._download_first(workload, nodes, memory=memory)
+
+    def _staged_keys(self) -> Iterable[Key]:
+        return [key for rollout in self._rollouts for key in owner_keys(rollout, self._kind)]
+
+    async def _download_first(
+        self, workload: Workload, nodes: Mapping[str, core_v1.Node], *, memory: _Memory
+    ) -> Directions:
+        owner = workload.owner
+        planned = download_first.plan(workload, nodes)
+        writer = StepWriter(
+            self._client, self._pods, workload=workload, ready_timeout_seconds=0, min_ready_seconds=0
+        )
+        retry = await self._apply(owner, planned.steps, writer=writer, memory=memory)
+        if any(step.action is Action.DOWNLOAD for step in planned.steps):
+            message = "Pods on metered nodes keep running until their nodes have downloaded the new images"
+            self._events.normal(owner, "DownloadingFirst", message)
+        for message in sorted(planned.failures - memory.download_failures):
+            self._events.warning(owner, "UpdateDownloadFailed", message)
+        memory.download_failures = planned.failures
+        rollout = self._rollouts.get(_rollout_key(owner))
+        if rollout is not None and is_controlled_by(rollout, owner):
+            await self._writer.delete(rollout)
+        return Directions(held=frozenset(planned.held), requeue_after=_requeue_after(retry))
+
+    async def _stage(
+        self, workload: Workload, nodes: Mapping[str, core_v1.Node], *, memory: _Memory
+    ) -> Directions:
+        owner = workload.owner
+        rollout = await self._rollout_of(owner)
+        policy = self._policies.get(Key(owner.metadata.namespace, policy_name(owner)))
+        now = self._tick()
+        if memory.update_id != (current := update_id(workload.revision, rollout.spec.attempt)):
+            # The pods that terminated and the rejections of an earlier attempt must not affect this one.
+            memory.update_id = current
+            active = {pod.metadata.uid for pod in workload.pods if is_active(pod)}
+            memory.health = {uid: health for uid, health in memory.health.items() if uid in active}
+            memory.refusal = ""
+            memory.retry_at = 0.0
+        soak_seconds = policy.spec.soak_seconds if policy else 0
+        memory.health = observe_health(
+            memory.health, workload, nodes=nodes, soak_seconds=soak_seconds, now=now
+        )
+        observed = ObservedRollout(
+            workload=workload,
+            rollout=rollout,
+            policy=policy.spec if policy else None,
+            nodes=nodes,
+            health=memory.health,
+            now=now,
+            timestamp=format_time(self._clock()),
+            refusal=memory.refusal,
+        )
+        planned = plan(observed)
+        status_delay = await self._write_status(owner, rollout, status=planned.status, memory=memory)
+        writer = StepWriter(
+            self._client,
+            self._pods,
+            workload=workload,
+            ready_timeout_seconds=observed.rules.ready_timeout_seconds,
+            min_ready_seconds=observed.min_ready_seconds,
+        )
+        retry = await self._apply(owner, planned.steps, writer=writer, memory=memory)
+        return Directions(
+            rollout=replace(rollout, status=planned.status),
+            revisions=planned.revisions,
+            requeue_after=_requeue_after(planned.requeue_after, status_delay, retry),
+        )
+
+    async def _rollout_of(self, owner: Owner) -> StagedRollout:
+        """Return a workload's StagedRollout, and create or adopt it if necessary."""
+        key = _rollout_key(owner)
+        rollout = self._rollouts.get(key)
+        if rollout is not None:
+            if is_controlled_by(rollout, owner):
+                return rollout
+            if get_controller_of(rollout) is None:
+                return await self._writer.patch(key, adoption_patch(rollout, owner))
+            # It belongs to a deleted workload that had the same name.
+            await self._writer.delete(rollout)
+        meta = meta_v1.ObjectMeta(
+            name=key.name, namespace=key.namespace, owner_references=(controller_reference(owner),)
+        )
+        return await self._writer.create(StagedRollout(metadata=meta))
+
+    async def _write_status(
+        self, owner: Owner, rollout: StagedRollout, *, status: StagedRolloutStatus, memory: _Memory
+    ) -> float | None:
+        """Store a changed status, or return the seconds until it may be stored if it only shows progress."""
+        if status == rollout.status:
+            return None
+        now = self._tick()
+        if _decisions(status) == _decisions(rollout.status) and now < memory.next_status_write:
+            return memory.next_status_write - now
+        await self._writer.update(replace(rollout, status=status), subresource="status")
+        memory.next_status_write = now + STATUS_INTERVAL_SECONDS
+        self._record_events(owner, rollout.status, status=status)
+        return None
+
+    def _record_events(self, owner: Owner, old: StagedRolloutStatus, *, status: StagedRolloutStatus) -> None:
+        known = _failed_nodes(old)
+        for node in status.nodes:
+            if node.state == "Failed" and node.name not in known:
+                self._events.warning(owner, "NodeUpdateFailed", f"Node {node.name}: {node.message}")
+        if (status.revision, status.phase) == (old.revision, old.phase):
+            return
+        if status.phase == "RolledBack":
+            self._events.warning(owner, "RolloutRolledBack", status.message)
+        elif status.phase == "Blocked":
+            self._events.warning(owner, "RolloutBlocked", status.message)
+        elif status.phase == "Complete":
+            self._events.normal(owner, "RolloutComplete", f"Revision {status.revision} is stable")
+        elif status.phase == "Progressing":
+            self._events.normal(owner, "RolloutProgressing", f"Rolling out revision {status.revision}")
+
+    async def _apply(
+        self, owner: Owner, steps: Sequence[Step], *, writer: StepWriter, memory: _Memory
+    ) -> float | None:
+        """Apply steps, and return the seconds until they must be planned again because of a rejection.
+
+        A rejection does not raise an error, because the workload's controller must keep its pods running.
+        """
+        now = self._tick()
+        may_retry = now >= memory.retry_at
+        refusal = ""
+        endings = [step for step in steps if step.action in {Action.COMMIT, Action.CANCEL}]
+        starts = [step for step in steps if may_retry and step.action not in {Action.COMMIT, Action.CANCEL}]
+        for step in (endings + starts)[:MAX_STEPS]:
+            try:
+                await writer.apply(step)
+            except (Conflict, NotFound):
+                # The pod has been deleted or replaced, and its watch event triggers another reconcile.
+                continue
+            except StatusError as error:
+                if is_namespace_terminating(error) or not is_rejection(error):
+                    raise
+                refusal = refusal or str(error)
+        if not may_retry:
+            return memory.retry_at - now
+        if not refusal:
+            was_refused = bool(memory.refusal)
+            memory.refusal = ""
+            return 0.0 if was_refused else None
+        self._events.warning(owner, "UpdateRejected", refusal)
+        # Keep the first message, because each one names another generated pod and would cause a write.
+        is_new = not memory.refusal
+        memory.refusal = memory.refusal or refusal
+        memory.retry_at = now + REJECTION_RETRY_SECONDS
+        return 0.0 if is_new else REJECTION_RETRY_SECONDS
+
+
+def earliest(*delays: float | None) -> float | None:
+    """Return the shortest of several requeue delays, or None if all of them are None."""
+    return min((delay for delay in delays if delay is not None), default=None)
+
+
+def _requeue_after(*delays: float | None) -> float | None:
+    delay = earliest(*delays)
+    return None if delay is None else max(delay, MIN_REQUEUE_SECONDS)
+
+
+def _rollout_key(owner: Owner) -> Key:
+    return Key(owner.metadata.namespace, rollout_name(owner.kind, owner.metadata.name))
+
+
+def _if_metered(node: core_v1.Node) -> Iterable[bool]:
+    return (True,) if download_first.downloads_first(node) else ()
+
+
+def _namespace_if_updating(pod: core_v1.Pod) -> Iterable[str]:
+    return (pod.metadata.namespace,) if UPDATE_ANNOTATION in pod.metadata.annotations else ()
+
+
+def _failed_nodes(status: StagedRolloutStatus) -> set[str]:
+    return {node.name for node in status.nodes if node.state == "Failed"}
+
+
+def _decisions(status: StagedRolloutStatus) -> object:
+    """Return the parts of a status that must be stored before any pod is changed."""
+    finished = [wave.name for wave in status.waves if wave.phase == "Complete"]
+    return replace(status, message="", waves=(), nodes=()), finished, _failed_nodes(status)

@@ -1,0 +1,209 @@
+"""Decides the next step that moves one pod toward the revision that its node must run.
+
+The functions in this module do no I/O.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.offline_pods import stops_when_offline
+from edgekube.api.edge.pod_rollouts import MaintenanceWindow
+from edgekube.api.helpers import taints
+from edgekube.api.helpers.node_affinity import matches_node
+from edgekube.api.helpers.node_features import IN_PLACE_SWITCH, LOCAL_SWITCH
+from edgekube.api.helpers.pod_references import pod_claims
+from edgekube.api.kinds.edgekube_rollouts_v1 import NodeState
+from edgekube.api.types import apps_v1, core_v1
+from edgekube.server.controllers.rollouts.workload import ENDING, INTERRUPTED, Replica, Trial, Workload
+
+MAX_MESSAGE_CHARACTERS = 300
+"""The limit for a message from a node, so that the status of a large fleet stays small."""
+_CANNOT_START = frozenset(
+    {
+        "ErrImagePull",
+        "ImagePullBackOff",
+        "ErrImageNeverPull",
+        "InvalidImageName",
+        "CreateContainerConfigError",
+    }
+)
+
+
+class Action(Enum):
+    """A change to a replica."""
+
+    DOWNLOAD = auto()
+    """Put a `PodUpdate` on the pod."""
+    SWITCH = auto()
+    """Create a successor."""
+    SWITCH_IN_PLACE = auto()
+    """Change the pod's images and add an `InPlaceUpdate`."""
+    RECREATE = auto()
+    """Delete the pod, so that the workload's controller creates another one."""
+    COMMIT = auto()
+    """End a successful trial, by deleting the predecessor or by relabeling the pod."""
+    CANCEL = auto()
+    """End any trial in favor of the previous version, and remove the `PodUpdate`."""
+
+
+REPLACEMENTS = frozenset({Action.SWITCH, Action.SWITCH_IN_PLACE, Action.RECREATE})
+"""The actions that interrupt a pod, and therefore count against `maxUnavailable`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Goal:
+    """The revision that a pod must get, and the conditions for getting it."""
+
+    revision: str
+    id: str
+    window: MaintenanceWindow | None = None
+    may_start: bool = True
+    """Whether a download or a replacement may start. Trials that have started always finish."""
+
+
+class Step(NamedTuple):
+    """An action, and the replica to apply it to."""
+
+    action: Action
+    replica: Replica
+    goal: Goal
+
+
+class Decision(NamedTuple):
+    """The state of a replica that has not reached its goal, and the action to take, if any."""
+
+    state: NodeState
+    reason: str
+    message: str
+    action: Action | None = None
+
+
+def decide(
+    workload: Workload, replica: Replica, *, goal: Goal, node: core_v1.Node, is_overdue: bool
+) -> Decision | None:
+    """Decide what happens next to a replica. Return None if it has reached its goal.
+
+    Args:
+        workload: The replica's workload.
+        replica: The replica.
+        goal: The revision that it must get.
+        node: Its node.
+        is_overdue: Whether the pod has not been ready for the policy's `readyTimeoutSeconds`.
+    """
+    pod = replica.pod
+    update = pod_rollouts.update_of(pod)
+    has_goal = replica.revision == goal.revision
+    if replica.trial is not None:
+        return _decide_trial(replica, replica.trial, goal=goal)
+    if pod_rollouts.UPDATE_ANNOTATION in pod.metadata.annotations and (
+        has_goal or update is None or update.id != goal.id
+    ):
+        return Decision("Waiting", "Canceling", "An earlier download is being canceled.", Action.CANCEL)
+    if has_goal:
+        return None
+    if not goal.may_start:
+        return Decision("Waiting", "Paused", "The rollout starts no further updates at the moment.")
+    if pod.status.phase != "Running":
+        return _decide_pending(pod, is_overdue=is_overdue)
+    return _decide_running(workload, replica, goal=goal, node=node)
+
+
+def _decide_pending(pod: core_v1.Pod, *, is_overdue: bool) -> Decision:
+    # A pod is also Pending for a short time after a reboot. It must not lose its protection then.
+    if is_overdue or cannot_start(pod):
+        return Decision("Switching", "Recreating", "The pod is being recreated.", Action.RECREATE)
+    return Decision("Waiting", "PodNotRunning", f"Pod {pod.metadata.name} is not running yet.")
+
+
+def _decide_running(workload: Workload, replica: Replica, *, goal: Goal, node: core_v1.Node) -> Decision:
+    update = pod_rollouts.update_of(replica.pod)
+    condition = pod_rollouts.update_condition(replica.pod)
+    if update is None or update.window != goal.window:
+        return Decision("Downloading", "Requested", "The node has not answered yet.", Action.DOWNLOAD)
+    if condition is None:
+        return Decision("Downloading", "Requested", "The node has not answered yet.")
+    if condition.status != "True":
+        return _decide_download(condition, goal.id)
+    action = _replacement(workload, replica, revision=goal.revision, node=node)
+    return Decision("Switching", pod_rollouts.WAITING, "The node is about to switch.", action)
+
+
+def cannot_start(pod: core_v1.Pod) -> bool:
+    """Return whether a pod is Pending for a reason that waiting is unlikely to resolve."""
+    statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
+    return pod.status.phase == "Pending" and (
+        any(each.reason == "Unschedulable" for each in pod.status.conditions)
+        or any(
+            each.state and each.state.waiting and each.state.waiting.reason in _CANNOT_START
+            for each in statuses
+        )
+    )
+
+
+def node_message(text: str, update_id: str = "") -> str:
+    """Return a message from a node without the prefix that names the update, and limit its length."""
+    return text.removeprefix(f"Update {update_id}: ")[:MAX_MESSAGE_CHARACTERS]
+
+
+def _decide_trial(replica: Replica, trial: Trial, *, goal: Goal) -> Decision | None:
+    message = node_message(trial.message, trial.id)
+    has_goal = replica.revision == goal.revision
+    if trial.state == ENDING:
+        return Decision("Switching", "Canceling", "The node is returning to the previous pod.")
+    if has_goal and replica.successors and trial.state == pod_rollouts.ROLLED_BACK:
+        # The failed successor stays until the next update of this pod, so that its log can be read.
+        return None
+    if has_goal or trial.id != goal.id or trial.state == INTERRUPTED:
+        return Decision("Switching", "Canceling", "The node is returning to the previous pod.", Action.CANCEL)
+    if trial.state == pod_rollouts.ROLLED_BACK:
+        return Decision("Failed", pod_rollouts.ROLLED_BACK, message)
+    action = Action.COMMIT if trial.state == pod_rollouts.COMMITTED else None
+    return Decision("Switching", trial.state, message or "The node is about to switch.", action)
+
+
+def _decide_download(condition: core_v1.PodCondition, update_id: str) -> Decision:
+    message = node_message(condition.message, update_id)
+    if condition.reason == pod_rollouts.DOWNLOAD_FAILED:
+        return Decision("Failed", condition.reason, message)
+    if condition.reason in {pod_rollouts.DOWNLOAD_DEFERRED, pod_rollouts.OUTSIDE_WINDOW}:
+        return Decision("Waiting", condition.reason, message)
+    return Decision("Downloading", pod_rollouts.DOWNLOADING, message)
+
+
+def _replacement(workload: Workload, replica: Replica, *, revision: str, node: core_v1.Node) -> Action:
+    """Choose how to replace a pod. A trial is preferred, because the node can undo it by itself."""
+    features = node.status.declared_features
+    if isinstance(workload.owner, apps_v1.StatefulSet):
+        is_possible = (
+            IN_PLACE_SWITCH in features
+            and replica.revision in workload.revisions
+            and _without_images(workload.template_of(replica.revision))
+            == _without_images(workload.template_of(revision))
+        )
+        return Action.SWITCH_IN_PLACE if is_possible else Action.RECREATE
+    successor = workload.new_pod(revision, replica.node)
+    is_possible = LOCAL_SWITCH in features and _can_succeed(replica.pod, successor, node=node)
+    return Action.SWITCH if is_possible else Action.RECREATE
+
+
+def _without_images(template: core_v1.PodTemplateSpec) -> core_v1.PodTemplateSpec:
+    containers = tuple(replace(container, image="") for container in template.spec.containers)
+    return replace(template, spec=replace(template.spec, containers=containers))
+
+
+def _can_succeed(pod: core_v1.Pod, successor: core_v1.Pod, *, node: core_v1.Node) -> bool:
+    """Return whether a new pod can be bound to the node of `pod` without the help of the scheduler."""
+    spec = successor.spec
+    name = node.metadata.name
+    return (
+        spec.node_name in {"", name}
+        and matches_node(spec, name, node.metadata.labels)
+        and taints.find_untolerated_taint(node.spec.taints, spec.tolerations, (taints.NO_EXECUTE,)) is None
+        and not (spec.resource_claims or spec.scheduling_gates or pod.status.extended_resource_claim_status)
+        and set(pod_claims(successor)) <= set(pod_claims(pod))
+        and not (stops_when_offline(pod) or stops_when_offline(successor))
+    )

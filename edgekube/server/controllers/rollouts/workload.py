@@ -1,0 +1,180 @@
+"""Describes a DaemonSet, Deployment or StatefulSet in the terms that a rollout needs.
+
+The functions in this module do no I/O.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
+from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.resource import Object
+from edgekube.api.types import apps_v1, core_v1
+from edgekube.server.controllers.daemonset.daemon_pods import NODE_NAME, target_node
+from edgekube.server.controllers.pods import is_active
+
+Owner = apps_v1.DaemonSet | apps_v1.Deployment | apps_v1.StatefulSet
+INTERRUPTED = "Interrupted"
+"""The state of a trial whose successor has terminated without a verdict, for example in a node shutdown."""
+ENDING = "Ending"
+"""The state of a trial whose successor is being deleted."""
+_PREFERENCE_WEIGHT = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """A workload, its pods and its revisions. A revision is the hash of a pod template."""
+
+    owner: Owner
+    generation: int
+    """The generation of the owner that `revision` belongs to."""
+    revision: str
+    revisions: Mapping[str, int]
+    """The number of each revision in the workload's history."""
+    pods: Sequence[core_v1.Pod]
+    revision_of: Callable[[core_v1.Pod], str]
+    template_of: Callable[[str], core_v1.PodTemplateSpec]
+    new_pod: Callable[[str, str], core_v1.Pod]
+    """Builds a pod from a revision and a node name. The pod is not bound to the node yet."""
+    max_unavailable: int
+    """The number of pods that may be replaced at the same time."""
+    surges: bool = False
+    """Whether the workload's strategy starts a new pod before it stops the old one."""
+    missing: int = 0
+    """The number of replicas that have no active pod. It is not used for a DaemonSet."""
+    has_excluded_pods: bool = False
+    """Whether a StatefulSet has further pods, which its partition excludes from `pods`."""
+    daemon_nodes: Mapping[str, bool] | None = None
+    """For a DaemonSet, the nodes that it runs on, and whether their taints allow a new pod."""
+    suspension: str = ""
+    """A sentence that explains why the workload's own settings forbid updates, or "" if they do not."""
+
+
+class Trial(NamedTuple):
+    """A node's attempt to run a new version instead of a pod.
+
+    `state` is `INTERRUPTED`, `ENDING` or a reason of the condition `pod_rollouts.SWITCHED`.
+    """
+
+    id: str
+    state: str
+    message: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Replica:
+    """An active pod of a workload, together with the successor that may replace it."""
+
+    pod: core_v1.Pod
+    node: str
+    """The node that the pod runs on or is intended for, or "" if the scheduler has a free choice."""
+    revision: str
+    successors: tuple[core_v1.Pod, ...] = ()
+    trial: Trial | None = None
+
+
+def policy_name(owner: Object) -> str:
+    """Return the name of the RolloutPolicy that a workload names, or "" if it names none."""
+    return owner.metadata.annotations.get(POLICY_ANNOTATION, "")
+
+
+def update_id(revision: str, attempt: int) -> str:
+    """Return the `id` of the `PodUpdate` for one attempt to roll out a revision."""
+    return f"{revision}-{attempt}"
+
+
+def without_successors(pods: Sequence[core_v1.Pod]) -> list[core_v1.Pod]:
+    """Return the pods that count as replicas of their own. A successor counts once its predecessor ends."""
+    successors = {pod.metadata.uid for found in _successors(pods).values() for pod in found}
+    return [pod for pod in pods if pod.metadata.uid not in successors]
+
+
+def replicas_of(workload: Workload) -> list[Replica]:
+    """Pair each active pod of a workload with its successor, and sort them by descending ordinal or name."""
+    successors = _successors(workload.pods)
+    pods = filter(is_active, without_successors(workload.pods))
+    return [
+        Replica(
+            pod=pod,
+            node=intended_node(pod),
+            revision=workload.revision_of(pod),
+            successors=tuple(successors.get(pod.metadata.uid, ())),
+            trial=_trial(pod, successors.get(pod.metadata.uid, ())),
+        )
+        for pod in sorted(pods, key=lambda pod: (len(pod.metadata.name), pod.metadata.name), reverse=True)
+    ]
+
+
+def preferring_node(pod: core_v1.Pod, node: str) -> core_v1.Pod:
+    """Return a copy of a new pod that the scheduler places on `node` if it can."""
+    requirement = core_v1.NodeSelectorRequirement(key=NODE_NAME, operator="In", values=(node,))
+    term = core_v1.PreferredSchedulingTerm(
+        weight=_PREFERENCE_WEIGHT, preference=core_v1.NodeSelectorTerm(match_fields=(requirement,))
+    )
+    affinity = pod.spec.affinity or core_v1.Affinity()
+    nodes = affinity.node_affinity or core_v1.NodeAffinity()
+    terms = (*nodes.preferred_during_scheduling_ignored_during_execution, term)
+    nodes = replace(nodes, preferred_during_scheduling_ignored_during_execution=terms)
+    return replace(pod, spec=replace(pod.spec, affinity=replace(affinity, node_affinity=nodes)))
+
+
+def intended_node(pod: core_v1.Pod) -> str:
+    """Return the node that a pod is bound to, requires by name, or prefers because of `preferring_node`."""
+    if node := target_node(pod):
+        return node
+    nodes = pod.spec.affinity.node_affinity if pod.spec.affinity else None
+    terms = nodes.preferred_during_scheduling_ignored_during_execution if nodes else ()
+    fields = terms[-1].preference.match_fields if terms else ()
+    return fields[0].values[0] if fields and fields[0].operator == "In" and fields[0].values else ""
+
+
+def _successors(pods: Sequence[core_v1.Pod]) -> Mapping[str, Sequence[core_v1.Pod]]:
+    """Return the successors of the active pods, by the UID of their predecessor.
+
+    Both pods must be on the same node, so that the report of one node never ends a pod on another.
+    """
+    active = {(pod.metadata.uid, pod.spec.node_name) for pod in pods if is_active(pod)}
+    found = defaultdict(list)
+    for pod in pods:
+        replacement = pod_rollouts.replacement_of(pod)
+        if replacement is not None and (replacement.uid, pod.spec.node_name) in active:
+            found[replacement.uid].append(pod)
+    return found
+
+
+def _trial(pod: core_v1.Pod, successors: Iterable[core_v1.Pod]) -> Trial | None:
+    if in_place := pod_rollouts.in_place_update_of(pod):
+        return _reported_trial(in_place.id, pod_rollouts.in_place_condition(pod))
+    trials = [_trial_of_successor(successor) for successor in successors]
+    running = [trial for trial in trials if trial.state != ENDING]
+    if len(running) > 1:
+        # A create request that seemed to fail may have succeeded.
+        return Trial("", INTERRUPTED)
+    return next(iter(running or trials), None)
+
+
+def _trial_of_successor(successor: core_v1.Pod) -> Trial:
+    replacement = pod_rollouts.replacement_of(successor)
+    trial_id = replacement.id if replacement else ""
+    status = successor.status
+    if successor.metadata.deletion_timestamp:
+        return Trial(trial_id, ENDING)
+    if status.phase in TERMINAL_PHASES:
+        has_failed = status.reason == pod_rollouts.ROLLED_BACK
+        return Trial(trial_id, pod_rollouts.ROLLED_BACK if has_failed else INTERRUPTED, status.message)
+    return _reported_trial(trial_id, find_condition(status.conditions, pod_rollouts.SWITCHED))
+
+
+def _reported_trial(trial_id: str, condition: core_v1.PodCondition | None) -> Trial:
+    if condition is None:
+        return Trial(trial_id, pod_rollouts.WAITING)
+    if condition.status == "True":
+        return Trial(trial_id, pod_rollouts.COMMITTED, condition.message)
+    is_known = condition.reason in {pod_rollouts.TRIAL, pod_rollouts.ROLLED_BACK}
+    return Trial(trial_id, condition.reason if is_known else pod_rollouts.WAITING, condition.message)

@@ -1,0 +1,260 @@
+"""Manages the pods and claims of StatefulSets, like Kubernetes' pkg/controller/statefulset."""
+
+from collections.abc import Coroutine, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from edgekube.api.errors import AlreadyExists, Conflict, StatusError
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.selectors import is_empty, matches
+from edgekube.api.kinds import apps_v1 as apps
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import apps_v1, core_v1
+from edgekube.client.control.index import Index, namespace_of
+from edgekube.client.control.reconcile import Controller
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.server.controllers.context import ControllerContext
+from edgekube.server.controllers.controller_refs import (
+    claim_objects,
+    count_owned,
+    is_outside_replica_sets,
+    owner_keys,
+    owner_or_adopter_keys,
+    owner_or_namespace,
+    references_patch,
+)
+from edgekube.server.controllers.controller_revisions import (
+    ControllerRevisions,
+    RevisionHistory,
+    RevisionTemplates,
+    revision_template,
+)
+from edgekube.server.controllers.pod_creation import create_in_batches, reporting_refusal
+from edgekube.server.controllers.pods import desired_replicas
+from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
+from edgekube.server.controllers.statefulset.plan import ObservedStatefulSet, Plan, plan, revision_of, status
+from edgekube.server.controllers.statefulset.pods import (
+    claim_owners,
+    claims_for_ordinal,
+    new_pod,
+    ordinal_of,
+    pods_by_ordinal,
+    start_ordinal,
+)
+from edgekube.server.controllers.statefulset.rollout import describe, staged_pod, updated_ordinals
+
+KIND = "StatefulSet"
+WORKERS = 2
+
+
+class StatefulSetReconciler:
+    """Maintains the pods of each StatefulSet, with stable names and PersistentVolumeClaims."""
+
+    def __init__(self, context: ControllerContext) -> None:
+        self.sets = context.informers.of(apps.STATEFUL_SETS)
+        self.pods = context.informers.of(core.PODS)
+        self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
+        self.revisions = ControllerRevisions(context)
+        self.rollouts = RolloutReconciler(context, KIND)
+        self._writer = ObjectWriter(context.client, self.sets)
+        self._pod_writer = ObjectWriter(context.client, self.pods)
+        self._claim_writer = ObjectWriter(context.client, self.claims)
+        self._clock = context.clock
+        self._times = context.recorded_times()
+        self._events = context.events.recorder("statefulset-controller")
+        self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
+        self._in_namespace = Index(self.sets, namespace_of)
+
+    def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
+        """Return the keys of the StatefulSets to reconcile when a pod changes."""
+        return owner_or_adopter_keys(
+            pod, KIND, by_namespace=self._in_namespace, selector_of=lambda owner: owner.spec.selector
+        )
+
+    def keys_of_claim(self, claim: core_v1.PersistentVolumeClaim) -> Iterable[Key]:
+        """Return the keys of the StatefulSets that may be waiting for a PVC or must recreate it."""
+        candidates = self._in_namespace.of(claim.metadata.namespace)
+        return [
+            key_of(stateful_set)
+            for stateful_set in candidates
+            if stateful_set.spec.volume_claim_templates
+            and matches(stateful_set.spec.selector, claim.metadata.labels)
+        ]
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Create or delete one StatefulSet's next pods, and update its claims, status and revisions."""
+        owner = self.sets.get(key)
+        if owner is None or is_empty(owner.spec.selector):
+            self.rollouts.forget(key)
+            return None
+        pods = await claim_objects(
+            owner, owner.spec.selector, self._candidates(owner), owners=self._writer, objects=self._pod_writer
+        )
+        if owner.metadata.deletion_timestamp:
+            return None
+        old = owner.status or apps_v1.StatefulSetStatus(replicas=0)
+        history, collisions = await self.revisions.sync(owner, old.collision_count or 0, self._writer)
+        templates = RevisionTemplates(history)
+        directions = Directions()
+        if self.rollouts.concerns(owner):
+            directions = await self.rollouts.reconcile(describe(owner, pods, templates=templates))
+            pods = self._by_owner.of(owner.metadata.uid)
+        observed = self._observe(owner, pods, history, directions=directions)
+        planned = plan(observed)
+        await self._sync_claim_owners(owner, pods)
+        for pod in planned.delete:
+            await self._delete(owner, pod)
+        async with reporting_refusal(lambda _error: self._write_status(owner, status(observed, collisions))):
+            await self._create(owner, planned, history, directions=directions)
+        if not planned.has_changes:
+            await self._write_status(owner, status(observed, collisions))
+            in_use = _revisions_in_use(observed) | templates.names(directions.revisions_in_use())
+            await self.revisions.truncate(owner, history, in_use)
+        return earliest(planned.requeue_after, directions.requeue_after)
+
+    def _candidates(self, owner: apps_v1.StatefulSet) -> Sequence[core_v1.Pod]:
+        orphans = self._by_owner.of(owner.metadata.namespace)
+        # Only pods named <set>-<ordinal> can be adopted.
+        named = (pod for pod in orphans if ordinal_of(owner, pod) >= 0)
+        return (*self._by_owner.of(owner.metadata.uid), *named)
+
+    def _observe(
+        self,
+        owner: apps_v1.StatefulSet,
+        pods: Sequence[core_v1.Pod],
+        history: RevisionHistory,
+        *,
+        directions: Directions,
+    ) -> ObservedStatefulSet:
+        update = history.current.metadata.name
+        running = owner.status.current_revision if owner.status else ""
+        current = running if any(r.metadata.name == running for r in history.old) else update
+        return ObservedStatefulSet(
+            owner=owner,
+            pods=pods,
+            current_revision=current,
+            update_revision=update,
+            now=self._clock(),
+            parse=self._times.parse,
+            held=directions.held,
+            is_staged=directions.rollout is not None,
+        )
+
+    async def _create(
+        self, owner: apps_v1.StatefulSet, planned: Plan, history: RevisionHistory, *, directions: Directions
+    ) -> None:
+        revisions = {r.metadata.name: r for r in (history.current, *history.old)}
+
+        def create(request: tuple[int, str]) -> Coroutine[Any, Any, None]:
+            ordinal, revision = request
+            if directions.rollout and ordinal in updated_ordinals(owner):
+                pod = staged_pod(owner, ordinal, templates=RevisionTemplates(history), directions=directions)
+            else:
+                pod = new_pod(owner, ordinal, revision, revision_template(revisions[revision]))
+            return self._create_one(owner, ordinal, pod)
+
+        try:
+            await create_in_batches(planned.create, create, owner=owner, owners=self.sets)
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from group
+
+    async def _create_one(self, owner: apps_v1.StatefulSet, ordinal: int, pod: core_v1.Pod) -> None:
+        name = f"Pod {pod.metadata.name} in StatefulSet {owner.metadata.name}"
+        try:
+            for claim in claims_for_ordinal(owner, ordinal):
+                await self._ensure_claim(owner, claim, pod)
+            await self._pod_writer.create(pod)
+        except AlreadyExists:
+            # Either the cache is stale, or a pod with a different owner has this name.
+            await self._pod_writer.get_live(key_of(pod))
+            raise
+        except StatusError as error:
+            self._events.warning(owner, "FailedCreate", f"create {name} failed error: {error}")
+            raise
+        self._events.normal(owner, "SuccessfulCreate", f"create {name} successful")
+
+    async def _ensure_claim(
+        self, owner: apps_v1.StatefulSet, claim: core_v1.PersistentVolumeClaim, pod: core_v1.Pod
+    ) -> None:
+        """Create a StatefulSet pod's PersistentVolumeClaim unless it exists.
+
+        Raise `Conflict` if the existing claim is being deleted.
+        """
+        if (existing := self.claims.get(key_of(claim))) is not None:
+            _check_not_deleted(existing)
+            return
+        owners = claim_owners(owner, claim, None, condemned=False)
+        meta = msgspec.structs.replace(claim.metadata, owner_references=owners)
+        try:
+            await self._claim_writer.create(msgspec.structs.replace(claim, metadata=meta))
+        except AlreadyExists:
+            if (existing := await self._claim_writer.get_live(key_of(claim))) is not None:
+                _check_not_deleted(existing)
+            return
+        self._events.normal(
+            owner,
+            "SuccessfulCreate",
+            (
+                f"create Claim {claim.metadata.name} Pod {pod.metadata.name} in StatefulSet "
+                f"{owner.metadata.name} success"
+            ),
+        )
+
+    async def _sync_claim_owners(self, owner: apps_v1.StatefulSet, pods: Sequence[core_v1.Pod]) -> None:
+        """Set the owner references of a StatefulSet's PersistentVolumeClaims.
+
+        They follow the StatefulSet's `persistentVolumeClaimRetentionPolicy`.
+        """
+        replicas = range(start_ordinal(owner), start_ordinal(owner) + desired_replicas(owner))
+        for ordinal, pod in pods_by_ordinal(owner, pods).items():
+            for claim in claims_for_ordinal(owner, ordinal):
+                existing = self.claims.get(key_of(claim))
+                if existing is None and pod.status.phase == "Pending" and ordinal in replicas:
+                    # The claim was deleted after the pod was created. Recreate it, or the pod would wait
+                    # forever.
+                    await self._ensure_claim(owner, claim, pod)
+                if existing is None or existing.metadata.deletion_timestamp:
+                    continue
+                owners = claim_owners(owner, existing, pod, condemned=ordinal not in replicas)
+                if set(owners) != set(existing.metadata.owner_references):
+                    await self._claim_writer.patch(key_of(existing), references_patch(existing, owners))
+
+    async def _delete(self, owner: apps_v1.StatefulSet, pod: core_v1.Pod) -> None:
+        if pod.status.phase in TERMINAL_PHASES:
+            full_name = f"{owner.metadata.namespace}/{owner.metadata.name}"
+            text = f"StatefulSet {full_name} is recreating {pod.status.phase.lower()} Pod {pod.metadata.name}"
+            self._events.warning(owner, "RecreatingFailedPod", text)
+        if await self._pod_writer.delete(pod):
+            name = f"Pod {pod.metadata.name} in StatefulSet {owner.metadata.name}"
+            self._events.normal(owner, "SuccessfulDelete", f"delete {name} successful")
+
+    async def _write_status(self, owner: apps_v1.StatefulSet, desired: apps_v1.StatefulSetStatus) -> None:
+        if desired != owner.status:
+            await self._writer.update(msgspec.structs.replace(owner, status=desired), subresource="status")
+
+
+def _check_not_deleted(claim: core_v1.PersistentVolumeClaim) -> None:
+    if claim.metadata.deletion_timestamp:
+        raise Conflict(f"persistentvolumeclaim {claim.metadata.name} is being deleted")
+
+
+def _revisions_in_use(observed: ObservedStatefulSet) -> set[str]:
+    """Return the names of the ControllerRevisions that a StatefulSet or its pods still use."""
+    return {revision_of(pod) for pod in observed.pods} | {observed.current_revision, observed.update_revision}
+
+
+def build(context: ControllerContext) -> Controller[Key]:
+    """Create the StatefulSet controller."""
+    reconciler = StatefulSetReconciler(context)
+    controller = Controller("statefulset", reconciler, workers=WORKERS)
+    controller.watch(reconciler.sets, lambda found: [key_of(found)])
+    owned = context.informers.index(core.PODS, owner_or_namespace)
+    pods = context.informers.subset(core.PODS, is_outside_replica_sets)
+    controller.watch(pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned))
+    controller.watch(reconciler.revisions.reader, lambda revision: owner_keys(revision, KIND))
+    controller.watch(reconciler.claims, reconciler.keys_of_claim)
+    reconciler.rollouts.watch(controller)
+    return controller

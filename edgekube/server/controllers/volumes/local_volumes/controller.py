@@ -1,0 +1,176 @@
+"""Reads the state of each local-path volume from the caches, and applies the plan for it."""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.helpers.disruption_target import disruption_status
+from edgekube.api.helpers.persistent_volumes import Claim, Volume, is_bound_to_claim, storage_class_name
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_references import has_volume_claims, pod_claims
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1
+from edgekube.client.control.index import Index
+from edgekube.client.control.reconcile import Controller
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.lib.clock import Clock
+from edgekube.server.controllers.context import ControllerContext
+from edgekube.server.controllers.nodes.taint_eviction import evict
+from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import new_local_volume
+from edgekube.server.controllers.volumes.local_volumes.plan import depends_on_time, plan, planned_status
+from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, primary_name
+from edgekube.server.controllers.volumes.local_volumes.transitions import step_error
+
+RECHECK_SECONDS = 5.0
+
+
+class _ChangeTimer:
+    """Measures how long a value has been the same for each volume."""
+
+    def __init__(self, tick: Clock) -> None:
+        self._tick = tick
+        self._values: dict[Key, tuple[object, float]] = {}
+
+    def seconds(self, key: Key, value: object) -> float:
+        now = self._tick()
+        if key not in self._values or self._values[key][0] != value:
+            self._values[key] = (value, now)
+        return now - self._values[key][1]
+
+    def forget(self, key: Key) -> None:
+        self._values.pop(key, None)
+
+
+class LocalVolumeReconciler:
+    """Maintains the LocalVolume of each local-path PersistentVolume."""
+
+    def __init__(self, context: ControllerContext) -> None:
+        of = context.informers.of
+        self._volumes = of(LOCAL_VOLUMES)
+        self._persistent = of(core.PERSISTENT_VOLUMES)
+        self._claims = of(core.PERSISTENT_VOLUME_CLAIMS)
+        self._classes = of(STORAGE_CLASSES)
+        self._nodes = of(core.NODES)
+        self._all_pods = of(core.PODS)
+        pods = context.informers.subset(core.PODS, has_volume_claims)
+        self._pods_by_claim = Index(pods, lambda pod: [key for key, _ in pod_claims(pod)])
+        self._by_node = Index(self._volumes, lambda volume: [each.node for each in volume.spec.placements])
+        self._by_replication = Index(self._volumes, lambda volume: [volume.spec.copies > 1])
+        self._writer = ObjectWriter(context.client, self._volumes)
+        self._persistent_writer = ObjectWriter(context.client, self._persistent)
+        self._pod_writer = ObjectWriter(context.client, self._all_pods)
+        self._events = context.events.recorder("local-volume-controller")
+        self._options = context.options
+        self._pod_timer = _ChangeTimer(context.tick)
+        self._primary_timer = _ChangeTimer(context.tick)
+        self._error_timer = _ChangeTimer(context.tick)
+        # With one worker, each volume of a pod sees the decisions that were made for the others.
+        self.controller: Controller[Key] = Controller("local-volumes", self, workers=1)
+        watch = self.controller.watch
+        watch(self._volumes, self._keys_of_volume)
+        watch(self._persistent, lambda each: [key_of(each)])
+        watch(self._claims, lambda claim: [Key("", claim.spec.volume_name)] if claim.spec.volume_name else [])
+        watch(self._classes, lambda _class: map(key_of, self._volumes))
+        watch(self._nodes, self._keys_of_node, size=lambda _key: len(self._nodes))
+        watch(pods, lambda pod: self._keys_of_pods([pod]))
+
+    def _keys_of_volume(self, volume: LocalVolume) -> Iterable[Key]:
+        pods = self._pods_by_claim.of(Key(volume.spec.claim_namespace, volume.spec.claim_name))
+        return {key_of(volume), *self._keys_of_pods(pods)}
+
+    def _keys_of_node(self, node: core_v1.Node) -> Iterable[Key]:
+        return map(key_of, self._by_node.of(node.metadata.name) + self._by_replication.of(value=True))
+
+    def _keys_of_pods(self, pods: Iterable[core_v1.Pod]) -> set[Key]:
+        """Return the keys of the pods' volumes. A claim can name any volume, so the binding is checked."""
+        claims = filter(None, (self._claims.get(key) for pod in pods for key, _ in pod_claims(pod)))
+        pairs = ((self._persistent.get(Key("", claim.spec.volume_name)), claim) for claim in claims)
+        return {key_of(volume) for volume, claim in pairs if volume and is_bound_to_claim(volume, claim)}
+
+    def _claim_of(self, persistent: Volume | None) -> Claim | None:
+        if persistent is None or (ref := persistent.spec.claim_ref) is None:
+            return None
+        self._claims.require_readable(key := Key(ref.namespace, ref.name))
+        claim = self._claims.get(key)
+        return claim if claim and is_bound_to_claim(persistent, claim) else None
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Take the next step for the volume with this name."""
+        self._volumes.require_readable(key)
+        self._persistent.require_readable(key)
+        persistent = self._persistent.get(key)
+        claim = self._claim_of(persistent)
+        if (volume := self._volumes.get(key)) is None:
+            self._pod_timer.forget(key)
+            self._primary_timer.forget(key)
+            self._error_timer.forget(key)
+            nodes = {node.metadata.name: node for node in self._nodes}
+            if persistent and (created := new_local_volume(persistent, nodes, claim=claim)):
+                await self._writer.create(created)
+            return None
+        state = self._read_state(volume, persistent, claim=claim)
+        planned = plan(state)
+        await self._apply(state, planned)
+        if claim and planned.event:
+            self._events.record(claim, planned.event)
+        if claim and planned.message not in {"", volume.status.message}:
+            self._events.warning(claim, "VolumeDegraded", planned.message)
+        return RECHECK_SECONDS if depends_on_time(state) else None
+
+    def _read_state(
+        self, volume: LocalVolume, persistent: Volume | None, *, claim: Claim | None
+    ) -> VolumeState:
+        key = key_of(volume)
+        # A quarantined Node must not count as removed, and a quarantined pod must not count as stopped.
+        for placement in volume.spec.placements:
+            self._nodes.require_readable(Key("", placement.node))
+        if claim and volume.spec.copies > 1:
+            self._all_pods.require_complete(claim.metadata.namespace)
+        users = self._pods_by_claim.of(key_of(claim)) if claim else ()
+        pods = [
+            pod for pod in users if pod.status.phase not in TERMINAL_PHASES or pod.metadata.deletion_timestamp
+        ]
+        nodes = {node.metadata.name: node for node in self._nodes}
+        step = (volume.spec.transition, volume.spec.handover, bool(step_error(volume)))
+        return VolumeState(
+            volume=volume,
+            persistent=persistent,
+            nodes=nodes,
+            claim=claim,
+            storage_class=self._classes.get(Key("", storage_class_name(persistent))) if persistent else None,
+            pods=pods,
+            siblings=list(filter(None, map(self._volumes.get, sorted(self._keys_of_pods(pods) - {key})))),
+            volume_counts={name: self._by_node.count(name) for name in nodes},
+            now=self._options.clock(),
+            lease_age_seconds=self._options.pod_lease_age(primary_name(volume)),
+            same_pods_seconds=self._pod_timer.seconds(key, {pod.metadata.uid for pod in pods}),
+            same_primary_seconds=self._primary_timer.seconds(
+                key, (volume.spec.epoch, volume.spec.transition)
+            ),
+            error_seconds=self._error_timer.seconds(key, step),
+        )
+
+    async def _apply(self, state: VolumeState, planned: Plan) -> None:
+        volume = state.volume
+        if not planned.spec.placements:
+            await self._writer.delete(volume)
+            return
+        if planned.persistent:
+            await self._persistent_writer.update(planned.persistent)
+        for pod in planned.evict:
+            message = f"The volume of the claim {volume.spec.claim_name} has moved to {state.primary}"
+            status = disruption_status(pod, "VolumeMoved", message=message, now=state.now)
+            await evict(self._pod_writer, pod, status=status)
+        if (volume_status := planned_status(state, planned)) != volume.status:
+            volume = await self._writer.update(replace(volume, status=volume_status), subresource="status")
+        if planned.spec != volume.spec:
+            await self._writer.update(replace(volume, spec=planned.spec))
+
+
+def build(context: ControllerContext) -> Controller[Key]:
+    """Create the LocalVolume controller."""
+    return LocalVolumeReconciler(context).controller

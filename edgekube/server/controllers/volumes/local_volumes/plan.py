@@ -1,0 +1,170 @@
+"""Decides the next step for one LocalVolume. The functions in this module do no I/O."""
+
+import contextlib
+import dataclasses
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.local_volumes import LocalVolumeSpec, LocalVolumeStatus, VolumeNodeStatus, VolumeSource
+from edgekube.api.helpers.persistent_volumes import Volume, is_being_reclaimed, is_deleted_and_unbound
+from edgekube.api.types import core_v1
+from edgekube.lib.clock import parse_time
+from edgekube.server.controllers.volumes.local_path_provisioner import copy_settings
+from edgekube.server.controllers.volumes.local_volumes.fencing import current_fencing, fencing_to_record
+from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import (
+    is_ephemeral,
+    new_local_volume,
+    on_primary,
+)
+from edgekube.server.controllers.volumes.local_volumes.standbys import plan_standbys, with_roles
+from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, standby_names
+from edgekube.server.controllers.volumes.local_volumes.transitions import (
+    plan_transition,
+    step_error,
+    stranded_pods,
+)
+from edgekube.server.controllers.volumes.local_volumes.triggers import (
+    follow_sibling,
+    plan_drain,
+    plan_failover,
+    plan_request,
+)
+
+LATE_POD_SECONDS = 10.0
+"""The time after a transition in which the scheduler may still bind a new pod to the previous primary."""
+
+
+def plan(state: VolumeState) -> Plan:
+    """Return the next step for a volume. Each write causes another call, until nothing changes."""
+    persistent = state.persistent
+    if persistent is None or is_deleted_and_unbound(persistent):
+        return Plan(spec=_deleted_spec(state))
+    if not state.primary:
+        return Plan(spec=_recreated_spec(state, persistent))
+    transition = state.spec.transition
+    spec = _refreshed_spec(state, persistent)
+    updated = None if transition else on_primary(state)
+    if spec != state.spec or updated:
+        return Plan(spec=spec, persistent=updated, message=state.volume.status.message)
+    if transition:
+        return plan_transition(state, transition)
+    if spec.request:
+        return plan_request(state, spec.request)
+    planned = follow_sibling(state) or _plan_protection(state)
+    return dataclasses.replace(planned, evict=_late_pods(state)) if planned.spec == state.spec else planned
+
+
+def _late_pods(state: VolumeState) -> list[core_v1.Pod]:
+    """Return the pods that the scheduler has bound to the previous primary before it saw the change.
+
+    A pod that was created later has a fixed `nodeName`. Evicting it would only create another such pod.
+    """
+    limit = state.now - state.same_primary_seconds + LATE_POD_SECONDS
+    return [pod for pod in stranded_pods(state) if parse_time(pod.metadata.creation_timestamp) <= limit]
+
+
+def planned_status(state: VolumeState, planned: Plan) -> LocalVolumeStatus:
+    """Return the new status. It omits the reports of former nodes, which would mislead if a node returned."""
+    status = state.volume.status
+    nodes = {each.node for each in state.spec.placements}
+    reports = tuple(_refreshed_report(state, each) for each in status.nodes if each.node in nodes)
+    return replace(status, nodes=reports, result=planned.result or status.result, message=planned.message)
+
+
+def _refreshed_report(state: VolumeState, report: VolumeNodeStatus) -> VolumeNodeStatus:
+    """Let copies age after a rollback, because an old agent updates neither them nor its report."""
+    if not state.has_old_agent(report.node):
+        return report
+    return replace(report, standbys=tuple(replace(each, is_current=False) for each in report.standbys))
+
+
+def depends_on_time(state: VolumeState) -> bool:
+    """Return whether the plan can change although no object changes."""
+    standbys = standby_names(state.volume)
+    has_offline_node = bool(standbys) and not all(map(state.is_online, (state.primary, *standbys)))
+    return has_offline_node or bool(step_error(state.volume)) or current_fencing(state) != state.spec.fencing
+
+
+def _plan_protection(state: VolumeState) -> Plan:
+    spec = state.spec
+    if spec.copies > 1 and not state.is_online(state.primary):
+        return plan_failover(state)
+    if state.has_old_agent(state.primary):
+        message = f"Node {state.primary} needs a newer version of edgekube to copy the volume."
+        return Plan(spec=spec, message=message if spec.copies > 1 else "")
+    planned = (plan_drain(state) or plan_standbys(state)) if state.is_primary_healthy else Plan(spec=spec)
+    others = (each.node for each in spec.placements if each.role != "Primary")
+    if newer := next(filter(state.has_newer_data, others), ""):
+        command = f"{state.use_standby_command} --to {newer}"
+        message = f"Node {newer} reports newer data. To use it, run `{command}`."
+        return Plan(spec=planned.spec, event=planned.event, message=message)
+    return planned
+
+
+def _refreshed_spec(state: VolumeState, persistent: Volume) -> LocalVolumeSpec:
+    """Update the fields that follow from the claim, the StorageClass, the pods and the nodes' reports."""
+    spec = replace(_without_deleted(state), fencing=fencing_to_record(state))
+    if claim := persistent.spec.claim_ref:
+        spec = replace(spec, claim_namespace=claim.namespace, claim_name=claim.name)
+    if state.claim:
+        spec = replace(spec, is_ephemeral=is_ephemeral(state.claim))
+    if state.storage_class:
+        # A StorageClass that is missing or invalid must not reduce the number of copies.
+        with contextlib.suppress(ValueError):
+            copies, interval = copy_settings(state.storage_class)
+            spec = replace(spec, copies=copies, copy_interval_seconds=interval)
+    if spec.transition:
+        return spec
+    if spec.request is None or spec.handover != spec.request.id:
+        spec = replace(spec, handover="")
+    if (report := state.report(state.primary)) and report.state == "Ready":
+        return replace(spec, source=None, epoch=report.epoch)
+    has_run = any(pod.status.phase == "Running" for pod in state.pods)
+    if spec.source and spec.source.type == "Empty" and has_run and state.has_old_agent(state.primary):
+        # An old agent creates the directory without a report. A replacement board must not create it again.
+        return replace(spec, source=VolumeSource(type="Existing"))
+    return spec
+
+
+def _without_deleted(state: VolumeState) -> LocalVolumeSpec:
+    """Remove the placements of the nodes that have deleted their data."""
+
+    def has_deleted(node: str) -> bool:
+        # An old agent reports the deletion only by releasing the PersistentVolume.
+        return state.reports(node, "Deleted") or (state.persistent is None and state.has_old_agent(node))
+
+    remaining = (
+        each for each in state.spec.placements if each.role != "Deleted" or not has_deleted(each.node)
+    )
+    return replace(state.spec, placements=tuple(remaining))
+
+
+def _deleted_spec(state: VolumeState) -> LocalVolumeSpec:
+    """Return the spec of a volume whose PersistentVolume is deleted.
+
+    A node that loses its placement keeps its data. A missing PersistentVolume counts as retained, because its
+    reclaim policy is unknown. So does one whose finalizer a disabled provisioner has removed.
+    """
+    if not state.primary:
+        return _without_deleted(state)
+    nodes = [each.node for each in state.spec.placements]
+    if state.persistent is None or not is_being_reclaimed(state.persistent):
+        nodes = [node for node in standby_names(state.volume) if _has_only_redundant_data(state, node)]
+    spec = with_roles(state, dict.fromkeys(nodes, "Deleted")) if nodes else state.spec
+    placements = tuple(each for each in spec.placements if each.role == "Deleted")
+    return replace(spec, placements=placements, source=None, handover="", transition=None, request=None)
+
+
+def _has_only_redundant_data(state: VolumeState, node: str) -> bool:
+    report = state.report(node)
+    has_own_data = report is None or bool(report.set_aside_path) or state.has_newer_data(node)
+    return state.is_primary_healthy and not has_own_data
+
+
+def _recreated_spec(state: VolumeState, persistent: Volume) -> LocalVolumeSpec:
+    """Return the spec for a PersistentVolume that was created again before all nodes had deleted its data."""
+    if (new := new_local_volume(persistent, state.nodes)) is None:
+        return _without_deleted(state)
+    (primary,) = new.spec.placements
+    others = (replace(each, role="Retired") for each in state.spec.placements if each.node != primary.node)
+    return replace(new.spec, epoch=state.next_epoch, placements=(primary, *others))

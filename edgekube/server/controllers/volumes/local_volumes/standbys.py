@@ -1,0 +1,156 @@
+"""Selects the nodes that keep copies of a volume, and releases the copies that are no longer needed."""
+
+from collections.abc import Mapping
+from pathlib import PurePosixPath
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.local_volumes import LocalVolumeSpec, VolumePlacement, VolumeRole
+from edgekube.api.helpers.node_affinity import matches_node
+from edgekube.api.helpers.persistent_volumes import can_provision
+from edgekube.api.helpers.taints import NO_EXECUTE, NO_SCHEDULE, find_untolerated_taint
+from edgekube.server.controllers.volumes.local_path_provisioner import storage_directory
+from edgekube.server.controllers.volumes.local_volumes.state import (
+    Plan,
+    VolumeState,
+    primary_name,
+    standby_names,
+)
+
+REPLACE_OFFLINE_SECONDS = 600.0
+"""The time after which an offline standby is replaced. A reboot must not cause a full copy."""
+SHARED_LABELS = ("topology.kubernetes.io/zone", "kubernetes.io/arch")
+"""The labels that a standby shares with the primary. Images and database files depend on the architecture."""
+MAX_DIRECTORY_LENGTH = 512
+
+
+def with_roles(state: VolumeState, roles: Mapping[str, VolumeRole]) -> LocalVolumeSpec:
+    """Return the volume's spec with new roles for some nodes. A node keeps its path."""
+    placements = {each.node: each for each in state.spec.placements}
+    name = PurePosixPath(state.spec.placements[0].path).name
+    for node, role in roles.items():
+        if node in placements:
+            placements[node] = replace(placements[node], role=role)
+        else:
+            path = PurePosixPath(storage_directory(state.storage_class, state.nodes[node]), name)
+            placements[node] = VolumePlacement(node=node, path=str(path), role=role)
+    return replace(state.spec, placements=tuple(placements.values()))
+
+
+def target_refusal(state: VolumeState, name: str) -> str:
+    """Return why a node cannot take the volume and its pods now, such as "is cordoned", or "" if it can."""
+    if not state.is_online(name):
+        return "is not Ready" if name in state.nodes else "does not exist"
+    if state.has_old_agent(name):
+        return "needs a newer version of edgekube"
+    node = state.nodes[name]
+    if node.spec.unschedulable:
+        return "is cordoned"
+    for pod in state.pods:
+        if taint := find_untolerated_taint(node.spec.taints, pod.spec.tolerations, (NO_SCHEDULE, NO_EXECUTE)):
+            return f"has the taint {taint.key}"
+    return _configuration_refusal(state, name)
+
+
+def _configuration_refusal(state: VolumeState, name: str) -> str:
+    node = state.nodes[name]
+    if state.storage_class and not can_provision(state.storage_class, node.metadata.labels):
+        return "is not in the allowedTopologies of the StorageClass"
+    if not all(matches_node(pod.spec, name, node.metadata.labels) for pod in state.pods):
+        return "does not match the pod's node selector or affinity"
+    # A node sets its own directory. An invalid one would make every update of the LocalVolume fail.
+    directory = storage_directory(state.storage_class, node)
+    is_valid = directory.startswith("/") and directory.isprintable() and ".." not in directory.split("/")
+    return "" if is_valid and len(directory) <= MAX_DIRECTORY_LENGTH else "has an invalid storage directory"
+
+
+def _label_refusal(state: VolumeState, name: str) -> str:
+    labels = state.nodes[name].metadata.labels
+    primary = state.nodes.get(state.primary)
+    for label in SHARED_LABELS:
+        if primary and primary.metadata.labels.get(label) != labels.get(label):
+            return f"has another value of the label {label}"
+    return ""
+
+
+def _candidate_refusal(state: VolumeState, name: str) -> str:
+    return target_refusal(state, name) or _label_refusal(state, name)
+
+
+def candidates(state: VolumeState) -> list[str]:
+    """Return the nodes that could take the volume now, with the best one first."""
+    names = {name for name in state.nodes if name != state.primary and not _candidate_refusal(state, name)}
+    return _ranked(state, names)
+
+
+def shortage_reason(state: VolumeState) -> str:
+    """Explain why there are too few candidates, with up to three examples."""
+    refusals = (
+        (name, _candidate_refusal(state, name)) for name in sorted(state.nodes.keys() - {state.primary})
+    )
+    examples = [f"{name} {refusal}" for name, refusal in refusals if refusal]
+    return ", ".join(examples[:3]) or "the cluster has too few nodes"
+
+
+def _ranked(state: VolumeState, names: set[str]) -> list[str]:
+    """Sort nodes by preference.
+
+    The volumes of a pod must agree on their standbys. One of them leads, so that they do not keep swapping.
+    """
+    group = [state.volume, *(each for each in state.siblings if primary_name(each) == state.primary)]
+    leader = min(group, key=lambda each: (-each.spec.copies, each.metadata.name))
+    preferences = (
+        {primary_name(each) for each in state.siblings},
+        standby_names(leader),
+        standby_names(state.volume),
+        {name for each in group for name in standby_names(each)},
+        {name for name in names if state.reports(name, "Ready")},
+        {name for name in names if not state.nodes[name].spec.taints},
+        {
+            name
+            for name in names
+            if state.nodes[name].metadata.labels.get("edgekube.io/storage") in {"ssd", "nvme"}
+        },
+    )
+    return sorted(
+        names,
+        key=lambda name: ([name not in each for each in preferences], state.volume_counts.get(name, 0), name),
+    )
+
+
+def _can_stay(state: VolumeState, name: str) -> bool:
+    """Return whether a standby is still useful. A cordon or a short outage does not change that."""
+    if state.is_written_off(name) or state.has_old_agent(name):
+        return False
+    if not state.is_online(name) and state.now - state.readiness_changed_at(name) > REPLACE_OFFLINE_SECONDS:
+        return False
+    return not (_configuration_refusal(state, name) or _label_refusal(state, name))
+
+
+def plan_standbys(state: VolumeState) -> Plan:
+    """Add the missing standbys of a volume whose primary is healthy, and release the surplus ones.
+
+    A copy is released only after its replacement is complete.
+    """
+    count = state.spec.copies - 1
+    staying = {name for name in standby_names(state.volume) if _can_stay(state, name)}
+    chosen = _ranked(state, staying.union(candidates(state)))[:count] if count else []
+    roles: dict[str, VolumeRole] = dict.fromkeys(chosen, "Standby")
+    if len(chosen) < count:
+        message = f"The volume has {len(chosen)} of {count} standby nodes: {shortage_reason(state)}."
+        return Plan(spec=with_roles(state, roles), message=message)
+    if all(state.is_online(name) and state.reports(name, "Ready") for name in chosen):
+        surplus = (each for each in state.spec.placements if each.node not in {state.primary, *chosen})
+        roles |= {each.node: _surplus_role(state, each) for each in surplus}
+    return Plan(spec=with_roles(state, roles))
+
+
+def _surplus_role(state: VolumeState, placement: VolumePlacement) -> VolumeRole:
+    """Retire a node first, because only its next report shows whether it has data that must be kept.
+
+    An offline node stays Retired. By the time it returns, its copy may be the last one.
+    """
+    report = state.report(placement.node)
+    has_only_copies = report is not None and report.state == "SetAside" and not report.set_aside_path
+    is_deletable = placement.role == "Deleted" or (placement.role == "Retired" and has_only_copies)
+    return "Deleted" if is_deletable and state.is_online(placement.node) else "Retired"

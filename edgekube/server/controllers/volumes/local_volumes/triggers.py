@@ -1,0 +1,303 @@
+"""Decides whether a request, a drain or the loss of a node starts a transition, and selects its target."""
+
+import math
+import zlib
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.local_volumes import (
+    RequestResult,
+    VolumeRequest,
+    VolumeSource,
+    VolumeTransition,
+    placement_of,
+)
+from edgekube.api.helpers.taints import OUT_OF_SERVICE
+from edgekube.client.control.events import WARNING, EventToRecord
+from edgekube.lib.clock import parse_time
+from edgekube.server.controllers.volumes.local_volumes.fencing import have_pods_stopped
+from edgekube.server.controllers.volumes.local_volumes.standbys import (
+    candidates,
+    shortage_reason,
+    target_refusal,
+    with_roles,
+)
+from edgekube.server.controllers.volumes.local_volumes.state import (
+    Plan,
+    VolumeState,
+    copy_on,
+    primary_name,
+    standby_names,
+)
+from edgekube.server.controllers.volumes.local_volumes.transitions import begin_move, switch
+
+
+def plan_request(state: VolumeState, request: VolumeRequest) -> Plan:
+    """Start or refuse an administrator's request, or remove it if it has ended."""
+    if _has_ended(state, request.id):
+        return Plan(spec=replace(state.spec, request=None))
+    target = request.node or _default_target(state, request)
+    if request.action == "Move" and target == state.primary:
+        result = RequestResult(id=request.id, state="Succeeded", message=f"The volume is on {target}.")
+        return Plan(spec=state.spec, result=result)
+    if refusal := (
+        _primary_refusal(state, request.action, target=target)
+        or _requested_target_refusal(state, request.action, target=target)
+        or _copy_refusal(state, request)
+    ):
+        return _refuse(state, request.id, message=refusal)
+    transition = VolumeTransition(
+        id=request.id, action=request.action, from_node=state.primary, to_node=target, is_requested=True
+    )
+    if request.action == "Move":
+        return begin_move(state, transition)
+    return _replace_data(state, request, transition=transition)
+
+
+def _replace_data(state: VolumeState, request: VolumeRequest, *, transition: VolumeTransition) -> Plan:
+    if transition.to_node != state.primary and (stopping := _stop_pods(state, request.id)):
+        return stopping
+    if request.action == "UseStandby":
+        return _use_standby(state, transition, is_target_named=bool(request.node))
+    backup = VolumeSource(type="Backup", backup=request.backup, volume=request.volume)
+    source = backup if request.action == "Restore" else VolumeSource(type="Empty")
+    return Plan(spec=switch(state, transition, source=source))
+
+
+def _use_standby(state: VolumeState, transition: VolumeTransition, *, is_target_named: bool) -> Plan:
+    """Promote the target's copy, or return to the data that it had as a primary.
+
+    A promotion turns a copy into the volume's data, which the node sets aside if the promotion is reverted.
+    Such data can also be months old, so it is used only if the administrator has named the node.
+    """
+    target = transition.to_node
+    if (report := state.report(target)) is None:
+        # After the server was restored, the data can be on a node without a role, which sends no reports.
+        spec = state.spec if placement_of(state.volume, target) else with_roles(state, {target: "Retired"})
+        text = f"Waiting for {target} to report its data."
+        return Plan(spec=spec, result=RequestResult(id=transition.id, state="Running", message=text))
+    if report.state == "Ready" or report.has_copy or state.has_newer_data(target):
+        return _promote(state, transition)
+    if not is_target_named:
+        message = f"Node {target} has no complete copy of the volume."
+        if report.message:
+            message += f" It reports: {report.message}."
+        elif report.set_aside_path:
+            message += (
+                f" It has set data aside in {report.set_aside_path}. To use the data that it last had as the "
+                f"primary, repeat the command with --to {target}."
+            )
+        return _refuse(state, transition.id, message=message)
+    text = f"The volume returns to the data that {target} had as the primary. All later changes are lost."
+    spec = switch(state, transition, source=VolumeSource(type="Existing", epoch=1))
+    return Plan(spec=spec, event=EventToRecord(WARNING, "VolumeFailover", text))
+
+
+def _stop_pods(state: VolumeState, request_id: str) -> Plan | None:
+    """Make an online primary stop its pods. Return None when it has confirmed that, or if it is offline.
+
+    A container keeps running when its disk is unmounted, so missing data is no proof that it has stopped.
+    """
+    report = state.report(state.primary)
+    has_stopped = report is not None and report.handover == state.spec.handover == request_id
+    if has_stopped or not state.is_online(state.primary):
+        return None
+    result = RequestResult(id=request_id, state="Running", message=f"Stopping the pods on {state.primary}.")
+    return Plan(spec=replace(state.spec, handover=request_id), result=result)
+
+
+def _copy_refusal(state: VolumeState, request: VolumeRequest) -> str:
+    """Return why new data must not replace a standby copy, or "" if nothing would be lost.
+
+    A primary that has the data sets it aside. Otherwise, a copy may be all that remains of it.
+    """
+    if request.action not in {"Restore", "StartEmpty"} or request.discard_standby or state.is_primary_healthy:
+        return ""
+    # The report of an offline node can be from an earlier epoch. A node with an error may be unable to read
+    # its disk, for example because that is not mounted.
+    holders = (
+        each
+        for each in state.volume.status.nodes
+        if each.has_copy or (each.state == "Pending" and each.message and each.node != state.primary)
+    )
+    if (holder := next((each for each in holders if not state.is_written_off(each.node)), None)) is None:
+        return ""
+    copied_at = copy_on(state.volume, holder.node).time
+    fact = f"Node {holder.node} {'has' if holder.has_copy else 'may have'} a standby copy"
+    return (
+        f"{fact}{copied_at and f' from {copied_at}'}, which the new data would replace. To use that copy, "
+        f"run `{state.use_standby_command}`. To replace it, repeat the command with --discard-standby."
+    )
+
+
+def _has_ended(state: VolumeState, transition_id: str) -> bool:
+    result = state.volume.status.result
+    return result is not None and result.id == transition_id and result.state != "Running"
+
+
+def _refuse(state: VolumeState, transition_id: str, *, message: str) -> Plan:
+    result = RequestResult(id=transition_id, state="Failed", message=message)
+    return Plan(spec=state.spec, result=result, event=EventToRecord(WARNING, "VolumeChangeFailed", message))
+
+
+def _default_target(state: VolumeState, request: VolumeRequest) -> str:
+    if request.action == "UseStandby":
+        names = _nodes_with_copies(state)
+        standbys = standby_names(state.volume)
+        if not all(state.is_online(name) or state.is_written_off(name) for name in standbys):
+            # The offline standby may only be rebooting, and its copy is newer than that of a retired node.
+            names = [name for name in names if name in standbys]
+        return next(iter(names), "")
+    if request.action != "Move" and state.is_online(state.primary):
+        return state.primary
+    return next(iter(candidates(state)), "")
+
+
+def _primary_refusal(state: VolumeState, action: str, *, target: str) -> str:
+    """Return why the state of the primary forbids an action, or "" if it allows it."""
+    primary = state.primary
+    if state.has_old_agent(primary):
+        return f"Node {primary} needs a newer version of edgekube."
+    if action == "Move":
+        text = (
+            f"A move requires that node {primary} is Ready and has the data. Use a standby copy or a backup."
+        )
+        return "" if state.is_primary_healthy else text
+    if not state.is_online(primary):
+        return "" if have_pods_stopped(state) else _proof_instructions(primary)
+    has_outdated_data = action == "UseStandby" and state.has_newer_data(target)
+    if target == primary or state.reports(primary, "Missing") or has_outdated_data:
+        return ""
+    return (
+        f"Node {primary} has not reported a loss of the data. Run `edgekube volume move`, or power "
+        "the node off and taint it as out of service."
+    )
+
+
+def _requested_target_refusal(state: VolumeState, action: str, *, target: str) -> str:
+    if action == "UseStandby":
+        if target in _nodes_with_copies(state):
+            return ""
+        if not target or placement_of(state.volume, target):
+            subject = f"Node {target} is not a" if target else "The volume has no"
+            return f"{subject} standby node that is Ready."
+    if not target:
+        return f"No other node can take the volume: {shortage_reason(state)}."
+    if target == state.primary and state.is_online(target):
+        return ""
+    return f"Node {target} {refusal}." if (refusal := target_refusal(state, target)) else ""
+
+
+def _proof_instructions(node: str) -> str:
+    return (
+        f"Node {node} is not Ready, but its pods may still be running. If it is powered off, run `kubectl "
+        f"taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` or `edgekube board remove {node}`."
+    )
+
+
+def _nodes_with_copies(state: VolumeState) -> list[str]:
+    """Return the online nodes that may have a copy, with the best one first.
+
+    A node that does not report Ready may still have a copy from an earlier epoch. A retired node may no
+    longer be trusted, so no report can rank it above a standby that has a copy.
+    """
+    standbys = standby_names(state.volume)
+    names = [each.node for each in state.spec.placements if each.role in {"Standby", "Retired"}]
+    if (report := state.report(state.primary)) and report.state == "Missing" and report.has_copy:
+        # The server was restored from a snapshot that was taken before this node became a standby.
+        names.append(state.primary)
+    return sorted(
+        (name for name in names if state.is_online(name) and not state.has_old_agent(name)),
+        key=lambda name: (
+            not (name in standbys and state.has_newer_data(name)),
+            not (name in standbys and state.reports(name, "Ready")),
+            not ((report := state.report(name)) and report.has_copy),
+            name not in standbys,
+            not _can_run_pods(state, name),
+            name not in map(primary_name, state.siblings),
+            -parse_time(copy_on(state.volume, name).time),
+        ),
+    )
+
+
+def _can_run_pods(state: VolumeState, node: str) -> bool:
+    """Return whether a node accepts the volume's pods and also holds their other volumes."""
+    has_siblings = all(node in {primary_name(each), *standby_names(each)} for each in state.siblings)
+    return has_siblings and not target_refusal(state, node)
+
+
+def plan_failover(state: VolumeState) -> Plan:
+    """Promote a standby of a volume whose primary is not Ready, or explain what prevents that."""
+    if not have_pods_stopped(state):
+        return Plan(spec=state.spec, message=_proof_instructions(state.primary))
+    standbys = (name for name in _nodes_with_copies(state) if name in standby_names(state.volume))
+    target = next((name for name in standbys if state.reports(name, "Ready")), "")
+    if not target:
+        message = "The volume cannot fail over, because no Ready node reports a complete copy."
+        return Plan(spec=state.spec, message=message)
+    # A fenced node may return with all its data, so a loss is accepted only if a pod can then run.
+    if not state.is_written_off(state.primary) and not (state.pods and _can_run_pods(state, target)):
+        message = f"The volume does not fail over, because it has no pod that could run on {target}."
+        return Plan(spec=state.spec, message=message)
+    return _promote(state, VolumeTransition(action="Failover", from_node=state.primary, to_node=target))
+
+
+def _promote(state: VolumeState, transition: VolumeTransition) -> Plan:
+    target = transition.to_node
+    source = VolumeSource(type="Standby", epoch=state.spec.epoch + 1)
+    loss = "That node has the newest data." if state.has_newer_data(target) else _describe_loss(state, target)
+    text = f"The volume fails over from {state.primary} to {target}. {loss}"
+    event = EventToRecord(WARNING, "VolumeFailover", text)
+    return Plan(spec=switch(state, transition, source=source), event=event)
+
+
+def _describe_loss(state: VolumeState, target: str) -> str:
+    copy = copy_on(state.volume, target)
+    if not (copied_at := parse_time(copy.time)):
+        return "The age of the copy is unknown. All changes since it was made are lost."
+    lost_at = state.now if state.is_online(state.primary) else state.readiness_changed_at(state.primary)
+    seconds = lost_at - copied_at
+    # A primary that has lost its data no longer checks the copy, although its pods may still write.
+    if copy.is_current and not copy.error and state.reports(state.primary, "Ready"):
+        seconds = min(seconds, state.spec.copy_interval_seconds)
+    minutes = max(1, math.ceil(seconds / 60))
+    unit = "minute" if minutes == 1 else "minutes"
+    text = f"Up to {minutes} {unit} of data may be lost. The copy is from {copy.time}."
+    if state.is_online(state.primary):
+        return text
+    return f"{text} Anything that pods wrote after {state.primary} went offline is lost too."
+
+
+def follow_sibling(state: VolumeState) -> Plan | None:
+    """Join the move of another volume of the same pod. Return None if there is no such move."""
+    for move in (each.spec.transition for each in state.siblings):
+        if (
+            move
+            and (move.action, move.from_node) == ("Move", state.primary)
+            and not _has_ended(state, move.id)
+        ):
+            refusal = _primary_refusal(state, "Move", target=move.to_node)
+            if refusal := refusal or _requested_target_refusal(state, "Move", target=move.to_node):
+                return _refuse(state, move.id, message=refusal)
+            return begin_move(state, replace(move, is_requested=False))
+    return None
+
+
+def plan_drain(state: VolumeState) -> Plan | None:
+    """Move a volume whose pods were evicted from a cordoned node. Return None if no move starts.
+
+    A cordon alone moves nothing, and disruption budgets apply, because the controller stops no pod.
+    """
+    is_drained = state.pods and all(
+        pod.metadata.deletion_timestamp for pod in state.pods if pod.spec.node_name
+    )
+    if state.spec.copies == 1 or not is_drained or not state.nodes[state.primary].spec.unschedulable:
+        return None
+    target = next((name for name in candidates(state) if _can_run_pods(state, name)), "")
+    if not target:
+        return None
+    # A failed move is repeated only for another pod, for another target, or after the target was offline.
+    attempt = (min(pod.metadata.uid for pod in state.pods), target, state.readiness_changed_at(target))
+    move_id = f"drain-{zlib.crc32(repr(attempt).encode()):08x}"
+    move = VolumeTransition(id=move_id, action="Move", from_node=state.primary, to_node=target)
+    return None if _has_ended(state, move_id) else begin_move(state, move)

@@ -1,0 +1,348 @@
+"""Build the retained MQTT messages for nodes, workloads and the whole fleet.
+
+Each function returns payloads by topic. An empty payload deletes the retained message. The functions in this
+module do no I/O.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import Any
+
+import msgspec
+
+from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
+from edgekube.api.kinds.edgekube_v1 import (
+    Board,
+    BoardProblem,
+    ServerProblem,
+    VolumeProblem,
+    VolumeSummary,
+    WorkloadProblem,
+)
+from edgekube.api.resource import key_of
+from edgekube.lib.json_types import JsonObject
+from edgekube.server.dashboards.mqtt.home_assistant import board_device, fleet_device, workload_device
+from edgekube.server.dashboards.mqtt.messages import (
+    FleetProblem,
+    FleetState,
+    NodeState,
+    RolloutNode,
+    RolloutState,
+    RolloutWave,
+    VolumeState,
+    WorkloadState,
+)
+from edgekube.server.dashboards.mqtt.topics import (
+    FLEET,
+    NODE,
+    OFFLINE,
+    ONLINE,
+    VOLUME,
+    DashboardTopics,
+    TopicSubject,
+)
+from edgekube.server.health.pod_failures import MAX_MESSAGE, printable
+
+Retained = dict[str, bytes]
+AnyProblem = ServerProblem | BoardProblem | VolumeProblem | WorkloadProblem
+MAX_PROBLEMS = 20
+"""The number of problems in the fleet's state. Home Assistant does not record attributes above 16 KiB."""
+NAMED_PROBLEMS = 2
+"""The number of problems in the fleet's summary."""
+BYTES_PER_KILOBIT = 125
+MAX_ROLLOUT_BYTES = 48_000
+"""The size limit for the state of a rollout. The server's own broker accepts packets of up to 64 KiB."""
+NODE_ORDER = (
+    "Failed",
+    "Reverting",
+    "Switching",
+    "Downloading",
+    "Waiting",
+    "Offline",
+    "Pinned",
+    "Pending",
+    "Updated",
+)
+"""The states of nodes in a rollout. If the message is too large, the last ones are omitted."""
+
+
+def workload_subject(problem: WorkloadProblem) -> TopicSubject:
+    """Return the kind and name that identify the workload of a problem in MQTT topics."""
+    return TopicSubject(
+        problem.workload_kind.lower(), f"{problem.metadata.namespace}.{problem.workload_name}"
+    )
+
+
+def plan_board(board: Board, topics: DashboardTopics) -> Retained:
+    """Return the retained MQTT messages that describe a node, as payloads by topic.
+
+    The payload of the `state` topic includes measurements only while the node is online.
+    """
+    worst = board.problems[0] if board.problems else None
+    state = NodeState(
+        status=board.status,
+        since=board.since,
+        online=board.is_online,
+        health=board.health,
+        problem=any(each.remedy for each in board.problems),
+        problems=tuple(each.type for each in board.problems),
+        reason=worst.type if worst else "",
+        summary=", ".join(each.summary for each in board.problems) or "Working",
+        message=worst.message if worst else "",
+        remedy=worst.remedy if worst else "",
+        command=worst.command if worst else "",
+        unschedulable=board.unschedulable,
+        workloads=tuple(f"{each.kind.lower()}/{each.namespace}.{each.name}" for each in board.workloads),
+        pods=board.pods,
+        zone=board.zone,
+        model=board.model,
+        version=board.version,
+        kernel=board.kernel,
+        firmware=board.firmware,
+    )
+    usage = msgspec.structs.asdict(board.usage) if board.usage else {}
+    if (kilobits := usage.pop("network_kbps", None)) is not None:
+        usage["network_bytes_per_second"] = kilobits * BYTES_PER_KILOBIT
+    measured = msgspec.structs.replace(
+        state, **{name: each for name, each in usage.items() if each is not None}
+    )
+    return _messages(
+        TopicSubject(NODE, board.metadata.name),
+        topics,
+        device=board_device(board, msgspec.to_builtins(measured), topics=topics),
+        availability=ONLINE if board.is_online else OFFLINE,
+        state=measured if board.is_online else state,
+    )
+
+
+def plan_workload(
+    subject: TopicSubject, workload: Any, *, problem: WorkloadProblem | None, topics: DashboardTopics
+) -> Retained:
+    """Return the retained MQTT messages that describe a workload, as payloads by topic.
+
+    Args:
+        subject: The kind and name of the workload, as they appear in topics.
+        workload: The Deployment, StatefulSet or DaemonSet.
+        problem: The workload's problem, or None if it has none.
+        topics: The MQTT topics of the cluster.
+    """
+    ready, desired = (problem.ready, problem.desired) if problem else _counts(subject, workload)
+    starting = "Starting" if ready < desired else ""
+    state = WorkloadState(
+        desired=desired,
+        ready=ready,
+        health=problem.severity if problem else "Healthy",
+        problem=problem is not None and problem.severity != "Autonomous",
+        reason=problem.type if problem else starting,
+        since=problem.since if problem else "",
+        summary=(
+            problem.summary[0].upper() + problem.summary[1:]
+            if problem
+            else starting or ("Working" if desired else "No pods are requested")
+        ),
+        message=_public_message(problem) if problem else "",
+        remedy=problem.remedy if problem else "",
+        command=problem.command if problem else "",
+        nodes=problem.nodes if problem else (),
+    )
+    return _messages(
+        subject, topics, device=workload_device(subject, topics), availability=ONLINE, state=state
+    )
+
+
+def plan_rollout(subject: TopicSubject, rollout: StagedRollout, *, topics: DashboardTopics) -> Retained:
+    """Return the retained MQTT messages that describe a staged rollout, as payloads by topic."""
+    status = rollout.status
+    state = RolloutState(
+        workload=f"{status.workload_kind.lower()}/{rollout.metadata.namespace}.{status.workload_name}",
+        phase=status.phase or "Progressing",
+        reason=status.reason,
+        message=printable(status.message, 2 * MAX_MESSAGE),
+        revision=status.revision,
+        images=status.images,
+        since=status.started_at,
+        waves=tuple(RolloutWave(**msgspec.structs.asdict(wave)) for wave in status.waves),
+        nodes=(),
+        omitted_nodes=len(status.nodes),
+    )
+    nodes = [
+        RolloutNode(
+            name=node.name,
+            wave=node.wave,
+            state=node.state,
+            reason=printable(node.reason),
+            message=printable(node.message, MAX_MESSAGE),
+        )
+        for node in sorted(status.nodes, key=lambda node: NODE_ORDER.index(node.state))
+    ]
+    room = MAX_ROLLOUT_BYTES - len(msgspec.json.encode(state))
+    count = sum(size <= room for size in accumulate(len(msgspec.json.encode(node)) + 1 for node in nodes))
+    state = msgspec.structs.replace(state, nodes=tuple(nodes[:count]), omitted_nodes=len(nodes) - count)
+    return {
+        topics.of(subject, "availability"): ONLINE,
+        topics.of(subject, "state"): msgspec.json.encode(state),
+    }
+
+
+def plan_volume(subject: TopicSubject, volume: VolumeSummary, *, topics: DashboardTopics) -> Retained:
+    """Return the retained MQTT messages that describe a volume, as payloads by topic."""
+    worst = volume.problems[0] if volume.problems else None
+    state = VolumeState(
+        status=volume.status,
+        node=volume.node,
+        used_bytes=msgspec.UNSET if volume.used_bytes is None else volume.used_bytes,
+        standbys=tuple(each.node for each in volume.copies),
+        copy_time=max((each.time for each in volume.copies), default=""),
+        copy_is_current=any(each.is_current for each in volume.copies),
+        backup_time=volume.backup_time,
+        problem=worst is not None,
+        problems=tuple(each.type for each in volume.problems),
+        message=worst.message if worst else "",
+        remedy=worst.remedy if worst else "",
+        command=worst.command if worst else "",
+    )
+    return {
+        topics.of(subject, "availability"): ONLINE,
+        topics.of(subject, "state"): msgspec.json.encode(state),
+    }
+
+
+def plan_fleet(
+    boards: Sequence[Board],
+    workloads: Mapping[TopicSubject, Any],
+    *,
+    workload_problems: Sequence[WorkloadProblem],
+    server_problems: Sequence[ServerProblem],
+    volumes: Sequence[VolumeSummary] = (),
+    topics: DashboardTopics,
+) -> Retained:
+    """Return the retained MQTT messages that summarize the health of all servers, nodes and workloads.
+
+    Args:
+        boards: The health summary of each node.
+        workloads: All Deployments, StatefulSets and DaemonSets.
+    """
+    problems = sorted(
+        _fleet_problems(boards, workload_problems, servers=server_problems, volumes=volumes),
+        key=lambda each: each.severity != "Critical",
+    )
+    troubled = set(map(workload_subject, workload_problems))
+    counts = (_counts(subject, each) for subject, each in workloads.items() if subject not in troubled)
+    workloads_ready = sum(ready >= desired for ready, desired in counts)
+    workload_count = len(troubled | workloads.keys())
+    nodes_ready = sum(board.status == "Ready" for board in boards)
+    expected = [
+        board.metadata.name
+        for board in boards
+        if any(each.type == "ExpectedOffline" for each in board.problems)
+    ]
+    if problems:
+        more = len(problems) - NAMED_PROBLEMS
+        summary = ", ".join(each.summary for each in problems[:NAMED_PROBLEMS])
+        summary += f", and {more} more" if more > 0 else ""
+    elif not boards:
+        summary = "The cluster has no nodes"
+    elif expected:
+        more = len(expected) - NAMED_PROBLEMS
+        summary = f"Offline as expected: {', '.join(expected[:NAMED_PROBLEMS])}"
+        summary += f", and {more} more" if more > 0 else ""
+    elif nodes_ready < len(boards) or workloads_ready < workload_count:
+        summary = (
+            f"No problems, with {nodes_ready} of {len(boards)} nodes and {workloads_ready} of "
+            f"{workload_count} workloads ready"
+        )
+    else:
+        summary = "All nodes and workloads are healthy"
+    state = FleetState(
+        health=problems[0].severity if problems else "Healthy",
+        problem=bool(problems),
+        summary=summary,
+        remedy=problems[0].remedy if problems else "",
+        command=problems[0].command if problems else "",
+        problem_count=len(problems),
+        problems=tuple(problems[:MAX_PROBLEMS]),
+        nodes=len(boards),
+        nodes_ready=nodes_ready,
+        workloads=workload_count,
+        workloads_ready=workloads_ready,
+    )
+    return _messages(FLEET, topics, device=fleet_device(topics), availability=ONLINE, state=state)
+
+
+def plan_removal(subject: TopicSubject, topics: DashboardTopics) -> Retained:
+    """Return the empty MQTT messages that delete a node's or workload's retained topics.
+
+    The availability topic is deleted last. If the removal is interrupted, that topic remains and shows that
+    the removal must be repeated.
+    """
+    return dict(reversed(_messages(subject, topics, device=None, availability=b"", state=None).items()))
+
+
+def _fleet_problems(
+    boards: Sequence[Board],
+    workloads: Sequence[WorkloadProblem],
+    *,
+    servers: Sequence[ServerProblem],
+    volumes: Sequence[VolumeSummary],
+) -> Iterator[FleetProblem]:
+    """Yield the problems that need attention. Those that can cause the others come first."""
+    for server in servers:
+        yield _entry(
+            TopicSubject("server", server.server), server, summary=f"server {server.server} {server.summary}"
+        )
+    for board in sorted(boards, key=lambda board: board.metadata.name):
+        name = board.metadata.name
+        for problem in board.problems:
+            if problem.remedy:
+                yield _entry(TopicSubject(NODE, name), problem, summary=f"{name} {problem.singular}")
+    for volume in sorted(volumes, key=key_of):
+        subject = TopicSubject(VOLUME, ".".join(key_of(volume)))
+        for each in volume.problems:
+            yield _entry(subject, each, summary=f"volume {key_of(volume)} {each.summary}")
+    for workload in sorted(workloads, key=workload_subject):
+        if workload.severity != "Autonomous":
+            summary = f"{workload.metadata.namespace}/{workload.workload_name} {workload.summary}"
+            yield _entry(workload_subject(workload), workload, summary=summary)
+
+
+def _entry(subject: TopicSubject, problem: AnyProblem, *, summary: str) -> FleetProblem:
+    return FleetProblem(
+        kind=subject.kind,
+        name=subject.name,
+        reason=problem.type,
+        severity="Critical" if problem.severity == "Critical" else "Warning",
+        summary=summary,
+        message=_public_message(problem),
+        remedy=problem.remedy,
+        command=problem.command,
+    )
+
+
+def _public_message(problem: AnyProblem) -> str:
+    """Return a problem's message without the output of a probe.
+
+    That output may contain secrets, and every client of the MQTT broker can read it, regardless of RBAC.
+    """
+    return "".join(problem.message.partition(" probe failed")[:2])
+
+
+def _counts(subject: TopicSubject, workload: Any) -> tuple[int, int]:
+    """Return the numbers of ready and desired pods in a workload's own status."""
+    if subject.kind == "daemonset":
+        return workload.status.number_ready or 0, workload.status.desired_number_scheduled or 0
+    return workload.status.ready_replicas or 0, workload.spec.replicas or 0
+
+
+def _messages(
+    subject: TopicSubject,
+    topics: DashboardTopics,
+    *,
+    device: JsonObject | None,
+    availability: bytes,
+    state: msgspec.Struct | None,
+) -> Retained:
+    trees: dict[str, object] = {topics.of(subject, "state"): state}
+    if topics.discovery_prefix:
+        trees[topics.discovery(subject)] = device
+    encoded = {topic: msgspec.json.encode(tree) if tree else b"" for topic, tree in trees.items()}
+    return {topics.of(subject, "availability"): availability, **encoded}

@@ -1,0 +1,194 @@
+"""Keep the retained messages on an MQTT broker in sync with the state of nodes and workloads."""
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from edgekube.api.kinds.edgekube_v1 import ServerProblem, WorkloadProblem
+from edgekube.api.resource import Key, key_of
+from edgekube.client.control.object_cache import Lister
+from edgekube.client.control.reconcile import Controller
+from edgekube.lib.tasks import TaskGroup
+from edgekube.protocol.base import ConnectionState, Disconnected, Message, Transport
+from edgekube.server.dashboards.mqtt import plan
+from edgekube.server.dashboards.mqtt.home_assistant import EXPIRE_SECONDS
+from edgekube.server.dashboards.mqtt.topics import (
+    FLEET,
+    NODE,
+    OFFLINE,
+    ONLINE,
+    ROLLOUT,
+    VOLUME,
+    WORKLOADS,
+    DashboardTopics,
+    TopicSubject,
+    split_topic,
+)
+
+REPEAT_SECONDS = EXPIRE_SECONDS / 3
+WORKERS = 8
+PAUSE_SECONDS = 0.05
+"""The pause of each worker after a subject, which limits the rate to 160 subjects per second.
+
+This spreads a thousand nodes over several seconds, which also suits a slow connection.
+"""
+BATCH_SECONDS = RETRY_SECONDS = 1.0
+MAX_SUBJECTS = 10_000
+MAX_TOPIC_LENGTH = 512
+"""Subjects that only the broker reports are not removed if they exceed this limit or `MAX_SUBJECTS`.
+
+An untrusted broker could report any number of them.
+"""
+ALL_SUBJECTS = TopicSubject("", "")
+"""The queue key that resends all messages. The queue merges repeated requests into one."""
+
+
+def subject_of(kind: str, key: Key) -> TopicSubject:
+    """Return the kind and name that identify a node or a workload in MQTT topics."""
+    return TopicSubject(kind, f"{key.namespace}.{key.name}" if key.namespace else key.name)
+
+
+class RetainedPublisher:
+    """Publishes the state of nodes and workloads to one MQTT broker as retained messages.
+
+    All messages are published whenever the MQTT client connects or Home Assistant starts. At other times,
+    only changed messages are published.
+
+    `caches` maps each kind to a synced cache of Boards (node health summaries), workloads, volumes or staged
+    rollouts. The caller must run `transport`, and call `changed` whenever a cached object or one of the
+    `problems` changes.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        topics: DashboardTopics,
+        *,
+        caches: Mapping[str, Lister[Any]],
+        problems: Lister[WorkloadProblem],
+    ) -> None:
+        self._transport = transport
+        self._topics = topics
+        self._caches = caches
+        self._problems = problems
+        self._sent: dict[TopicSubject, dict[str, int]] = {}
+        """The hashes of the payloads that the broker has, by subject and topic."""
+        self._controller: Controller[TopicSubject] = Controller("mqtt-dashboard", self, workers=WORKERS)
+        self._is_withdrawn = False
+        self._server_problems: Sequence[ServerProblem] = ()
+        self.is_connected = False
+        transport.on_connection_change(self._connection_changed)
+        transport.subscribe(topics.of(TopicSubject("+", "+"), "availability"), self._availability_received)
+        if topics.discovery_prefix:
+            transport.subscribe(f"{topics.discovery_prefix}/status", self._status_received)
+
+    def changed(self, subject: TopicSubject) -> None:
+        """Schedule an update of the MQTT messages for a node or a workload."""
+        if self.is_connected:
+            # Jobs and single pods have no topics, but their problems are part of the fleet's state.
+            if subject == FLEET or subject.kind in self._caches:
+                self._controller.queue.add(subject)
+            self._controller.queue.add_after(FLEET, BATCH_SECONDS)
+
+    def set_server_problems(self, problems: Sequence[ServerProblem]) -> None:
+        """Update the problems of the servers, which are part of the fleet's summary."""
+        if problems != self._server_problems:
+            self._server_problems = problems
+            self.changed(FLEET)
+
+    async def run(self) -> None:
+        """Publish changes of nodes and workloads to the MQTT broker until canceled."""
+        async with TaskGroup() as group:
+            group.create_task(self._controller.run())
+            while True:
+                await asyncio.sleep(REPEAT_SECONDS)
+                for subject, sent in self._sent.items():
+                    sent.pop(self._topics.of(subject, "state"), None)
+                    self.changed(subject)
+
+    async def withdraw(self) -> None:
+        """Permanently remove this publisher's retained dashboard messages from the MQTT broker.
+
+        The method returns when the messages are removed or when the connection to the broker is lost.
+        """
+        self._is_withdrawn = True
+        self._resend(self._subjects())
+        while self._sent and self.is_connected:  # noqa: ASYNC110 - runs only once
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def reconcile(self, subject: TopicSubject) -> float | None:
+        """Publish the changed MQTT messages of one node, one workload or the whole fleet."""
+        if subject == ALL_SUBJECTS:
+            self._resend(self._subjects())
+            return None
+        desired = self._plan(subject)
+        sent = self._sent.setdefault(subject, {})
+        try:
+            for topic, payload in desired.items():
+                if sent.get(topic) != hash(payload):
+                    sent.pop(topic, None)
+                    await self._transport.publish(Message(topic, payload, retain=True))
+                    sent[topic] = hash(payload)
+        except Disconnected:
+            return RETRY_SECONDS if self.is_connected else None
+        if not any(desired.values()):
+            del self._sent[subject]
+        await asyncio.sleep(PAUSE_SECONDS)
+        return None
+
+    def _plan(self, subject: TopicSubject) -> plan.Retained:
+        if subject == FLEET and not self._is_withdrawn:
+            return plan.plan_fleet(
+                tuple(self._caches[NODE]),
+                {
+                    subject_of(kind, key_of(each)): each
+                    for kind, cache in self._caches.items()
+                    if kind in WORKLOADS
+                    for each in cache
+                },
+                workload_problems=tuple(self._problems),
+                server_problems=self._server_problems,
+                volumes=tuple(self._caches.get(VOLUME, ())),
+                topics=self._topics,
+            )
+        found = None if self._is_withdrawn else self._caches[subject.kind].get(subject.key)
+        if found is None:
+            return plan.plan_removal(subject, self._topics)
+        if subject.kind == NODE:
+            return plan.plan_board(found, self._topics)
+        if subject.kind == VOLUME:
+            return plan.plan_volume(subject, found, topics=self._topics)
+        if subject.kind == ROLLOUT:
+            return plan.plan_rollout(subject, found, topics=self._topics)
+        problem = self._problems.get(subject.problem_key)
+        return plan.plan_workload(subject, found, problem=problem, topics=self._topics)
+
+    def _subjects(self) -> Iterable[TopicSubject]:
+        existing = (subject_of(kind, key_of(obj)) for kind, cache in self._caches.items() for obj in cache)
+        return (FLEET, *existing, *self._sent)
+
+    def _resend(self, subjects: Iterable[TopicSubject]) -> None:
+        for subject in subjects:
+            # Use a new dict, so that a publish in progress records its success in the old one.
+            self._sent[subject] = {}
+            self._controller.queue.add(subject)
+
+    def _connection_changed(self, state: ConnectionState) -> None:
+        self.is_connected = state is ConnectionState.CONNECTED
+        if self.is_connected:
+            self._resend(self._subjects())
+
+    def _availability_received(self, message: Message) -> None:
+        subject, _ = split_topic(message.topic)
+        if subject == FLEET and message.payload == OFFLINE:
+            # This is the last will of an earlier connection that the broker has only just closed.
+            self._resend((FLEET,))
+        elif len(self._sent) >= MAX_SUBJECTS or len(message.topic) > MAX_TOPIC_LENGTH:
+            return
+        elif message.retain and subject.kind in self._caches and subject not in self._sent:
+            # The object may have been deleted while this server was not connected.
+            self._resend((subject,))
+
+    def _status_received(self, message: Message) -> None:
+        if message.payload == ONLINE:
+            self._controller.queue.add_after(ALL_SUBJECTS, BATCH_SECONDS)

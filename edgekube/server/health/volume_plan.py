@@ -1,0 +1,272 @@
+"""Summarize where a volume's data is, how it is protected, and which problems it has.
+
+`edgekube volume list`, `edgekube status` and all dashboards show the resulting VolumeSummary. The functions
+in this module do no I/O.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+import msgspec
+
+from edgekube.api.edge.local_volumes import (
+    LocalVolume,
+    StandbyCopy,
+    VolumeBackupStatus,
+    VolumeNodeStatus,
+    primary_of,
+    report_of,
+)
+from edgekube.api.kinds.edgekube_v1 import Health, VolumeCopy, VolumeProblem, VolumeStatus, VolumeSummary
+from edgekube.api.types import meta_v1
+from edgekube.lib.clock import format_time, parse_time
+from edgekube.lib.troubleshooting import VOLUME_SECTIONS, section_of
+from edgekube.server.health.pod_failures import MAX_MESSAGE, printable
+
+COPY_GRACE_SECONDS = 60
+"""A copy is stale if it is older than two intervals plus this time."""
+BACKUP_GRACE_SECONDS = 2 * 3600
+"""A backup is overdue if it has been due for this time."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VolumeRemedy:
+    """The text for one type of problem. `command` can contain `{claim}` and `{node}`."""
+
+    severity: Health = "Warning"
+    summary: str
+    remedy: str
+    command: str = ""
+
+
+VOLUMES: Mapping[str, VolumeRemedy] = {
+    "DataMissing": VolumeRemedy(
+        severity="Critical",
+        summary="is missing its data",
+        remedy="If the volume's disk is not mounted, mount it.",
+    ),
+    "DataStranded": VolumeRemedy(
+        severity="Critical",
+        summary="is on a node that was removed",
+        remedy="If the node's disk is intact, join the node again under the same name.",
+    ),
+    "DataNotPrepared": VolumeRemedy(
+        severity="Critical",
+        summary="cannot be prepared",
+        remedy="Fix the cause on the volume's node, which keeps retrying.",
+    ),
+    "FailoverWaiting": VolumeRemedy(
+        summary="is on an offline node and has not failed over",
+        remedy="Bring the node back. If its board is dead, disconnect its power and then allow the failover:",
+        command="kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute",
+    ),
+    "CopyMissing": VolumeRemedy(
+        summary="has too few standby copies",
+        remedy="Check that another node in the same site is online and can run the volume's pod.",
+    ),
+    "CopyFailed": VolumeRemedy(
+        summary="cannot update a standby copy",
+        remedy="Check the standby node's free disk space, and the connection between the two nodes.",
+    ),
+    "CopyStale": VolumeRemedy(
+        summary="has a stale standby copy",
+        remedy="Check that the standby node is online, and that a copy takes less time than copyInterval.",
+    ),
+    "BackupDamaged": VolumeRemedy(
+        summary="has a damaged backup",
+        remedy="Check the disk of the backup destination, replace the repository, and verify the new one:",
+        command="edgekube backup verify {claim}",
+    ),
+    "BackupFailed": VolumeRemedy(
+        summary="could not be backed up",
+        remedy="Check that the backup destination is reachable and has free space, and try again:",
+        command="edgekube backup run {claim}",
+    ),
+    "BackupOverdue": VolumeRemedy(
+        summary="is overdue for a backup",
+        remedy="Check that the volume's node is online and within its data budget.",
+    ),
+}
+"""The problems of volumes, with the most severe first."""
+
+_BUSY: Mapping[str, VolumeStatus] = {"Move": "Moving", "Restore": "Restoring"}
+"""The status of a volume while an action is in progress."""
+
+
+def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float) -> VolumeSummary | None:
+    """Return the summary of a volume, or None if the volume is being deleted.
+
+    Args:
+        online: Whether each of the volume's nodes is online. Removed nodes have no entry.
+        now: The server's time in Unix seconds.
+    """
+    primary = primary_of(volume)
+    if primary is None:
+        return None
+    report = report_of(volume, primary.node) or VolumeNodeStatus(node=primary.node)
+    result = volume.status.result
+    # A request that is withdrawn before its transition has begun keeps its last result.
+    is_running = result and result.state == "Running" and (volume.spec.request or volume.spec.transition)
+    summary = VolumeSummary(
+        metadata=meta_v1.ObjectMeta(
+            name=volume.spec.claim_name,
+            namespace=volume.spec.claim_namespace,
+            uid=volume.metadata.uid,
+            creation_timestamp=volume.metadata.creation_timestamp,
+        ),
+        volume=volume.metadata.name,
+        node=primary.node,
+        status=_status(volume, report, online=online),
+        progress=printable(result.message, MAX_MESSAGE) if result and is_running else "",
+        used_bytes=report.used_bytes,
+        standby_nodes=tuple(_standby_nodes(volume, online)),
+        copies=tuple(_copies(volume, report, online=online)),
+        backup_time=_valid_time(volume.status.backup.time) if volume.status.backup else "",
+        set_aside=tuple(
+            f"{each.node}:{printable(each.set_aside_path, MAX_MESSAGE)}"
+            for each in volume.status.nodes
+            if each.set_aside_path and each.node in online
+        ),
+    )
+    messages = dict(_data_problems(volume, summary, report=report))
+    if summary.status == "Ready":
+        messages.update(_copy_problems(volume, summary, report=report, online=online, now=now))
+    elif summary.status == "Pending" and volume.status.message:
+        messages["CopyMissing"] = volume.status.message
+    if volume.status.backup:
+        messages.update(_backup_problems(volume.status.backup, report, now=now))
+    problems = (_describe(kind, summary, message=messages[kind]) for kind in VOLUMES if kind in messages)
+    return msgspec.structs.replace(summary, problems=tuple(problems))
+
+
+def _status(volume: LocalVolume, report: VolumeNodeStatus, *, online: Mapping[str, bool]) -> VolumeStatus:
+    if report.node not in online:
+        return "Stranded"
+    if report.state == "Missing":
+        return "Missing"
+    if not online[report.node]:
+        return "Offline"
+    if volume.spec.transition:
+        return _BUSY.get(volume.spec.transition.action, "Pending")
+    return "Ready" if report.state == "Ready" else "Pending"
+
+
+def _sent_to(node: str, report: VolumeNodeStatus) -> StandbyCopy:
+    return next((each for each in report.standbys if each.node == node), StandbyCopy(node=node))
+
+
+def _standby_nodes(volume: LocalVolume, online: Mapping[str, bool]) -> list[str]:
+    return [each.node for each in volume.spec.placements if each.role == "Standby" and each.node in online]
+
+
+def _copies(
+    volume: LocalVolume, report: VolumeNodeStatus, *, online: Mapping[str, bool]
+) -> Iterator[VolumeCopy]:
+    """Yield the copies that the standby nodes confirm. The primary cannot know if one has lost its disk."""
+    is_checked = online.get(report.node, False) and report.state == "Ready"
+    for node in _standby_nodes(volume, online):
+        if (own := report_of(volume, node)) and own.state == "Ready":
+            sent = _sent_to(node, report)
+            is_current = sent.is_current and is_checked and online[node]
+            yield VolumeCopy(node=node, time=_valid_time(sent.time), is_current=is_current)
+
+
+def _valid_time(text: str) -> str:
+    """Return a reported time in its standard form, or "" if it is not a plausible time."""
+    seconds = parse_time(text)
+    return format_time(seconds) if 0 < seconds < 1 << 32 else ""
+
+
+def _data_problems(
+    volume: LocalVolume, summary: VolumeSummary, *, report: VolumeNodeStatus
+) -> Iterator[tuple[str, str]]:
+    node = summary.node
+    if summary.status == "Stranded":
+        yield (
+            "DataStranded",
+            f"Its data was on {node}, which no longer belongs to the cluster. {volume.status.message}",
+        )
+    elif summary.status == "Missing":
+        yield (
+            "DataMissing",
+            f"{volume.status.message} {node} reports: {report.message or 'The data was not found.'}".strip(),
+        )
+    elif summary.status == "Offline":
+        if summary.copies:
+            yield "FailoverWaiting", volume.status.message or f"Its pod may still be running on {node}."
+    elif report.state == "Pending" and report.message:
+        yield "DataNotPrepared", f"{node} reports: {report.message}"
+
+
+def _copy_problems(
+    volume: LocalVolume,
+    summary: VolumeSummary,
+    *,
+    report: VolumeNodeStatus,
+    online: Mapping[str, bool],
+    now: float,
+) -> Iterator[tuple[str, str]]:
+    stale_before = now - 2 * volume.spec.copy_interval_seconds - COPY_GRACE_SECONDS
+    created = volume.metadata.creation_timestamp
+    nodes = summary.standby_nodes
+    if len(nodes) < volume.spec.copies - 1:
+        yield "CopyMissing", volume.status.message or "No suitable standby node was found."
+    copies = {each.node: each for each in summary.copies}
+    for node in nodes:
+        copy = copies.get(node)
+        own = report_of(volume, node)
+        if not online[node]:
+            yield "CopyStale" if copy else "CopyMissing", f"The standby node {node} is offline."
+        elif error := (own.message if own else "") or _sent_to(node, report).error:
+            yield "CopyFailed", f"The copy to {node} has failed: {error.rstrip('.')}. {volume.status.message}"
+        elif copy is None and parse_time(created) < stale_before:
+            yield "CopyMissing", f"The first copy to {node} is not complete yet."
+        elif copy and not copy.is_current and parse_time(copy.time or created) < stale_before:
+            yield "CopyStale", f"The copy on {node} is from {copy.time or 'an unknown time'}."
+
+
+def _backup_problems(
+    backup: VolumeBackupStatus, report: VolumeNodeStatus, *, now: float
+) -> Iterator[tuple[str, str]]:
+    if backup.damage:
+        yield "BackupDamaged", backup.damage
+    if backup.error and backup.error != backup.damage:
+        yield "BackupFailed", backup.error
+    elif backup.due_since and parse_time(backup.due_since) < now - BACKUP_GRACE_SECONDS:
+        reason = report.backup.message if report.backup else ""
+        yield "BackupOverdue", f"A backup has been due since {backup.due_since}. {reason}"
+
+
+def _describe(kind: str, summary: VolumeSummary, *, message: str) -> VolumeProblem:
+    text = VOLUMES[kind]
+    remedy = text.remedy
+    command = text.command
+    if kind in {"DataMissing", "DataStranded"}:
+        advice, command = _recovery(summary)
+        remedy = f"{remedy} {advice}"
+    claim = f"{summary.metadata.name} -n {summary.metadata.namespace}"
+    return VolumeProblem(
+        type=kind,
+        severity=text.severity,
+        summary=text.summary,
+        message=printable(message.strip(), 2 * MAX_MESSAGE),
+        remedy=remedy,
+        command=command.format(claim=claim, node=summary.node),
+        docs=section_of(kind, VOLUME_SECTIONS),
+    )
+
+
+def _recovery(summary: VolumeSummary) -> tuple[str, str]:
+    """Return the advice and the command that recover the newest data of a lost volume."""
+    if any(not each.time or each.time >= summary.backup_time for each in summary.copies):
+        return "Otherwise, use the standby copy:", "edgekube volume use-standby {claim}"
+    if summary.backup_time:
+        flag = " --discard-standby" if summary.copies else ""
+        return "Otherwise, restore the newest backup:", f"edgekube backup restore{flag} {{claim}}"
+    if summary.standby_nodes:
+        return (
+            "Otherwise, try the standby node, which may have an older copy:",
+            "edgekube volume use-standby {claim}",
+        )
+    advice = "No standby copy and no backup is known. To continue without the data, run:"
+    return advice, "edgekube volume start-empty {claim}"

@@ -1,0 +1,79 @@
+"""Maintain an in-memory VolumeSummary for each claim that is bound to a local-path volume."""
+
+import time
+from collections.abc import Iterable
+
+from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VolumeSummary
+from edgekube.api.resource import Key, key_of
+from edgekube.client.control.informer import Informers
+from edgekube.client.control.object_cache import ObjectCache
+from edgekube.client.control.reconcile import Controller
+from edgekube.lib.clock import Clock
+from edgekube.server.health.plan import OFFLINE_MESSAGES, status_of
+from edgekube.server.health.volume_plan import plan_summary
+
+RECHECK_SECONDS = 30.0
+"""The interval at which a volume is checked again while a copy or a backup can become too old."""
+
+
+def _claim_of(volume: LocalVolume) -> Key:
+    return Key(volume.spec.claim_namespace, volume.spec.claim_name)
+
+
+def _nodes_of(volume: LocalVolume) -> Iterable[str]:
+    return [each.node for each in volume.spec.placements]
+
+
+class VolumeSummaryController:
+    """The controller that fills the cache `summaries`. Its work queue keys are those of the claims."""
+
+    name = "volume-summaries"
+
+    def __init__(self, informers: Informers, *, clock: Clock = time.time) -> None:
+        self.summaries: ObjectCache[VolumeSummary] = ObjectCache()
+        self._clock = clock
+        self._nodes = informers.of(NODES)
+        self._claims = informers.of(PERSISTENT_VOLUME_CLAIMS)
+        self._volumes = informers.of(LOCAL_VOLUMES)
+        volumes_on = informers.index(LOCAL_VOLUMES, _nodes_of)
+        self._controller: Controller[Key] = Controller(self.name, self)
+        self._controller.watch(self._claims, lambda claim: (key_of(claim),))
+        self._controller.watch(self._volumes, lambda volume: (_claim_of(volume),))
+        self._controller.watch(self._nodes, lambda node: map(_claim_of, volumes_on.of(node.metadata.name)))
+
+    async def run(self) -> None:
+        """Keep the summaries up to date until canceled. `summaries.synced` is set once all of them exist."""
+        for cache in (self._nodes, self._claims, self._volumes):
+            await cache.synced.wait()
+        self._mark_synced()
+        await self._controller.run()
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Update the summary of one claim, and return the seconds until the next check, if it needs one."""
+        try:
+            return self._update(key)
+        finally:
+            self._mark_synced()
+
+    def _mark_synced(self) -> None:
+        if not len(self._controller.queue):
+            self.summaries.synced.set()
+
+    def _update(self, key: Key) -> float | None:
+        claim = self._claims.get(key)
+        volume = self._volumes.get(Key("", claim.spec.volume_name)) if claim else None
+        # A claim can name any volume, including one of another namespace.
+        if volume is None or _claim_of(volume) != key:
+            self.summaries.delete(key)
+            return None
+        nodes = filter(None, (self._nodes.get(Key("", name)) for name in _nodes_of(volume)))
+        online = {node.metadata.name: status_of(node)[0] not in OFFLINE_MESSAGES for node in nodes}
+        summary = plan_summary(volume, online, now=self._clock())
+        if summary is None:
+            self.summaries.delete(key)
+        elif summary != self.summaries.get(key):
+            self.summaries.set(summary)
+        backup = volume.status.backup
+        return RECHECK_SECONDS if volume.spec.copies > 1 or (backup and backup.due_since) else None

@@ -1,0 +1,127 @@
+"""Holds the in-memory state of each node: connectivity, sequence numbers and queued messages."""
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import NamedTuple
+
+from edgekube.protocol.sequence import SequenceReceiver, SequenceSender
+from edgekube.protocol.wire import MessageKind
+from edgekube.server.hub.object_refs import ObjectRef
+from edgekube.server.hub.sessions import resync_state
+from edgekube.server.hub.sessions.cells import OtherCells
+from edgekube.server.hub.sessions.duplicates import DuplicateDetector
+from edgekube.server.hub.sessions.flap_damping import FlapDamper
+from edgekube.server.hub.sessions.resync_state import NodeSync
+
+
+class ReportId(NamedTuple):
+    """Identifies the message that carried a report.
+
+    The sequence number alone does not, because a restarted agent starts to count again in a new epoch.
+    """
+
+    epoch: str
+    seq: int
+
+
+class NodeConnectivity(Enum):
+    """Whether a node is connected to the MQTT broker."""
+
+    CONNECTED = auto()
+    LOST = auto()
+    """The connection broke."""
+    DISCONNECTED = auto()
+    """The agent shut down and sent DISCONNECT."""
+
+
+@dataclass(slots=True)
+class NodeSession:
+    """The state that the server keeps in memory for one node's MQTT session."""
+
+    sender: SequenceSender
+    receiver: SequenceReceiver = field(default_factory=SequenceReceiver)
+    agents: DuplicateDetector = field(default_factory=DuplicateDetector)
+    flaps: FlapDamper = field(default_factory=FlapDamper)
+    connectivity: NodeConnectivity = NodeConnectivity.CONNECTED
+    has_reported: bool = False
+    """Whether the node has sent a message since the hub last connected to the broker."""
+    lost_at: float = -math.inf
+    """The monotonic time at which the broker last reported that the node's connection was lost."""
+    sync: NodeSync = field(default_factory=NodeSync)
+    known_versions: Mapping[ObjectRef, str] = field(default_factory=dict)
+    """The versions of the objects that were sent on the node's topic. They are valid while it is synced."""
+    pending_replies: list[tuple[MessageKind, object]] = field(default_factory=list)
+    written: set[ReportId] = field(default_factory=set)
+    """The node's reports that have been written but not confirmed yet."""
+
+    def disconnect(self, connectivity: NodeConnectivity) -> None:
+        """Record that the node is no longer connected.
+
+        Args:
+            connectivity: LOST if the connection broke, or DISCONNECTED if the agent closed it on purpose.
+        """
+        self.connectivity = connectivity
+        self.sync = resync_state.connection_lost(self.sync)
+
+
+class NodeSessions:
+    """The MQTT sessions of all nodes, by node name.
+
+    Args:
+        epoch: An ID that is unique to this run of the hub. It shows nodes when message numbering has
+            restarted. `start_epoch` appends a connection number to it.
+    """
+
+    def __init__(self, epoch: str) -> None:
+        self._hub_id = epoch
+        self._connection_number = 0
+        self.epoch = epoch
+        self.broadcast_sender = SequenceSender(epoch)
+        self.elsewhere = OtherCells()
+        self._sessions: dict[str, NodeSession] = {}
+
+    def __iter__(self) -> Iterator[tuple[str, NodeSession]]:
+        return iter(tuple(self._sessions.items()))
+
+    def get(self, node: str) -> NodeSession | None:
+        """Return a node's session, or None if the node has sent no message since this hub started."""
+        return self._sessions.get(node)
+
+    def get_or_create(self, node: str) -> NodeSession:
+        """Return a node's session, and create it if necessary."""
+        session = self._sessions.get(node)
+        if session is None:
+            session = NodeSession(SequenceSender(self.epoch))
+            self._sessions[node] = session
+        return session
+
+    def remove(self, node: str) -> None:
+        """Treat a deleted node as offline.
+
+        Its session is kept, so that its message sequence numbers continue if the node returns.
+        """
+        session = self._sessions.get(node)
+        if session is not None:
+            session.connectivity = NodeConnectivity.LOST
+            session.sync = resync_state.node_deleted(session.sync)
+            session.pending_replies = []
+
+    def is_connected(self, node: str) -> bool:
+        """Return whether a node is connected to the MQTT broker that this server uses."""
+        session = self._sessions.get(node)
+        return session is not None and session.connectivity is NodeConnectivity.CONNECTED
+
+    def start_epoch(self) -> None:
+        """Restart the sequence numbers of all messages to nodes under a new ID, called the epoch.
+
+        Every node then requests a resynchronization of its API objects.
+        """
+        self._connection_number += 1
+        self.epoch = f"{self._hub_id}.{self._connection_number}"
+        self.broadcast_sender = SequenceSender(self.epoch)
+        for session in self._sessions.values():
+            session.sender = SequenceSender(self.epoch)
+            session.has_reported = False
+            session.sync = resync_state.epoch_started(session.sync)

@@ -1,0 +1,234 @@
+"""Copies pushed images from other servers, and records this server's copy in each PushedImage.
+
+A user pushes to one server. That server records its copy in the object's status, and the others then fetch
+the parts that they lack over the peer port. The same steps replace a damaged layer and fill a new server.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from functools import partial
+from urllib.parse import parse_qsl, urlsplit
+
+import aiohttp
+import msgspec
+from msgspec.structs import replace
+
+from edgekube.api.edge.pushed_images import ImageCopy, PushedImage
+from edgekube.api.errors import ServiceUnavailable
+from edgekube.api.resource import Key
+from edgekube.apiserver.store.peers import PeerMethods
+from edgekube.client.control.informer import Informer
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.oci.manifests import INDEX_TYPE, MANIFEST_TYPE, Descriptor, Digest
+from edgekube.lib.problems import Problem, Problems
+from edgekube.server.images.process import MAX_MESSAGE_BYTES, RegistryProcess
+from edgekube.server.images.storage import ImageStorage, references_of
+from edgekube.server.security.rotation_service import OtherServers
+
+READ_METHOD = "read-image"
+CHUNK_BYTES = 2 << 20
+PROBLEM_AFTER_SECONDS = 60.0
+"""The time for which an image may be missing before that is a problem. A new push needs time to spread."""
+
+
+class _Read(msgspec.Struct, frozen=True):
+    """The argument of the call that reads one chunk of a blob or a manifest from another server."""
+
+    namespace: str
+    digest: Digest
+    offset: int
+
+
+def peer_methods(storage: ImageStorage) -> PeerMethods:
+    """Return the method with which the other servers read this server's images."""
+
+    async def read(_peer: object, part: _Read) -> bytes:
+        return await storage.run(
+            partial(storage.read, part.namespace, part.digest, offset=part.offset, limit=CHUNK_BYTES)
+        )
+
+    return {READ_METHOD: (_Read, read)}
+
+
+def plan_copies(
+    copies: Sequence[ImageCopy], own: ImageCopy, *, others: Sequence[str]
+) -> tuple[ImageCopy, ...]:
+    """Return the new value of `status.copies`, which has one entry for each current server.
+
+    Args:
+        copies: The stored entries.
+        own: This server's entry.
+        others: The names of the other servers.
+    """
+    stored = {copy.server: copy for copy in copies}
+    before = stored.get(own.server)
+    # An error can contain changing numbers, which must not cause a write for each attempt.
+    if before is not None and before.error and own.error and replace(own, error=before.error) == before:
+        own = before
+    entries = {name: stored.get(name, ImageCopy(server=name)) for name in others} | {own.server: own}
+    return tuple(entries[name] for name in sorted(entries))
+
+
+class ImageCopier:
+    """Copies images from another server into this server's registry, which verifies their digests."""
+
+    def __init__(self, registry: RegistryProcess, storage: ImageStorage, *, others: OtherServers) -> None:
+        self._registry = registry
+        self._storage = storage
+        self.others = others
+
+    async def copy(self, server: str, namespace: str, *, digest: str) -> None:
+        """Copy the missing parts of the image whose index has this digest.
+
+        Raises:
+            EdgekubeError: The other server or the registry has failed, or the disk is too full.
+            OSError: The disk has failed.
+        """
+        await self._copy_manifest(server, namespace, digest=digest, media_type=INDEX_TYPE)
+        await asyncio.to_thread(self._storage.sync)
+
+    async def _copy_manifest(self, server: str, namespace: str, *, digest: str, media_type: str) -> None:
+        storage = self._storage
+        data = await self._read(server, _Read(namespace, digest, 0))
+        for part in references_of(media_type, data):
+            await storage.run(storage.protect, namespace, part.digest)
+            if media_type == INDEX_TYPE:
+                await self._copy_manifest(server, namespace, digest=part.digest, media_type=MANIFEST_TYPE)
+            elif not await storage.run(storage.has_blob_file, namespace, part):
+                await self._copy_blob(server, namespace, blob=part)
+        await storage.run(storage.protect, namespace, digest)
+        path = f"/v2/{namespace}/manifests/{digest}"
+        async with self._registry.request(
+            "PUT", path, headers={"Content-Type": media_type}, body=data
+        ) as reply:
+            await _require_success(reply)
+
+    async def _copy_blob(self, server: str, namespace: str, *, blob: Descriptor) -> None:
+        await asyncio.to_thread(self._storage.require_space, blob.size)
+        async with self._registry.request("POST", f"/v2/{namespace}/blobs/uploads/") as reply:
+            await _require_success(reply)
+            upload = urlsplit(reply.headers["Location"])
+        query = dict(parse_qsl(upload.query)) | {"digest": blob.digest}
+        failures: list[EdgekubeError] = []
+
+        async def chunks() -> AsyncIterator[bytes]:
+            try:
+                for offset in range(0, blob.size, CHUNK_BYTES):
+                    yield await self._read(server, _Read(namespace, blob.digest, offset))
+            except EdgekubeError as error:
+                # Ending the body early makes the registry reject the digest and delete the upload.
+                failures.append(error)
+
+        async with self._registry.request("PUT", upload.path, query=query, body=chunks()) as reply:
+            if failures:
+                raise failures.pop()
+            await _require_success(reply)
+
+    async def _read(self, server: str, part: _Read) -> bytes:
+        return await self.others.call(server, READ_METHOD, argument=part, returns=bytes)
+
+
+async def _require_success(reply: aiohttp.ClientResponse) -> None:
+    if not reply.ok:
+        detail = (await reply.content.read(MAX_MESSAGE_BYTES)).decode(errors="replace").strip()
+        raise ServiceUnavailable(f"the registry returned HTTP {reply.status}: {detail}")
+
+
+class CopyReconciler:
+    """Makes sure that this server has a copy of each PushedImage.
+
+    Args:
+        images: The cache of all PushedImages.
+        writer: Writes their status.
+        server: The name of this server.
+        storage: This server's images.
+        copier: Fetches images from the other servers, or None if this is the only server.
+        problems: Receives the problem that an image stays missing.
+    """
+
+    def __init__(
+        self,
+        images: Informer[PushedImage],
+        writer: ObjectWriter[PushedImage],
+        *,
+        server: str,
+        storage: ImageStorage,
+        copier: ImageCopier | None,
+        problems: Problems,
+    ) -> None:
+        self._images = images
+        self._writer = writer
+        self._server = server
+        self._storage = storage
+        self._copier = copier
+        self._problems = problems
+        self._backoff = Backoff[Key](first=0.25, limit=120.0)
+        self._missing: dict[Key, tuple[float, str]] = {}
+        """The monotonic time since which each image has been missing, and its description."""
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Copy an image if this server lacks it, and record the result in its status."""
+        pushed = self._images.get(key)
+        own = None if pushed is None else await self._obtain(pushed)
+        if pushed is None or own is None or own.digest:
+            self._missing.pop(key, None)
+            self._backoff.forget(key)
+        else:
+            description = f"{pushed.spec.image} in the namespace {key.namespace}"
+            self._missing.setdefault(key, (time.monotonic(), description))
+        # The other servers may have written their entries during the copy.
+        if own is not None and (current := self._images.get(key)) is not None:
+            others = self._copier.others.names() if self._copier else ()
+            copies = plan_copies(current.status.copies, own, others=others)
+            if copies != current.status.copies:
+                status = replace(current.status, copies=copies)
+                await self._writer.update(replace(current, status=status), subresource="status")
+        self._report_problem()
+        return self._backoff.next(key) if key in self._missing else None
+
+    async def _obtain(self, pushed: PushedImage) -> ImageCopy:
+        """Return this server's entry for `status.copies`, after copying the image if necessary."""
+        namespace = pushed.metadata.namespace
+        digest = pushed.spec.digest
+        entry = ImageCopy(server=self._server, observed_generation=pushed.metadata.generation or 0)
+        is_complete = partial(self._storage.run, self._storage.is_complete, namespace, digest)
+        sources = [copy.server for copy in pushed.status.copies if copy.digest == digest]
+        errors = []
+        with suppress(OSError):
+            if await is_complete():
+                return replace(entry, digest=digest)
+        for source in sources:
+            if self._copier is None or source == self._server:
+                continue
+            try:
+                await self._copier.copy(source, namespace, digest=digest)
+                if await is_complete():
+                    return replace(entry, digest=digest)
+            except (EdgekubeError, OSError) as error:
+                errors.append(f"cannot copy the image from {source}: {error}")
+        return replace(entry, error=errors[0] if errors else "")
+
+    def _report_problem(self) -> None:
+        now = time.monotonic()
+        missing = sorted(
+            name for since, name in self._missing.values() if now - since >= PROBLEM_AFTER_SECONDS
+        )
+        if not missing:
+            self._problems.clear("PushedImageMissing")
+            return
+        more = f" and of {len(missing) - 1} more" if len(missing) > 1 else ""
+        self._problems.report(
+            Problem(
+                reason="PushedImageMissing",
+                message=f"this server has no complete copy of the pushed image {missing[0]}{more}",
+                remedy=(
+                    "If no server has a copy, push the image again or delete its PushedImage. Otherwise, fix "
+                    "the error in the object's status. Show the copies:"
+                ),
+                command="sudo edgekube get pushedimages -A -o yaml",
+            )
+        )

@@ -1,0 +1,158 @@
+"""Allocate and reserve a pod's ResourceClaims before the pod is bound.
+
+These are the Reserve and PreBind steps of kube-scheduler's DynamicResources plugin.
+"""
+
+import asyncio
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.resource_claims import FINALIZER, pod_resource_claims
+from edgekube.api.helpers.device_taints import device_id, results_of
+from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
+from edgekube.api.resource import key_of
+from edgekube.api.types import resource_v1
+from edgekube.client.control.informer import Informers
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.client.typed import Client
+from edgekube.lib.tasks import time_limit
+from edgekube.server.scheduler.devices.allocation_result import allocation_result
+from edgekube.server.scheduler.devices.allocator import AllocationError, Allocator
+from edgekube.server.scheduler.devices.claim_filter import usable_claims
+from edgekube.server.scheduler.devices.state import DeviceState
+from edgekube.server.scheduler.node_info import NodeInfo, PodInfo
+from edgekube.server.scheduler.plugins import ClusterEvent
+from edgekube.server.scheduler.queue import SchedulingQueue
+
+Claim = resource_v1.ResourceClaim
+BINDING_TIMEOUT_SECONDS = 600
+
+
+def plan_reservations(pod: PodInfo, node: NodeInfo, *, state: DeviceState) -> list[Claim]:
+    """Return updated copies of the pod's claims, allocated on a node and reserved for the pod.
+
+    This function does no I/O.
+
+    Args:
+        pod: The pod to schedule. Claims that are already reserved for it are omitted.
+        node: The selected node.
+        state: The cached devices, classes and claims.
+
+    Raises:
+        AllocationError: The claims cannot be allocated on this node.
+    """
+    claims = [
+        each
+        for each in usable_claims(pod, state)
+        if all(user.uid != pod.uid for user in each.status.reserved_for)
+    ]
+    if not claims:
+        return []
+    allocator = Allocator([each for each in claims if each.status.allocation is None], state.classes)
+    chosen = allocator.allocate(*state.of_node(node.name, node.labels))
+    if chosen is None:
+        raise AllocationError(f"cannot allocate all claims on {node.name}")
+    user = resource_v1.ResourceClaimConsumerReference(resource="pods", name=pod.key.name, uid=pod.uid)
+    planned = []
+    for claim in claims:
+        allocation = claim.status.allocation or allocation_result(
+            [each for each in chosen if each.claim is claim], node.name, classes=state.classes
+        )
+        status = replace(claim.status, allocation=allocation, reserved_for=(*claim.status.reserved_for, user))
+        planned.append(replace(claim, status=status))
+    return planned
+
+
+def is_ready(claim: Claim) -> bool:
+    """Return True if all devices of a claim meet their binding conditions (KEP-5007).
+
+    Raises:
+        AllocationError: A driver reports a binding failure condition.
+    """
+    ready = True
+    for result in results_of(claim):
+        statuses = (each for each in claim.status.devices if device_id(each) == device_id(result))
+        true = {one.type for each in statuses for one in each.conditions if one.status == "True"}
+        if failed := true.intersection(result.binding_failure_conditions):
+            raise AllocationError(
+                f"device {result.device} reports the binding failure condition {min(failed)}"
+            )
+        ready = ready and true.issuperset(result.binding_conditions)
+    return ready
+
+
+class ClaimBinder:
+    """Reserves ResourceClaims for pods, and releases them if a pod cannot be bound."""
+
+    def __init__(
+        self, client: Client, informers: Informers, *, state: DeviceState, queue: SchedulingQueue
+    ) -> None:
+        self._writer = ObjectWriter(client, informers.of(RESOURCE_CLAIMS))
+        self._state = state
+        self._queue = queue
+
+    async def reserve(self, pod: PodInfo, node: NodeInfo) -> None:
+        """Write the device allocations and reservations of a pod's ResourceClaims to the API.
+
+        The devices count as allocated before the first await, so that no other pod gets them.
+
+        Raises:
+            AllocationError: The claims cannot be allocated on this node.
+            StatusError: The API server rejected an update.
+        """
+        planned = plan_reservations(pod, node, state=self._state)
+        self._state.in_flight.update({key_of(claim): results_of(claim) for claim in planned})
+        try:
+            for claim in planned:
+                meta = claim.metadata
+                if FINALIZER not in meta.finalizers:
+                    patch = {
+                        "resourceVersion": meta.resource_version,
+                        "finalizers": [*meta.finalizers, FINALIZER],
+                    }
+                    meta = (await self._writer.patch(key_of(claim), {"metadata": patch})).metadata
+                await self._writer.update(replace(claim, metadata=meta), subresource="status")
+        finally:
+            for claim in planned:
+                del self._state.in_flight[key_of(claim)]
+                self._queue.on_cluster_event(ClusterEvent.DEVICES)
+
+    def has_binding_conditions(self, pod: PodInfo) -> bool:
+        """Return True if a driver must prepare one of the pod's devices before the pod is bound."""
+        return any(
+            result.binding_conditions for claim in self._claims_of(pod) for result in results_of(claim)
+        )
+
+    async def wait_until_ready(self, pod: PodInfo) -> None:
+        """Wait until the pod's devices meet their binding conditions.
+
+        Raises:
+            AllocationError: A device failed or timed out. The reservations have been released.
+        """
+        try:
+            async with time_limit(BINDING_TIMEOUT_SECONDS):
+                while not all(map(is_ready, self._claims_of(pod))):  # noqa: ASYNC110 - rare, and reads only memory
+                    await asyncio.sleep(0.5)
+        except (TimeoutError, AllocationError) as error:
+            await self.release(pod)
+            raise AllocationError(str(error) or "device binding timeout") from error
+
+    def _claims_of(self, pod: PodInfo) -> Iterator[Claim]:
+        return filter(None, map(self._state.claims.get, pod_resource_claims(pod.pod).values()))
+
+    async def release(self, pod: PodInfo) -> None:
+        """Remove an unschedulable pod's reservations from its ResourceClaims.
+
+        A failed attempt to bind the pod can leave reservations behind. They would restrict the pod to the
+        node that was selected in that attempt.
+        """
+        for key in pod_resource_claims(pod.pod).values():
+            claim = self._state.claims.get(key)
+            if claim is None or pod.uid not in self._queue:
+                continue
+            others = tuple(each for each in claim.status.reserved_for if each.uid != pod.uid)
+            if others != claim.status.reserved_for:
+                await self._writer.update(
+                    replace(claim, status=replace(claim.status, reserved_for=others)), subresource="status"
+                )

@@ -1,0 +1,282 @@
+"""Take snapshots automatically, verify them, and keep the newest ones in the server's data directory.
+
+The server checks whether it needs a new snapshot shortly after each start, when the cluster gets its first
+node, and on a cron schedule. It takes one only if lasting data differs from the newest intact snapshot. No
+decision depends on the time of an earlier snapshot, so a wrong clock or a server that is often off cannot
+prevent snapshots.
+"""
+
+import asyncio
+import logging
+import math
+import shlex
+import time
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from edgekube.api import cron
+from edgekube.api.errors import ServiceUnavailable
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.routes import (
+    json_body,
+    json_response,
+)
+from edgekube.apiserver.store.base import StoreError
+from edgekube.config.paths import ServerPaths
+from edgekube.lib.aio import race
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.clock import Clock
+from edgekube.lib.filesystem.files import sync_folder, write_atomic
+from edgekube.lib.problems import Problem, Problems
+from edgekube.server.snapshots.archive import Snapshots, read_key
+from edgekube.server.snapshots.folder import read_verified, saved_snapshots
+
+log = logging.getLogger(__name__)
+
+SETTLE_SECONDS = 15.0
+"""The time between a start, or the arrival of the first node, and the check for changes."""
+CLOCK_CHECK_SECONDS = 60.0
+"""The maximum time to sleep, because the clock can be changed at any time."""
+FIRST_RETRY_SECONDS = 10.0
+MAX_RETRY_SECONDS = 900.0
+FAILED = "SnapshotFailed"
+DAMAGED = "SnapshotDamaged"
+
+Digests = dict[Path, bytes | None]
+"""The digest of the data in each snapshot file, oldest first. None means that the file is damaged."""
+
+
+class _PruneRequest(msgspec.Struct):
+    retention: Annotated[int, msgspec.Meta(ge=0)] | None = None
+
+
+def plan_pruning(digests: Digests, retention: int) -> list[Path]:
+    """Return the snapshots that are older than the newest `retention` intact ones.
+
+    Damaged snapshots do not count toward the retention, and the newest intact snapshot is always kept.
+    """
+    intact = [path for path, digest in digests.items() if digest is not None]
+    count = max(retention, 1)
+    paths = list(digests)
+    return paths[: paths.index(intact[-count])] if len(intact) >= count else []
+
+
+class ScheduledSnapshots:
+    """Takes a snapshot when data has changed, and deletes the oldest ones.
+
+    Args:
+        snapshots: The source of new snapshots.
+        paths: The paths of the server's files.
+        retention: The number of intact snapshots to keep.
+        problems: Receives failures and damaged snapshots.
+        clock: Returns the Unix time in seconds.
+    """
+
+    def __init__(
+        self,
+        snapshots: Snapshots,
+        paths: ServerPaths,
+        *,
+        retention: int,
+        problems: Problems,
+        clock: Clock = time.time,
+    ) -> None:
+        self._snapshots = snapshots
+        self._paths = paths
+        self._retention = retention
+        self._problems = problems
+        self._clock = clock
+        self._lock = asyncio.Lock()
+        self._retry_now = asyncio.Event()
+
+    async def run(self, schedule: str, *, has_node: Callable[[], bool]) -> None:
+        """Take snapshots until canceled.
+
+        Args:
+            schedule: The cron schedule in UTC.
+            has_node: Returns whether the cluster has a node. A snapshot without nodes is of little use.
+        """
+        await self._repeat_until_success(self._verify)
+        await asyncio.sleep(SETTLE_SECONDS)
+        while True:
+            had_node = has_node()
+            await self._repeat_until_success(self.save_if_changed)
+            if had_node:
+                await self._wait_until_due(schedule)
+            else:
+                await race(self._wait_until_due(schedule), _settle_after(has_node))
+
+    async def _wait_until_due(self, schedule: str) -> None:
+        """Wait for the next scheduled time. A clock that is set back does not extend the wait."""
+        monotonic = asyncio.get_running_loop().time
+        now = self._clock()
+        due = cron.parse(schedule).next(now) or math.inf
+        deadline = monotonic() + due - now
+        while (remaining := min(due - self._clock(), deadline - monotonic())) > 0:  # noqa: ASYNC110 - polls the clock
+            await asyncio.sleep(min(remaining, CLOCK_CHECK_SECONDS))
+
+    async def _repeat_until_success(self, work: Callable[[], Awaitable[object]]) -> None:
+        backoff = Backoff[str](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
+        while True:
+            try:
+                await work()
+            except (StoreError, OSError) as error:
+                self._retry_now.clear()
+                self._problems.report(await asyncio.to_thread(self._failure, error))
+                await race(asyncio.sleep(backoff.next(FAILED), result=True), self._retry_now.wait())
+            else:
+                return
+
+    def _failure(self, error: Exception) -> Problem:
+        paths = self._paths
+        message = f"the server cannot take a snapshot: {error}"
+        try:
+            read_key(paths.snapshot_key)
+        except StoreError:
+            root = str(paths.root.absolute())
+            return Problem(
+                reason=FAILED,
+                message=message,
+                remedy=(
+                    f"If you saved the output of `edgekube snapshot key`, write it to {paths.snapshot_key}. "
+                    "Otherwise, the existing snapshots are lost. To create a new key, run:"
+                ),
+                command=f"{shlex.join(('sudo', 'edgekube', 'snapshot', 'new-key', '--data-dir', root))} "
+                f"&& {self._command('save')}",
+            )
+        return Problem(
+            reason=FAILED,
+            message=message,
+            remedy=(
+                "The existing snapshots are kept. Fix any other problem of the store, and make sure that "
+                f"{paths.snapshots} is writable and has free space. To try again now, run:"
+            ),
+            command=self._command("save"),
+        )
+
+    def _command(self, action: str) -> str:
+        kubeconfig = str(self._paths.kubeconfig.absolute())
+        return shlex.join(("sudo", "edgekube", "snapshot", action, "--kubeconfig", kubeconfig))
+
+    async def save_if_changed(self) -> Path:
+        """Save a snapshot unless the newest intact one has the current data, and return the newest one.
+
+        Raises:
+            StoreError: The snapshot cannot be taken, or it was damaged when it was read back.
+            OSError: The snapshot cannot be written.
+        """
+        async with self._lock:
+            digests = await self._verify()
+            newest = next((path for path in reversed(digests) if digests[path] is not None), None)
+            if newest is None or digests[newest] != await self._snapshots.digest():
+                newest, digest = await asyncio.to_thread(self._write, await self._snapshots.take())
+                log.info("saved %s", newest)
+                digests[newest] = digest
+                await self._delete(digests, plan_pruning(digests, self._retention))
+            self._problems.clear(FAILED)
+            self._retry_now.set()
+            return newest
+
+    def _write(self, data: bytes) -> tuple[Path, bytes]:
+        """Write a new snapshot file and read it back. Return its path and the digest of its data."""
+        folder = self._paths.snapshots
+        for unfinished in folder.glob(".snapshot-*"):
+            unfinished.unlink()
+        number = max((each.number for each in saved_snapshots(folder)), default=0) + 1
+        path = folder / f"snapshot-{number}-{datetime.fromtimestamp(self._clock(), UTC):%Y%m%dT%H%M%SZ}"
+        write_atomic(path, data)
+        sync_folder(self._paths.root)
+        content = read_verified(path, read_key(self._paths.snapshot_key))
+        if content is None:
+            path.unlink()
+            raise StoreError(f"a new snapshot in {folder} was damaged when it was read back from the disk")
+        return path, content.digest
+
+    async def _verify(self) -> Digests:
+        """Read all snapshots from the disk, and report the damaged ones."""
+        digests = await asyncio.to_thread(self._read_digests)
+        self._report_damage(digests)
+        return digests
+
+    def _read_digests(self) -> Digests:
+        key = read_key(self._paths.snapshot_key)
+        return {
+            each.path: content.digest if (content := read_verified(each.path, key)) else None
+            for each in saved_snapshots(self._paths.snapshots)
+        }
+
+    def _report_damage(self, digests: Digests) -> None:
+        if damaged := [path.name for path, digest in digests.items() if digest is None]:
+            self._problems.report(
+                Problem(
+                    reason=DAMAGED,
+                    message=(
+                        f"these snapshots in {self._paths.snapshots} are damaged or have another key: "
+                        f"{', '.join(damaged)}"
+                    ),
+                    remedy=(
+                        "The SD card may be failing, so also save a snapshot on another disk. To take a "
+                        "new snapshot if one is needed and delete the damaged ones, run:"
+                    ),
+                    command=f"{self._command('save')} && {self._command('prune')}",
+                )
+            )
+        else:
+            self._problems.clear(DAMAGED)
+
+    async def _delete(self, digests: Digests, surplus: list[Path]) -> None:
+        for path in surplus:
+            await asyncio.to_thread(path.unlink)
+        self._report_damage({path: digest for path, digest in digests.items() if path not in surplus})
+
+    async def handle_save(self, _request: Request) -> Response:
+        """Handle an administrator's request to bring the server's snapshots up to date now."""
+        try:
+            newest = await self.save_if_changed()
+        except (StoreError, OSError) as error:
+            raise ServiceUnavailable(str(error)) from error
+        return json_response({"location": str(newest)})
+
+    async def handle_list(self, _request: Request) -> Response:
+        """Handle an administrator's request to list the scheduled snapshots, oldest first."""
+        entries = [
+            {
+                "name": each.path.name,
+                "location": str(each.path),
+                "size": each.path.stat().st_size,
+                "created": each.created,
+            }
+            for each in saved_snapshots(self._paths.snapshots)
+        ]
+        return json_response({"snapshots": entries})
+
+    async def handle_prune(self, request: Request) -> Response:
+        """Handle an administrator's request to delete the damaged and the oldest scheduled snapshots.
+
+        The body is a JSON object whose optional `retention` field is the number of snapshots to keep. Without
+        that field, the configured retention applies.
+
+        Raises:
+            BadRequest: The request body is malformed.
+        """
+        retention = json_body(request, _PruneRequest).retention
+        async with self._lock:
+            try:
+                digests = await self._verify()
+            except StoreError as error:
+                raise ServiceUnavailable(str(error)) from error
+            old = plan_pruning(digests, self._retention if retention is None else retention)
+            surplus = [path for path, digest in digests.items() if digest is None or path in old]
+            await self._delete(digests, surplus)
+        return json_response({"deleted": [path.name for path in surplus]})
+
+
+async def _settle_after(condition: Callable[[], bool]) -> None:
+    """Wait until `condition` is true, and then for at least SETTLE_SECONDS more."""
+    while not condition():  # noqa: ASYNC110 - this happens only until the first node joins
+        await asyncio.sleep(SETTLE_SECONDS / 3)
+    await asyncio.sleep(SETTLE_SECONDS)

@@ -1,0 +1,44 @@
+"""Tests the agent's health checks, and how its problems become Node conditions."""
+
+import asyncio
+
+import pytest
+
+from edgekube.agent.app import health
+from edgekube.agent.kubelet.status.node_status import problem_verdicts
+from edgekube.agent.network.dns.server import DnsServer
+from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.lib.problems import Problem
+from edgekube.server.hub.uplink.node_reports import node_status_patch
+from tests.support.ports import free_port
+from tests.support.tasks import running
+
+
+def test_problems_with_one_reason_share_a_condition_without_their_commands():
+    problems = [Problem(reason="Lost", message=text, remedy="Run:", command="rm") for text in ("A.", "B.")]
+    assert problem_verdicts(problems) == {"agent.edgekube.io/Lost": (True, "Lost", "A. B.")}
+
+
+def test_server_removes_the_condition_of_an_ended_problem_and_keeps_those_of_other_programs():
+    ready, ended, foreign = (
+        {"type": kind, "status": "True"} for kind in ("Ready", "agent.edgekube.io/Lost", "KernelDeadlock")
+    )
+    patch = node_status_patch({"conditions": [ready, ended, foreign]}, {"conditions": [ready]}, "")
+    assert patch == {"conditions": [ready, foreign]}
+
+
+async def test_dns_check_passes_only_while_the_dns_server_responds(monkeypatch):
+    port = free_port()
+    check = health.dns_check("127.0.0.1", "cluster.local", port=port)
+    async with running(DnsServer(ClusterCache(), addresses=("127.0.0.1",), port=port).run()):
+        await asyncio.sleep(0)
+        assert await check.run() == ""
+    monkeypatch.setattr(health, "WAIT_SECONDS", 0.01)
+    assert await check.run() == "127.0.0.1 does not respond to queries"
+
+
+async def test_disk_check_writes_and_leaves_no_file(tmp_path):
+    assert await health.disk_check(tmp_path).run() == ""
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(FileNotFoundError):
+        await health.disk_check(tmp_path / "missing").run()

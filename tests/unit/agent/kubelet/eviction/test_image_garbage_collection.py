@@ -1,0 +1,269 @@
+"""Test garbage collection of images and dead containers, as functions and in virtual time."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from edgekube.agent.kubelet.containers.garbage_collection import removable_containers
+from edgekube.agent.kubelet.eviction.image_garbage_collection import (
+    ImageRecord,
+    bytes_to_free,
+    expired_images,
+    in_use,
+    removable_images,
+)
+from edgekube.agent.kubelet.eviction.plan import Observation
+from edgekube.api.types import core_v1
+from edgekube.config.kubelet import ImageGcSettings
+from edgekube.host.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
+from edgekube.protocol.base import STDOUT
+from tests.support.kubelet.kubelet_harness import USAGE
+from tests.support.kubelet.streams import Pipe, serve
+
+GI = 1 << 30
+SETTINGS = ImageGcSettings()
+
+
+def image(name, size=1 << 20):
+    return ImageInfo(id=f"id-{name}", names=(f"{name}:latest",), size=size)
+
+
+@pytest.mark.parametrize(
+    ("available", "wanted"),
+    [(16, 0), (15, 5), (14, 6), (0, 20), (20, 0), (100, 0)],
+)
+def test_image_gc_computes_the_bytes_to_free_from_the_disk_usage_thresholds(available, wanted):
+    assert bytes_to_free(Observation(available * GI, 100 * GI), SETTINGS) == wanted * GI
+
+
+def test_image_gc_frees_nothing_when_disabled_or_disk_size_is_zero():
+    assert bytes_to_free(Observation(0, 0), SETTINGS) == 0
+    assert bytes_to_free(Observation(0, GI), replace(SETTINGS, high=100)) == 0
+
+
+@pytest.mark.parametrize(
+    ("named", "found"),
+    [
+        ("busybox", True),
+        ("docker.io/library/busybox:latest", True),
+        ("docker.io/busybox", True),
+        ("docker.io/x/busybox", False),
+        ("busybox:1", False),
+        ("example.org/busybox", False),
+        ("id-docker.io/library/busybox", True),
+    ],
+)
+def test_image_in_use_check_compares_fully_qualified_names(named, found):
+    assert bool(in_use([image("docker.io/library/busybox")], set(), {named})) is found
+
+
+def test_image_of_dead_container_counts_as_in_use():
+    assert in_use([image("a"), image("b")], {"id-a"}, set()) == {"id-a"}
+
+
+def test_image_gc_removes_least_recently_used_first_and_keeps_new_images():
+    images = [image("new"), image("old"), image("never"), image("loaded"), image("pinned"), image("used")]
+    records = {
+        "id-new": ImageRecord(950.0),
+        "id-old": ImageRecord(0.0, 500.0),
+        "id-never": ImageRecord(100.0),
+        "id-loaded": ImageRecord(0.0),
+        "id-pinned": ImageRecord(0.0),
+        "id-used": ImageRecord(0.0, 1000.0),
+    }
+    found = removable_images(
+        images,
+        records,
+        {"id-used"},
+        replace(SETTINGS, pinned=("pin*",)),
+        pulled=lambda i: i != "id-loaded",
+        now=1000.0,
+    )
+    assert [i.id for i in found] == ["id-never", "id-old"]
+    assert [i.id for i in expired_images(found, records, replace(SETTINGS, max_age=600.0), 1000.0)] == [
+        "id-never"
+    ]
+
+
+@given(
+    st.lists(st.tuples(st.booleans(), st.booleans(), st.booleans(), st.integers(0, 300)), max_size=10),
+)
+def test_image_gc_never_removes_used_pinned_or_preloaded_images(rows):
+    images = [image(f"{'pin' if pinned else 'free'}{n}") for n, (_, _, pinned, _) in enumerate(rows)]
+    used = {i.id for i, (is_used, _, _, _) in zip(images, rows, strict=True) if is_used}
+    loaded = {i.id for i, (_, is_loaded, _, _) in zip(images, rows, strict=True) if is_loaded}
+    records = {i.id: ImageRecord(float(age)) for i, (_, _, _, age) in zip(images, rows, strict=True)}
+    found = removable_images(
+        images,
+        records,
+        used,
+        replace(SETTINGS, pinned=("pin*",)),
+        pulled=lambda i: i not in loaded,
+        now=300.0,
+    )
+    for item in found:
+        assert item.id not in used | loaded
+        assert not item.names[0].startswith("pin")
+        assert records[item.id].first <= 180.0
+
+
+def attempt(number, phase, *, pod="uid", name="main"):
+    labels = {
+        "edgekube.io/pod-uid": pod,
+        "edgekube.io/container-name": name,
+        "edgekube.io/attempt": str(number),
+    }
+    return ContainerInfo(
+        id=f"{pod}-{name}-{number}", name="x", image="x", image_id="x", phase=phase, labels=labels
+    )
+
+
+DEAD = ContainerPhase.EXITED
+LIVE = ContainerPhase.RUNNING
+
+
+@pytest.mark.parametrize(
+    ("phases", "keep", "over", "gone"),
+    [
+        ([DEAD, DEAD, LIVE], 1, False, [0]),
+        ([DEAD, DEAD, LIVE], 0, False, [0, 1]),
+        ([DEAD, DEAD, DEAD], 0, False, [0, 1]),
+        ([DEAD, DEAD, DEAD], 1, False, [0]),
+        ([DEAD, DEAD, DEAD], 1, True, [0, 1]),
+        ([DEAD, DEAD], 0, True, [0, 1]),
+        ([DEAD], 0, False, []),
+        ([LIVE], 0, True, []),
+        ([], 0, True, []),
+    ],
+)
+def test_container_gc_keeps_configured_number_of_dead_containers(phases, keep, over, gone):
+    infos = [attempt(n, phase) for n, phase in enumerate(phases)]
+    found = removable_containers(infos, keep=keep, is_terminated=lambda _: over)
+    assert sorted(i.id for i in found) == [f"uid-main-{n}" for n in gone]
+
+
+@given(
+    st.lists(
+        st.tuples(st.sampled_from("ab"), st.sampled_from("xy"), st.sampled_from([DEAD, LIVE])), max_size=12
+    ),
+    st.integers(0, 2),
+)
+def test_container_gc_never_removes_running_or_newest_container(rows, keep):
+    infos = [attempt(n, phase, pod=pod, name=name) for n, (pod, name, phase) in enumerate(rows)]
+    found = removable_containers(infos, keep=keep)
+    newest = {(pod, name): n for n, (pod, name, _) in enumerate(rows)}
+    assert all(i.phase is DEAD for i in found)
+    assert not {i.id for i in found} & {f"{pod}-{name}-{n}" for (pod, name), n in newest.items()}
+
+
+# The following tests run the kubelet with in-memory fakes.
+
+
+async def pull(harness, name):
+    container = core_v1.Container(name="x", image=name, image_pull_policy="Always")
+    await harness.assembly._images.ensure(container, (), lambda *_: None)
+
+
+def names(harness):
+    return {name for item in harness.machine.images.values() for name in item.info.names}
+
+
+@pytest.mark.looptime
+async def test_image_gc_on_a_nearly_full_disk_keeps_preloaded_images_and_images_that_pods_need(
+    harness, pod_factory
+):
+    harness.machine.add_image("example.org/preloaded:1", size=9 * GI)
+    harness.start()
+    harness.put(pod_factory({"containers": [{"name": "main", "image": "example.org/app:1"}]}))
+    await harness.until(harness.containers)
+    for name in ("one", "two"):
+        await pull(harness, f"example.org/{name}:1")
+    pending_spec = {
+        "containers": [{"name": "main", "image": "example.org/two:1"}],
+        "volumes": [{"name": "v", "configMap": {"name": "not-there-yet"}}],
+    }
+    harness.put(pod_factory(pending_spec, name="later", uid="uid-later"))
+    await asyncio.sleep(200)
+    harness.board.set_stats(disk_available=int(USAGE.disk_capacity * 0.152))
+    await asyncio.sleep(400)
+    expected_images = {"example.org/preloaded:1", "example.org/app:1", "example.org/two:1"}
+    assert {n for n in names(harness) if n.startswith("example.org")} == expected_images
+
+
+@pytest.mark.looptime
+async def test_failed_image_gc_records_kubelet_compatible_events(harness):
+    harness.start()
+    await asyncio.sleep(1)
+    harness.board.set_stats(disk_available=int(USAGE.disk_capacity * 0.15) + 1)
+    await asyncio.sleep(900)
+    events = {event.reason: event for event in harness.reporter.events}
+    assert events["FreeDiskSpaceFailed"].message.startswith(
+        "Failed to garbage collect required amount of images. Attempted to free "
+    )
+    assert events["FreeDiskSpaceFailed"].message.endswith(" bytes, but only found 0 bytes eligible to free.")
+    assert events["ImageGCFailed"].message == events["FreeDiskSpaceFailed"].message
+    assert events["ImageGCFailed"].path == "v1/nodes"
+
+
+@pytest.mark.looptime
+async def test_image_gc_removes_image_with_two_tags(harness):
+    harness.start()
+    await asyncio.sleep(1)
+    await pull(harness, "example.org/one:1")
+    [(key, item)] = [(k, i) for k, i in harness.machine.images.items() if "example.org/one:1" in i.info.names]
+    harness.machine.images[key] = replace(
+        item, info=replace(item.info, names=("example.org/one:1", "example.org/one:2"))
+    )
+    await asyncio.sleep(300)
+    await harness.assembly._image_gc.delete_unused()
+    assert key not in harness.machine.images
+
+
+@pytest.mark.looptime
+async def test_disk_pressure_removes_dead_containers_but_keeps_their_logs(harness, pod_factory):
+    harness.start()
+    spec = {"restartPolicy": "Never", "containers": [{"name": "main", "command": ["sh", "-c", "echo done"]}]}
+    harness.put(pod_factory(spec))
+    await harness.until(
+        lambda: "uid-web" in harness.reporter.statuses and harness.reporter.last().phase == "Succeeded"
+    )
+    harness.board.set_stats(disk_available=GI)
+    await harness.until(lambda: not harness.containers(), 60)
+    await asyncio.sleep(60)
+    assert harness.reporter.last().phase == "Succeeded"
+    pipe = Pipe()
+    await serve(harness, pipe, kind="logs", container="main")
+    assert b"done" in pipe.of(STDOUT)
+
+
+@pytest.mark.looptime
+async def test_disk_pressure_removes_image_of_finished_pod(harness, pod_factory):
+    harness.start()
+    spec = {
+        "restartPolicy": "Never",
+        "containers": [{"name": "main", "image": "example.org/job:1", "command": ["true"]}],
+    }
+    harness.put(pod_factory(spec))
+    await harness.until(
+        lambda: "uid-web" in harness.reporter.statuses and harness.reporter.last().phase == "Succeeded"
+    )
+    await asyncio.sleep(400)
+    assert "example.org/job:1" in names(harness)
+    harness.board.set_stats(disk_available=GI)
+    await harness.until(lambda: "example.org/job:1" not in names(harness), 60)
+
+
+@pytest.mark.looptime
+async def test_image_gc_removes_nothing_until_the_pods_are_loaded(harness):
+    harness.cache.pods.synced.clear()
+    harness.start()
+    await pull(harness, "example.org/one:1")
+    harness.board.set_stats(disk_available=int(USAGE.disk_capacity * 0.01))
+    await asyncio.sleep(1000)
+    assert "example.org/one:1" in names(harness)
+    harness.cache.pods.synced.set()
+    await asyncio.sleep(1000)
+    assert "example.org/one:1" not in names(harness)

@@ -1,0 +1,189 @@
+"""Test that a pod can use a cached image only if it could have pulled it (KEP-2535)."""
+
+import asyncio
+import base64
+import json
+from dataclasses import replace
+
+import pytest
+
+from edgekube.agent.kubelet.images.pull_records import PulledImages, PullLogin
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.host.runtime.base import ImageInfo, RegistryCredentials
+from tests.support.kubelet.pulled_images import runs, waits_for
+
+IMAGE = "127.0.0.1:5/private:1"
+ANN, BOB = (PullLogin(RegistryCredentials(name, "secret"), f"uid-{name}") for name in ("ann", "bob"))
+
+
+@pytest.fixture
+def private(harness):
+    """Return a node with a private registry image and pull Secrets in three namespaces.
+
+    Namespaces a and c have valid credentials (ann). Namespace b has invalid ones (bob).
+    """
+    harness.machine.private[IMAGE] = ANN.credentials
+    for namespace, user in (("a", "ann"), ("b", "bob"), ("c", "ann")):
+        login = {"auths": {"127.0.0.1:5": {"username": user, "password": "secret"}}}
+        data = {".dockerconfigjson": base64.b64encode(json.dumps(login).encode()).decode()}
+        meta = meta_v1.ObjectMeta(namespace=namespace, name="pull", uid=f"uid-{namespace}")
+        harness.cache.secrets.set(
+            core_v1.Secret(metadata=meta, data=data, type="kubernetes.io/dockerconfigjson")
+        )
+    return harness
+
+
+def private_image_pod(pod_factory, namespace, policy="IfNotPresent", secret="pull"):
+    spec = {
+        "containers": [{"name": "main", "image": IMAGE, "imagePullPolicy": policy}],
+        "imagePullSecrets": [{"name": secret}],
+    }
+    return pod_factory(spec, name=policy.lower(), uid=f"uid-{namespace}-{policy}", namespace=namespace)
+
+
+@pytest.mark.attack("pod", "uses another namespace's private image")
+@pytest.mark.looptime
+async def test_cached_private_image_requires_valid_pull_credentials(private, pod_factory):
+    harness = private
+    harness.start()
+    first = private_image_pod(pod_factory, "a")
+    harness.put(first)
+    await harness.until(lambda: runs(harness, first))
+    assert harness.machine.pulls == [IMAGE]
+
+    await harness.stop()  # The pull records survive an agent restart.
+    harness.start()
+    unauthorized = (
+        private_image_pod(pod_factory, "b"),
+        private_image_pod(pod_factory, "b", "Never"),
+        private_image_pod(pod_factory, "d", secret="none"),
+    )
+    for pod in unauthorized:
+        harness.put(pod)
+    await harness.until(
+        lambda: (
+            [waits_for(harness, pod) for pod in unauthorized]
+            == ["ErrImagePull", "ErrImageNeverPull", "ErrImagePull"]
+        )
+    )
+    assert any("does not have the proper credentials" in event.message for event in harness.reporter.events)
+
+    # The same credentials from another Secret work without contacting the registry.
+    same = private_image_pod(pod_factory, "c", "Never")
+    harness.put(same)
+    await harness.until(lambda: runs(harness, same))
+
+
+def load_pulled_images(path):
+    return PulledImages(path / "deep" / "pulled.json", lambda: 5.5)
+
+
+async def test_image_pull_credentials_are_recorded_across_restarts(tmp_path):
+    first = load_pulled_images(tmp_path)
+    assert await first.may_use(IMAGE, "i", ())  # Every pod may use a preloaded image.
+    await first.begin(IMAGE)
+    # After a crash at this point, the credentials of the pull are unknown.
+    assert not await load_pulled_images(tmp_path).may_use(IMAGE, "i", (ANN,))
+    await first.add(IMAGE, "sha256:i", ANN)
+    rotated = PullLogin(RegistryCredentials("ann", "new"), ANN.secret)
+    for login, allowed in ((ANN, True), (replace(ANN, secret="other"), True), (rotated, True), (BOB, False)):
+        assert await load_pulled_images(tmp_path).may_use(IMAGE, "i", (login,)) is allowed, login
+    assert not await first.may_use("i", "i", (ANN,))  # Podman accepts an image ID as a name.
+    assert b'"secret"' not in (tmp_path / "deep" / "pulled.json").read_bytes()
+    await first.add(IMAGE, "i", None)
+    assert await load_pulled_images(tmp_path).may_use(IMAGE, "i", ())
+
+
+async def test_repeated_identical_image_pull_does_not_rewrite_the_record_of_its_credentials(tmp_path):
+    pulled = load_pulled_images(tmp_path)
+    await pulled.begin(IMAGE)
+    await pulled.add(IMAGE, "i", ANN)
+    before = (tmp_path / "deep" / "pulled.json").stat()
+    await pulled.begin(IMAGE)
+    await pulled.add(IMAGE, "i", ANN)
+    assert (tmp_path / "deep" / "pulled.json").stat() == before
+
+
+async def test_records_of_image_pull_credentials_are_dropped_when_the_image_is_removed(tmp_path):
+    pulled = load_pulled_images(tmp_path)
+    other = "127.0.0.1:5/other:1"
+    for name, image_id in ((IMAGE, "i"), (other, "o")):
+        await pulled.begin(name)
+        await pulled.add(name, image_id, ANN)
+    assert ("i" in pulled, pulled.at("i"), pulled.at("x")) == (True, 5.0, None)
+    await pulled.keep(())
+    assert "o" not in load_pulled_images(tmp_path)
+
+
+async def test_damaged_records_of_image_pull_credentials_deny_access_to_cached_images(tmp_path):
+    pulled = load_pulled_images(tmp_path)
+    await pulled.begin(IMAGE)
+    for file in tmp_path.rglob("pulled.json"):
+        file.write_bytes(b"{torn")
+    assert not await load_pulled_images(tmp_path).may_use("127.0.0.1:5/other:1", "i", ())
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("is_pulled", [False, True])
+async def test_preloaded_image_stays_usable_without_credentials_after_a_pod_tries_to_pull_it(
+    private, pod_factory, is_pulled
+):
+    harness = private
+    harness.machine.add_image(IMAGE)
+    harness.start()
+    first = private_image_pod(pod_factory, "a" if is_pulled else "b", "Always")
+    harness.put(first)
+    await harness.until(
+        lambda: runs(harness, first) if is_pulled else waits_for(harness, first) == "ErrImagePull"
+    )
+    await harness.stop()
+    harness.start()
+    other = private_image_pod(pod_factory, "d", "Never", secret="none")
+    harness.put(other)
+    await harness.until(lambda: runs(harness, other))
+
+
+async def test_newly_pulled_private_image_is_not_treated_as_preloaded(tmp_path):
+    pulled = load_pulled_images(tmp_path)
+    by_digest = f"127.0.0.1:5/private@sha256:{'a' * 64}"
+    await pulled.begin(IMAGE, public=ImageInfo(id="old", names=(IMAGE,)))
+    await pulled.begin(by_digest, public=ImageInfo(id="new", names=(IMAGE,), digests=(by_digest,)))
+    await pulled.add(IMAGE, "new", ANN)
+    assert await pulled.may_use(IMAGE, "old", ())
+    assert not await pulled.may_use(IMAGE, "new", ())
+    assert not await pulled.may_use(by_digest, "new", ())
+
+
+async def test_loss_of_the_pull_records_is_remembered_after_the_next_pull(tmp_path):
+    await load_pulled_images(tmp_path).begin(IMAGE)
+    assert await load_pulled_images(tmp_path).may_use("127.0.0.1:5/other:1", "i", ())
+    for file in tmp_path.rglob("pulled.json"):
+        file.write_bytes(b"")
+    await load_pulled_images(tmp_path).begin(IMAGE)
+    assert not await load_pulled_images(tmp_path).may_use("127.0.0.1:5/other:1", "i", ())
+
+
+@pytest.mark.looptime
+async def test_name_of_a_failed_pull_is_dropped_once_its_image_can_no_longer_arrive(tmp_path):
+    async def is_recorded_after(seconds):
+        await asyncio.sleep(seconds)
+        await pulled.keep(())
+        return not await load_pulled_images(tmp_path).may_use(IMAGE, "i", ())
+
+    pulled = load_pulled_images(tmp_path)
+    await pulled.begin(IMAGE)
+    assert await is_recorded_after(86400)
+    pulled.end(IMAGE)
+    assert await is_recorded_after(590)
+    assert not await is_recorded_after(20)
+
+
+@pytest.mark.looptime
+async def test_failed_pull_does_not_expose_the_image_of_a_slower_pull_of_the_same_name(tmp_path):
+    pulled = load_pulled_images(tmp_path)
+    await pulled.begin(IMAGE)
+    await pulled.begin(IMAGE)
+    pulled.end(IMAGE)
+    await asyncio.sleep(86400)
+    await pulled.keep(())
+    assert not await load_pulled_images(tmp_path).may_use(IMAGE, "i", ())

@@ -1,0 +1,161 @@
+"""Test when copies are made, and what the primary reports."""
+
+import asyncio
+import contextlib
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from edgekube.agent.kubelet.containers.freeze import FreezeError, Freezer
+from edgekube.agent.kubelet.local_volumes.standby import rsync, schedule
+from edgekube.agent.kubelet.local_volumes.standby.protocol import Channel, Disconnected
+from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler, plan_pause, plan_retry
+from edgekube.agent.kubelet.local_volumes.standby.sender import CopyResult
+from edgekube.lib.problems import Problems
+from edgekube.lib.supervisor import Component, supervise
+from tests.support.kubelet.standby import Handle, running
+from tests.support.loops import BreakableSupervisor
+from tests.support.waiting import until
+
+
+def scheduling(pair):
+    return running(CopyScheduler(pair.peers("primary"), Freezer(pair.folder)).run(pair.primary))
+
+
+async def reported(pair, condition):
+    return await until(lambda: next(filter(condition, pair.primary.standbys), None), seconds=60)
+
+
+def test_next_copy_ends_within_the_interval_even_if_it_takes_twice_as_long():
+    pause = plan_pause(CopyResult(data_at=100), now=105, interval=300, copy_seconds=20)
+    assert 350 < 105 + pause + 40 < 400
+
+
+def test_slow_copies_leave_the_pod_running_most_of_the_time():
+    assert plan_pause(CopyResult(data_at=0, frozen_seconds=20), now=0, interval=10, copy_seconds=50) == 80
+    assert [plan_retry(FreezeError(), failures=n, interval=10) for n in (1, 2, 9999)] == [120, 240, 3600]
+    assert [plan_retry(Disconnected(), failures=n, interval=300) for n in (1, 2, 9999)] == [1, 2, 60]
+
+
+@pytest.mark.root
+@pytest.mark.extended
+async def test_handover_is_reported_only_for_a_copy_after_the_pods_have_stopped(pair):
+    pair.primary.pods = {"uid": ""}
+    pair.primary.update(handover="move")
+    async with scheduling(pair):
+        assert not (await reported(pair, lambda copy: copy.time)).handover
+        (pair.data / "file").write_text("last write")
+        pair.primary.pods = {}
+        pair.primary.update()
+        await reported(pair, lambda copy: copy.handover == "move")
+        assert (pair.newest / "file").read_text() == "last write"
+        pair.primary.update(placements=pair.primary.volume.spec.placements[:1])
+        await until(lambda: not pair.primary.standbys)
+
+
+@pytest.mark.root
+@pytest.mark.extended
+async def test_report_is_stable_while_idle_and_keeps_the_time_during_an_outage(stopped_pair):
+    pair = stopped_pair
+    pair.primary.update(copy_interval_seconds=1)
+    async with scheduling(pair):
+        async with pair.receiving():
+            idle = await reported(pair, lambda copy: copy.is_current)
+            await asyncio.sleep(2)
+            assert pair.primary.standbys == (idle,)
+        failed = await reported(pair, lambda copy: copy.error)
+        assert "cannot connect" in failed.error
+        assert failed.time >= idle.time
+        assert not failed.is_current
+        async with pair.receiving():
+            assert not (await reported(pair, lambda copy: copy.is_current)).error
+
+
+@pytest.fixture
+def hanging(monkeypatch):
+    """Make each copy hang after a volume was reported as current, and return a list of those volumes."""
+    volumes = []
+
+    class Sender:
+        def __init__(self, handle, _node, **_dependencies):
+            self.handle = handle
+            self.attempts = 0
+
+        async def copy(self):
+            self.attempts += 1
+            reports = self.handle.standbys
+            if any(each.is_current for each in reports):
+                volumes.append(self.handle)
+                await asyncio.Event().wait()
+            return CopyResult(data_at=asyncio.get_running_loop().time(), was_unchanged=self.attempts > 1)
+
+    monkeypatch.setattr(schedule, "Sender", Sender)
+    monkeypatch.setattr(schedule, "plan_pause", lambda *_result, **_times: 0)
+    return volumes
+
+
+@pytest.mark.attack("pod", "makes rsync hang, to stop the standby copies of other namespaces")
+async def test_hanging_copies_of_one_namespace_do_not_stop_those_of_another(hanging, tmp_path):
+    scheduler = CopyScheduler(None, None)
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def start(name, namespace):
+            handle = Handle(tmp_path, name)
+            handle.update(claim_namespace=namespace)
+            await stack.enter_async_context(running(scheduler.run(handle)))
+            return handle
+
+        for number in range(5):
+            await start(f"hostile-{number}", "hostile")
+        await until(lambda: len(hanging) == 2)
+        other = await start("other", "shop")
+        await until(lambda: other.standbys)
+
+
+async def test_copy_stops_counting_as_current_while_the_next_one_hangs(hanging, tmp_path, monkeypatch):
+    monkeypatch.setattr(schedule, "DEFAULT_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(schedule, "MIN_OVERDUE_SECONDS", 0)
+    handle = Handle(tmp_path)
+    async with running(CopyScheduler(None, None).run(handle)):
+        await until(lambda: hanging and not handle.standbys[0].is_current)
+        assert handle.standbys[0].time
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("path", ["copies", "copies/standby"])
+async def test_copy_stops_counting_as_current_when_its_loop_is_restarted(hanging, tmp_path, path):
+    handle = Handle(tmp_path)
+    scheduler = CopyScheduler(None, None)
+    supervisor = BreakableSupervisor(Problems())
+    with supervisor.supervising():
+        async with running(supervise(Component("copies", lambda: scheduler.run(handle)))):
+            await until(lambda: hanging)
+            handle.report_standbys = report = Mock(wraps=handle.report_standbys)
+            await supervisor.break_loop(path, crash=True)
+            await until(lambda: len(hanging) == 2)
+    assert [call.args[0][0].is_current for call in report.call_args_list] == [False, False, True]
+
+
+@pytest.mark.looptime
+async def test_copying_resumes_after_the_connection_breaks_during_a_pass(tmp_path, monkeypatch):
+    incoming = asyncio.StreamReader()
+    process = Mock(stdout=asyncio.StreamReader(), stderr=asyncio.StreamReader(), communicate=AsyncMock())
+    process.stdin.wait_closed = AsyncMock()
+
+    async def copy():
+        if not incoming.at_eof():
+            await rsync.send(Channel(incoming, None, peer_key=""), tmp_path)
+        return CopyResult(data_at=asyncio.get_running_loop().time())
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", AsyncMock(return_value=process))
+    monkeypatch.setattr(schedule, "Sender", Mock(return_value=Mock(copy=copy)))
+    handle = Handle(tmp_path)
+    problems = Problems()
+    with BreakableSupervisor(problems).supervising():
+        async with running(CopyScheduler(None, None).run(handle)):
+            await asyncio.sleep(1)
+            assert not handle.standbys
+            incoming.feed_eof()
+            await until(lambda: handle.standbys and handle.standbys[0].time)
+            process.kill.assert_called_once()
+            assert not problems.current, "the loop must survive without the help of the supervisor"

@@ -1,0 +1,497 @@
+"""Test volumes in a temporary directory, and the /etc files that every pod gets."""
+
+import base64
+import ctypes
+import math
+import os
+import stat
+import subprocess
+import threading
+
+import msgspec
+import pytest
+
+from edgekube.agent.kubelet.common.pod_folder import PodFolder
+from edgekube.agent.kubelet.env.downward import PodPlacement
+from edgekube.agent.kubelet.env.environment import ConfigError
+from edgekube.agent.kubelet.volumes import etc
+from edgekube.agent.kubelet.volumes.atomic import write_files
+from edgekube.agent.kubelet.volumes.base import VolumeError, VolumeFile, on_disk
+from edgekube.agent.kubelet.volumes.manager import VolumeManager
+from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
+from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.api.types import core_v1
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
+from tests.support.file_damage import DAMAGES
+
+NOW = 1_700_000_000.0
+CONFIG = {
+    "metadata": {"name": "c", "namespace": "default"},
+    "data": {"a": "1", "b": "2"},
+    "binaryData": {"bin": "AAE="},
+}
+SECRET = {
+    "metadata": {"name": "s", "namespace": "default"},
+    "data": {"pw": base64.b64encode(b"hush").decode()},
+}
+
+
+async def token(audience, seconds):
+    return f"token for {audience}", "2023-11-14T23:13:20Z"
+
+
+@pytest.fixture
+def config(tmp_path):
+    return KubeletConfig(node_name="pi", node_ip="10.0.0.1", data_dir=tmp_path, cluster_dns=("10.96.0.10",))
+
+
+@pytest.fixture
+def manager(config):
+    cache = ClusterCache()
+    cache.config_maps.replace([msgspec.convert(CONFIG, core_v1.ConfigMap)])
+    cache.secrets.replace([msgspec.convert(SECRET, core_v1.Secret)])
+    cache.secrets.synced.set()
+    return VolumeManager(config, cache, clock=lambda: NOW, tmpfs=False, certificates=PodCertificates(None))
+
+
+async def set_up_volumes(manager, pod):
+    return await manager.make(pod, PodPlacement("10.244.0.5", "10.0.0.1"), token)
+
+
+def visible_files(folder):
+    """Return the text and mode of each file that a container sees, by path. Symlinks are followed."""
+    found = {}
+    for root, _, files in os.walk(folder, followlinks=True):
+        for name in files:
+            path = os.path.relpath(os.path.join(root, name), folder)
+            if not path.startswith(".."):
+                with open(os.path.join(root, name), "rb") as file:
+                    found[path] = (
+                        file.read().decode(),
+                        stat.S_IMODE(os.stat(os.path.join(root, name)).st_mode),
+                    )
+    return found
+
+
+@pytest.mark.parametrize(
+    ("volume", "expected"),
+    [
+        ({"configMap": {"name": "c"}}, {"a": ("1", 0o644), "b": ("2", 0o644), "bin": ("\x00\x01", 0o644)}),
+        (
+            {"configMap": {"name": "c", "defaultMode": 0o400, "items": [{"key": "a", "path": "x/y"}]}},
+            {"x/y": ("1", 0o400)},
+        ),
+        (
+            {"configMap": {"name": "c", "items": [{"key": "a", "path": "y", "mode": 0o755}]}},
+            {"y": ("1", 0o755)},
+        ),
+        ({"configMap": {"name": "no", "optional": True}}, {}),
+        ({"secret": {"secretName": "s", "defaultMode": 0o600}}, {"pw": ("hush", 0o600)}),
+        (
+            {"downwardAPI": {"items": [{"path": "n", "fieldRef": {"fieldPath": "metadata.name"}}]}},
+            {"n": ("web", 0o644)},
+        ),
+        (
+            {
+                "projected": {
+                    "sources": [
+                        {"configMap": {"name": "c", "items": [{"key": "a", "path": "a"}]}},
+                        {"secret": {"name": "s"}},
+                        {"serviceAccountToken": {"path": "token", "audience": "vault"}},
+                    ]
+                }
+            },
+            {"a": ("1", 0o644), "pw": ("hush", 0o644), "token": ("token for vault", 0o644)},
+        ),
+    ],
+)
+async def test_config_map_secret_downward_api_and_projected_volumes_contain_expected_files(
+    manager, config, pod_factory, volume, expected
+):
+    pod = pod_factory({"volumes": [{"name": "v", **volume}]})
+    refresh = await set_up_volumes(manager, pod)
+    folder = PodFolder.of(config.pods_dir, pod).volume("v")
+    assert visible_files(folder) == expected
+    assert refresh == (NOW + 0.8 * 3600 if "token" in expected else math.inf)
+    before = os.readlink(folder / "..data")
+    await set_up_volumes(manager, pod)
+    assert os.readlink(folder / "..data") == before, "an unchanged volume must not be rewritten"
+
+
+@pytest.mark.parametrize(
+    ("volume", "message"),
+    [
+        ({"configMap": {"name": "no"}}, 'configmap "no" not found'),
+        ({"secret": {"secretName": "no"}}, 'secret "no" not found'),
+        (
+            {"configMap": {"name": "c", "items": [{"key": "zz", "path": "z"}]}},
+            "references non-existent configmap key: zz",
+        ),
+        (
+            {"configMap": {"name": "c", "items": [{"key": "a", "path": "../../etc"}]}},
+            "invalid path ../../etc",
+        ),
+        ({"fc": {"lun": 1}}, "no volume plugin matched fc"),
+        ({"csi": {"driver": "nas"}}, "driver name nas not found in the list of registered CSI drivers"),
+        ({"hostPath": {"path": "/proc/self/exe-none", "type": "File"}}, "is not a file"),
+    ],
+)
+async def test_invalid_volume_raises_mount_setup_error(manager, pod_factory, volume, message):
+    with pytest.raises(VolumeError) as caught:
+        await set_up_volumes(manager, pod_factory({"volumes": [{"name": "v", **volume}]}))
+    assert str(caught.value).startswith('MountVolume.SetUp failed for volume "v" : ')
+    assert message in str(caught.value)
+
+
+async def test_empty_dir_volume_keeps_its_contents_when_it_is_set_up_again(manager, config, pod_factory):
+    pod = pod_factory(
+        {"securityContext": {"fsGroup": os.getgid()}, "volumes": [{"name": "v", "emptyDir": {}}]}
+    )
+    await set_up_volumes(manager, pod)
+    folder = PodFolder.of(config.pods_dir, pod).volume("v")
+    assert folder.stat().st_mode & 0o7777 == 0o2777
+    (folder / "file").write_text("kept")
+    await set_up_volumes(manager, pod)
+    assert (folder / "file").read_text() == "kept"
+    await manager.remove(PodFolder.of(config.pods_dir, pod), everything=True)
+    assert not folder.exists()
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("pod_context", "container_context", "group", "expected_stat"),
+    [
+        ({"runAsUser": 1000}, {}, None, (0o600, 1000, 0)),
+        ({"runAsUser": 1000}, {}, 10000, (0o640, 1000, 10000)),
+        ({}, {}, 10000, (0o640, 0, 10000)),
+        ({}, {}, None, (0o644, 0, 0)),
+        ({"runAsUser": 1000}, {"runAsUser": 2000}, None, (0o644, 0, 0)),
+        ({}, {"runAsUser": 2000}, None, (0o644, 0, 0)),
+    ],
+)
+async def test_service_account_token_file_ownership_follows_run_as_user_and_fs_group(
+    manager, config, pod_factory, pod_context, container_context, group, expected_stat
+):
+    source = {"serviceAccountToken": {"path": "token"}}
+    containers = [{"name": "main"}, {"name": "other", "securityContext": container_context}]
+    security = {**pod_context, **({} if group is None else {"fsGroup": group})}
+    pod = pod_factory(
+        {
+            "securityContext": security,
+            "containers": containers,
+            "volumes": [{"name": "v", "projected": {"sources": [source]}}],
+        }
+    )
+    for _ in range(2):
+        await set_up_volumes(manager, pod)
+        file_stat = (PodFolder.of(config.pods_dir, pod).volume("v") / "token").stat()
+        assert (file_stat.st_mode & 0o777, file_stat.st_uid, file_stat.st_gid) == expected_stat
+
+
+async def test_fs_group_makes_secret_files_group_readable(manager, config, pod_factory):
+    pod = pod_factory(
+        {
+            "securityContext": {"fsGroup": os.getgid()},
+            "volumes": [{"name": "v", "secret": {"secretName": "s", "defaultMode": 0o400}}],
+        }
+    )
+    await set_up_volumes(manager, pod)
+    assert visible_files(PodFolder.of(config.pods_dir, pod).volume("v")) == {"pw": ("hush", 0o440)}
+
+
+@pytest.mark.parametrize("kind", ["DirectoryOrCreate", "FileOrCreate", ""])
+async def test_missing_host_path_is_created_according_to_type(manager, tmp_path, pod_factory, kind):
+    target = tmp_path / "host"
+    await set_up_volumes(
+        manager, pod_factory({"volumes": [{"name": "v", "hostPath": {"path": str(target), "type": kind}}]})
+    )
+    assert target.is_file() if kind == "FileOrCreate" else target.is_dir()
+
+
+@pytest.fixture
+def dead(tmp_path):
+    """Yield the mount point of a FUSE file system whose server never responds."""
+    folder = tmp_path / "dead"
+    folder.mkdir()
+    server = os.open("/dev/fuse", os.O_RDWR)
+    options = f"fd={server},rootmode=40000,user_id=0,group_id=0".encode()
+    assert ctypes.CDLL(None).mount(b"dead", bytes(folder), b"fuse", 0, options) == 0
+    yield folder
+    os.close(server)  # Closing the device unblocks the threads that are waiting.
+    subprocess.run(["umount", "--lazy", folder], check=True)
+
+
+@pytest.mark.root
+async def test_unresponsive_file_system_blocks_only_pods_that_use_it(manager, pod_factory, dead, monkeypatch):
+    """File access on such a mount blocks in the kernel, and a timeout cannot interrupt it."""
+    monkeypatch.setattr(on_disk, "__kwdefaults__", {"timeout_seconds": 0.2})
+    pod = pod_factory({"volumes": [{"name": "v", "hostPath": {"path": str(dead / "data")}}]})
+    for _ in range(3):
+        with pytest.raises(VolumeError, match="timed out accessing"):
+            await set_up_volumes(manager, pod)
+    assert len([thread for thread in threading.enumerate() if str(dead) in thread.name]) == 1
+    monkeypatch.setattr(on_disk, "__kwdefaults__", {"timeout_seconds": 30})
+    await set_up_volumes(
+        manager, pod_factory({"volumes": [{"name": "v", "hostPath": {"path": str(dead.parent)}}]})
+    )
+
+
+async def test_container_mounts_include_sub_paths_propagation_and_etc_files(manager, config, pod_factory):
+    mounts = [
+        {"name": "v", "mountPath": "/v", "mountPropagation": "HostToContainer"},
+        {"name": "v", "mountPath": "/sub", "subPath": "a/b", "readOnly": True},
+        {"name": "v", "mountPath": "/expr", "subPathExpr": "$(WHO)"},
+        {"name": "c", "mountPath": "/c/a", "subPath": "a"},
+    ]
+    pod = pod_factory(
+        {
+            "volumes": [{"name": "v", "emptyDir": {}}, {"name": "c", "configMap": {"name": "c"}}],
+            "containers": [{"name": "main", "volumeMounts": mounts}],
+        }
+    )
+    await set_up_volumes(manager, pod)
+    mounted = await manager.mounts(pod, pod.spec.containers[0], {"WHO": "me"}, attempt=0)
+    found = {mount.target: mount for mount in mounted}
+    folder = PodFolder.of(config.pods_dir, pod)
+    assert (found["/v"].source, found["/v"].read_only, found["/v"].propagation) == (
+        str(folder.volume("v")),
+        False,
+        "rslave",
+    )
+    assert (found["/sub"].source, found["/sub"].read_only) == (str(folder.volume("v") / "a/b"), True)
+    assert (folder.volume("v") / "a/b").stat().st_mode & 0o777 == 0o777
+    assert found["/expr"].source == str(folder.volume("v") / "me")
+    assert found["/c/a"].read_only
+    with open(found["/c/a"].source) as file:
+        assert file.read() == "1"
+    assert {"/etc/hosts", "/etc/hostname", "/etc/resolv.conf", "/dev/termination-log"} <= set(found)
+
+
+async def test_mount_point_is_created_inside_a_read_only_volume(manager, pod_factory):
+    mounts = [{"name": "c", "mountPath": "/etc/app"}, {"name": "v", "mountPath": "/etc/app/peers/keys"}]
+    volumes = [{"name": "v", "emptyDir": {}}, {"name": "c", "configMap": {"name": "c"}}]
+    pod = pod_factory({"volumes": volumes, "containers": [{"name": "main", "volumeMounts": mounts}]})
+    await set_up_volumes(manager, pod)
+    outer, *_ = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
+    assert os.path.isdir(f"{outer.source}/peers/keys")
+
+
+async def test_sub_path_of_missing_optional_secret_is_empty_directory(manager, pod_factory):
+    container = {"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v", "subPath": "key"}]}
+    volume = {"name": "v", "secret": {"secretName": "none", "optional": True}}
+    await set_up_volumes(manager, pod := pod_factory({"containers": [container], "volumes": [volume]}))
+    mount, *_ = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
+    assert (os.listdir(mount.source), mount.read_only) == ([], True)
+
+
+@pytest.mark.parametrize("sub_path", ["../out", "/abs", "link/x"])
+async def test_sub_path_cannot_escape_its_volume(manager, config, pod_factory, tmp_path, sub_path):
+    mount = {"name": "v", "mountPath": "/v", "subPath": sub_path}
+    pod = pod_factory(
+        {
+            "volumes": [{"name": "v", "emptyDir": {}}],
+            "containers": [{"name": "main", "volumeMounts": [mount]}],
+        }
+    )
+    await set_up_volumes(manager, pod)
+    (PodFolder.of(config.pods_dir, pod).volume("v") / "link").symlink_to(tmp_path)
+    with pytest.raises(ConfigError):
+        await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
+
+
+@pytest.fixture
+def mounting(config):
+    """Return a volume manager that creates real mounts."""
+    return VolumeManager(
+        config, ClusterCache(), clock=lambda: NOW, tmpfs=True, certificates=PodCertificates(None)
+    )
+
+
+SUB_PATH_SPEC = {
+    "volumes": [{"name": "v", "emptyDir": {}}],
+    "containers": [
+        {
+            "name": "main",
+            "volumeMounts": [
+                {"name": "v", "mountPath": "/part", "subPath": "a"},
+                {"name": "v", "mountPath": "/file", "subPath": "f"},
+            ],
+        },
+    ],
+}
+
+
+@pytest.mark.root
+async def test_sub_path_mount_is_unaffected_by_later_symlink_swap(mounting, config, pod_factory, tmp_path):
+    """Another container swaps in a symlink after the check, before the runtime opens the path."""
+    pod = pod_factory(SUB_PATH_SPEC)
+    folder = PodFolder.of(config.pods_dir, pod)
+    await set_up_volumes(mounting, pod)
+    volume = folder.volume("v")
+    (volume / "f").write_text("the pod's")
+    for _ in range(2):  # A restarted container gets new mounts.
+        mounts = await mounting.mounts(pod, pod.spec.containers[0], {}, attempt=0)
+        found = {mount.target: mount.source for mount in mounts}
+        (volume / "a").rename(volume / "b")
+        (volume / "f").rename(volume / "g")
+        (volume / "a").symlink_to("/")
+        (volume / "f").symlink_to("/etc/shadow")
+        assert os.listdir(found["/part"]) == []
+        with open(found["/file"]) as file:
+            assert file.read() == "the pod's"
+        with open(os.path.join(found["/part"], "kept"), "w"):
+            pass
+        assert (volume / "b/kept").exists()
+        for name, now in (("b", "a"), ("g", "f")):
+            (volume / now).unlink()
+            (volume / name).rename(volume / now)
+        (volume / "a/kept").unlink()
+    await mounting.remove(folder, everything=False)
+    assert not volume.exists()
+    assert not (config.sub_paths_dir / pod.metadata.uid).exists()
+    with open("/proc/self/mountinfo") as file:
+        assert str(tmp_path) not in file.read()
+
+
+@pytest.mark.parametrize(
+    ("name", "expected_error"),
+    [
+        ("pipe", "not a regular file"),
+        ("out", "leads out of its folder"),
+        ("large", "exceeds the limit of 64 KiB"),
+        ("binary", "decode"),
+    ],
+)
+async def test_env_file_is_rejected_if_it_is_a_fifo_an_escaping_symlink_oversized_or_binary(
+    manager, config, pod_factory, name, expected_error
+):
+    """Opening a FIFO that has no writer would block forever."""
+    env = [
+        {
+            "name": "A",
+            "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": name, "key": "A", "optional": True}},
+        }
+    ]
+    pod = pod_factory(
+        {"volumes": [{"name": "v", "emptyDir": {}}], "containers": [{"name": "main", "env": env}]}
+    )
+    await set_up_volumes(manager, pod)
+    volume = PodFolder.of(config.pods_dir, pod).volume("v")
+    os.mkfifo(volume / "pipe")
+    (volume / "out").symlink_to("/etc/hostname")
+    (volume / "large").write_text("#" * 70_000)
+    (volume / "binary").write_bytes(b"\xff")
+    with pytest.raises(ConfigError, match=expected_error):
+        await manager.env_files(pod, pod.spec.containers[0])
+
+
+async def test_huge_hosts_file_written_by_pod_is_replaced_without_reading_all_of_it(
+    manager, config, pod_factory
+):
+    """Containers can write to /etc/hosts, so the agent reads only as much as it would write."""
+    pod = pod_factory({})
+    await set_up_volumes(manager, pod)
+    hosts = PodFolder.of(config.pods_dir, pod).etc("hosts")
+    expected = hosts.read_text()
+    os.truncate(hosts, 1 << 40)
+    await set_up_volumes(manager, pod)
+    assert hosts.read_text() == expected
+
+
+async def test_volume_refresh_does_not_update_hosts_file_timestamps(manager, config, pod_factory):
+    pod = pod_factory({})
+    await set_up_volumes(manager, pod)
+    hosts = PodFolder.of(config.pods_dir, pod).etc("hosts")
+    os.utime(hosts, (1, 1))
+    await set_up_volumes(manager, pod)
+    assert (hosts.stat().st_atime, hosts.stat().st_mtime) == (1, 1)
+
+
+def test_atomic_volume_update_removes_the_files_of_the_previous_version(tmp_path):
+    assert write_files(tmp_path / "v", {"a": VolumeFile(b"1"), "d/x": VolumeFile(b"2")})
+    assert write_files(tmp_path / "v", {"a": VolumeFile(b"3")})
+    assert visible_files(tmp_path / "v") == {"a": ("3", 0o644)}
+    assert sorted(entry for entry in os.listdir(tmp_path / "v") if not entry.startswith("..20")) == [
+        "..data",
+        "a",
+    ]
+    assert len([entry for entry in os.listdir(tmp_path / "v") if entry.startswith("..20")]) == 1
+    assert not write_files(tmp_path / "v", {"a": VolumeFile(b"3")})
+
+
+@pytest.mark.root
+def test_tmpfs_mount_is_idempotent_size_limited_and_not_swapped(tmp_path):
+    folder = tmp_path / "m"
+    mount_tmpfs(folder, size=1 << 20)
+    try:
+        mount_tmpfs(folder, size=1 << 20)
+        assert os.statvfs(folder).f_blocks * os.statvfs(folder).f_frsize == 1 << 20
+        if tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 4):
+            with open("/proc/mounts") as mounts:
+                assert "noswap" in next(line for line in mounts if f" {folder} " in line)
+    finally:
+        unmount(folder)
+    assert not folder.is_mount()
+
+
+NODE_RESOLV_CONF = "nameserver 192.168.1.1\nsearch lan\noptions edns0\n"
+CLUSTER_RESOLV_CONF = (
+    "search default.svc.cluster.local svc.cluster.local cluster.local lan\n"
+    "nameserver 10.96.0.10\noptions ndots:5\n"
+)
+
+
+@pytest.mark.parametrize(
+    ("spec", "expected"),
+    [
+        ({}, CLUSTER_RESOLV_CONF),
+        (
+            {"dnsPolicy": "ClusterFirst", "hostNetwork": True},
+            "search lan\nnameserver 192.168.1.1\noptions edns0\n",
+        ),
+        ({"dnsPolicy": "ClusterFirstWithHostNet", "hostNetwork": True}, CLUSTER_RESOLV_CONF),
+        ({"dnsPolicy": "Default"}, "search lan\nnameserver 192.168.1.1\noptions edns0\n"),
+        (
+            {
+                "dnsPolicy": "None",
+                "dnsConfig": {"nameservers": ["9.9.9.9"], "options": [{"name": "ndots", "value": "2"}]},
+            },
+            "nameserver 9.9.9.9\noptions ndots:2\n",
+        ),
+        (
+            {"dnsConfig": {"options": [{"name": "ndots", "value": "1"}], "searches": ["lan"]}},
+            CLUSTER_RESOLV_CONF.replace("ndots:5", "ndots:1"),
+        ),
+    ],
+)
+def test_resolv_conf_follows_dns_policy_and_dns_config(config, pod_factory, spec, expected):
+    assert etc.resolv_conf(pod_factory(spec), config, NODE_RESOLV_CONF) == expected
+
+
+def test_pod_hosts_file_has_the_hostname_and_host_aliases_or_copies_the_node_file_on_host_network(
+    config, pod_factory
+):
+    pod = pod_factory(
+        {"hostname": "db-0", "subdomain": "db", "hostAliases": [{"ip": "1.2.3.4", "hostnames": ["a", "b"]}]}
+    )
+    lines = etc.hosts(pod, "10.244.0.5", config).splitlines()
+    assert lines[0] == "# Kubernetes-managed hosts file."
+    assert "10.244.0.5\tdb-0.db.default.svc.cluster.local\tdb-0" in lines
+    assert lines[-2:] == ["# Entries added by HostAliases.", "1.2.3.4\ta\tb"]
+    node = etc.hosts(
+        pod_factory({"hostNetwork": True}), "", config, node_hosts="127.0.0.1 localhost\n"
+    ).splitlines()
+    assert node == ["# Kubernetes-managed hosts file (host network).", "127.0.0.1 localhost"]
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+async def test_damaged_config_map_file_is_rewritten_before_its_pod_starts(
+    manager, config, pod_factory, damage
+):
+    pod = pod_factory({"volumes": [{"name": "v", "configMap": {"name": "c"}}]})
+    await set_up_volumes(manager, pod)
+    (file,) = config.pods_dir.glob("*/.volumes/v/a")
+    damage(file.resolve())
+    await set_up_volumes(manager, pod)
+    assert file.read_text() == "1"

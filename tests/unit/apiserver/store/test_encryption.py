@@ -1,0 +1,76 @@
+"""Tests what the encrypted store writes to its backend, and how it rotates keys."""
+
+import pytest
+
+from edgekube.apiserver.store.base import KeyExists, RevisionMismatch, StoreDamaged, StoreUnavailable
+from edgekube.apiserver.store.encryption import EncryptedStore, ValueCipher
+from edgekube.apiserver.store.memory import MemoryStore
+
+OLD = {"old": b"o" * 32}
+NEW = {"new": b"n" * 32}
+SECRET = "/registry/core/secrets/a/s"
+PLAIN = "/registry/core/configmaps/a/c"
+
+
+@pytest.fixture
+def backend():
+    return MemoryStore()
+
+
+def encrypted_store(backend, keys=OLD):
+    return EncryptedStore(backend, ValueCipher(keys), ("/registry/core/secrets/",))
+
+
+async def test_only_secrets_are_encrypted_and_ciphertext_is_bound_to_its_store_key(backend):
+    store = encrypted_store(backend)
+    for key in (SECRET, PLAIN):
+        await store.put(key, b"value", expected=0)
+    stored = await backend.get(SECRET)
+    assert stored.value.startswith(b"k8s:enc:aesgcm:v1:old:")
+    assert b"value" not in stored.value
+    assert (await backend.get(PLAIN)).value == b"value"
+    await backend.put(SECRET + "2", stored.value, expected=0)
+    moved = await store.get(SECRET + "2")
+    assert (moved.value, moved.damage) == (b"", "it cannot be decrypted")
+
+
+async def test_wrong_encryption_key_is_distinguished_from_one_undecryptable_value(backend, tmp_path):
+    store = encrypted_store(backend)
+    await store.put(SECRET + "2", b"value", expected=0)
+    await backend.put(SECRET, (await backend.get(SECRET + "2")).value, expected=0)
+    with pytest.raises(StoreDamaged, match="cannot be decrypted"):
+        await store.snapshot(tmp_path / "backup")
+    assert await store.find_unusable_keys() == []
+    assert await encrypted_store(backend, {"old": b"x" * 32}).find_unusable_keys() == ["old"]
+    assert await encrypted_store(backend, NEW).find_unusable_keys() == ["old"]
+    store.cipher = ValueCipher(NEW | OLD)
+    await store.reencrypt()
+    rotated = encrypted_store(backend, NEW)
+    assert await rotated.find_unusable_keys() == []
+    assert [bool(record.damage) for record in (await rotated.list("/")).records] == [True, False]
+
+
+async def test_encrypted_store_conflict_errors_contain_the_decrypted_record(backend):
+    store = encrypted_store(backend)
+    first = await store.put(SECRET, b"1", expected=0)
+    with pytest.raises(KeyExists) as exists:
+        await store.put(SECRET, b"2", expected=0)
+    with pytest.raises(RevisionMismatch) as changed:
+        await store.delete(SECRET, expected=first.revision + 1)
+    assert exists.value.current == changed.value.current == first
+
+
+async def test_reencrypt_makes_all_secrets_readable_only_with_the_new_key(backend):
+    store = encrypted_store(backend)
+    for number in range(250):
+        await store.put(f"{SECRET}{number}", b"%d" % number, expected=0)
+    # This value was written before encryption was enabled.
+    await backend.put(SECRET, b'{"plain": 1}', expected=0)
+    store.cipher = ValueCipher(NEW | OLD)
+    assert await store.reencrypt() == 251
+    assert await store.reencrypt() == 0
+    again = encrypted_store(backend, NEW)
+    assert (await again.get(f"{SECRET}249")).value == b"249"
+    assert (await again.get(SECRET)).value == b'{"plain": 1}'
+    with pytest.raises(StoreUnavailable, match="the encryption key 'new' is missing"):
+        await encrypted_store(backend).get(SECRET)

@@ -1,0 +1,395 @@
+"""Test resumable image pulls from Debian's docker-registry over an unreliable connection."""
+
+import asyncio
+import hashlib
+import json
+import os
+import signal
+import subprocess
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from edgekube.host.network.netns import run_inside
+from edgekube.host.runtime.base import ImageNotFound, ImagePullError, PullTooLarge, RegistryCredentials
+from edgekube.host.runtime.image_archive import write_archive
+from edgekube.host.runtime.podman import PodmanRuntime
+from edgekube.host.runtime.podman.images.manager import PullOptions
+from edgekube.host.runtime.podman.images.pull import owner_of
+from edgekube.host.runtime.registry import blobs
+from edgekube.host.runtime.registry.client import RegistryClient, RegistryRefusal
+from edgekube.host.runtime.registry.configuration import RegistryEndpoint
+from edgekube.host.runtime.registry.lan import Lan
+from edgekube.host.runtime.registry.layer_exchange import LayerExchange, tickets_of
+from edgekube.lib import pki
+from tests.support.runtime.machine import service_pid
+
+pytestmark = pytest.mark.root
+CREDENTIALS = RegistryCredentials("ann", "secret")
+USERS = "ann:$2b$04$Kv8qpiQpCKDlyFxe7aHKKuoIZBFC3hP9sV8mbTIgzriD1FkEErACK\n"
+CONFIGURATION = """\
+version: 0.1
+log: {{level: error}}
+storage: {{filesystem: {{rootdirectory: {folder}}}}}
+http: {{addr: "127.0.0.1:5000"}}
+auth: {{htpasswd: {{realm: test, path: {folder}/users}}}}
+"""
+MANIFEST_TYPES = (
+    "application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json"
+)
+MB = 1 << 20
+LAYER_BYTES = 12 * MB
+NAME = "127.0.0.1:5001/big:1"
+
+
+@dataclass
+class FlakyProxy:
+    """A TCP proxy in front of the registry that drops connections.
+
+    Each connection closes after `cut` bytes. All connections close once `total` bytes have been received.
+    """
+
+    cut: int = 1 << 40
+    total: int = 1 << 40
+    received: int = 0
+    sent: bytes = b""
+    tasks: set[asyncio.Task[None]] = field(default_factory=set)
+
+    @asynccontextmanager
+    async def up(self):
+        server = await asyncio.start_server(self._proxy_connection, "127.0.0.1", 5001)
+        try:
+            yield self
+        finally:
+            server.close()
+            for task in self.tasks:
+                task.cancel()
+            await asyncio.gather(*self.tasks, return_exceptions=True)
+
+    async def _proxy_connection(self, reader, writer):
+        self.tasks.add(asyncio.current_task())
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", 5000)
+        request_task = asyncio.create_task(self._forward_requests(reader, upstream_writer))
+        remaining = self.cut
+        try:
+            while self.received < self.total and (
+                piece := await upstream_reader.read(min(remaining, 1 << 16))
+            ):
+                writer.write(piece)
+                await writer.drain()
+                self.received += len(piece)
+                remaining -= len(piece)
+        except OSError:
+            pass
+        finally:
+            request_task.cancel()
+            writer.close()
+            upstream_writer.close()
+
+    async def _forward_requests(self, reader, upstream_writer):
+        with suppress(OSError):
+            while piece := await reader.read(1 << 16):
+                self.sent += piece
+                upstream_writer.write(piece)
+
+
+@pytest.fixture(scope="module")
+def registry(machine, tmp_path_factory):
+    """Run a registry in the machine's namespace, with an image that has one large layer."""
+    folder = tmp_path_factory.mktemp("registry")
+    (folder / "users").write_text(USERS)
+    (folder / "config.yml").write_text(CONFIGURATION.format(folder=folder))
+    process = subprocess.Popen([*machine.enter, "docker-registry", "serve", str(folder / "config.yml")])
+    try:
+        write_archive(folder / "big.tar", "localhost/big:1", files={"data": Random(1).randbytes(LAYER_BYTES)})
+        machine.podman("load", "-i", str(folder / "big.tar"))
+        for _ in range(50):
+            with suppress(subprocess.CalledProcessError):
+                machine.podman(
+                    "push",
+                    "--tls-verify=false",
+                    "--creds",
+                    "ann:secret",
+                    "localhost/big:1",
+                    "127.0.0.1:5000/big:1",
+                )
+                break
+        machine.podman("rmi", "localhost/big:1")
+        yield machine
+    finally:
+        os.kill(service_pid(process.pid), signal.SIGKILL)
+        process.wait()
+
+
+@pytest.fixture
+def run_in_machine(registry, tmp_path):
+    """Yield a function that runs a test in the machine's network namespace, where Podman runs."""
+
+    def runtime(lan=None):
+        return PodmanRuntime(
+            registry.paths.socket,
+            pulls=PullOptions(insecure=("127.0.0.1:5001",), downloads=tmp_path / "downloads", lan=lan),
+        )
+
+    def run(test):
+        run_inside(Path(f"/proc/{registry.pid1}/ns/net"), lambda: asyncio.run(test(runtime)))
+
+    yield run
+    registry.podman("rmi", "--all", "--force")
+
+
+def cached_bytes(tmp_path):
+    return sum(path.stat().st_size for path in (tmp_path / "downloads").iterdir())
+
+
+def test_pull_over_unreliable_connection_downloads_image_only_once(run_in_machine, registry, tmp_path):
+    async def test(runtime):
+        async with FlakyProxy(cut=5 * MB).up() as proxy:
+            image_id = await runtime().images.pull(NAME, CREDENTIALS)
+            info = await runtime().images.inspect(NAME)
+            proxy.sent = b""
+            assert await runtime().images.pull(NAME, CREDENTIALS) == image_id
+            assert await runtime().images.pull(info.digests[0], CREDENTIALS) == image_id
+            assert b"HEAD /v2/big/manifests/1 " in proxy.sent
+            assert b"GET /" not in proxy.sent
+            with pytest.raises(ImagePullError, match="authentication required"):
+                await runtime().images.pull(NAME)
+        assert (info.id, info.names) == (image_id, (NAME,))
+        assert LAYER_BYTES < proxy.received < LAYER_BYTES * 1.05
+
+    run_in_machine(test)
+    assert cached_bytes(tmp_path) == 0
+    assert registry.podman("images", "--noheading", "--format", "{{.Repository}}").split() == [
+        "127.0.0.1:5001/big"
+    ]
+
+
+@pytest.fixture
+def files(tmp_path):
+    """Return the paths of a node's certificate and key."""
+    pair = pki.new_authority("board", datetime.now(UTC))
+    files = (tmp_path / "crt", tmp_path / "key")
+    files[0].write_bytes(pair.certificate)
+    files[1].write_bytes(pair.key)
+    return files
+
+
+def test_three_nodes_that_share_an_unreliable_connection_download_an_image_layer_only_once(
+    run_in_machine, files, tmp_path
+):
+    addresses = {"127.0.0.2", "127.0.0.3", "127.0.0.4"}
+    exchanges = []
+
+    async def pull(address):
+        client = RegistryClient(
+            RegistryEndpoint(host="127.0.0.1:5001", path="big", insecure=True), CREDENTIALS
+        )
+        exchanges.append(LayerExchange(Lan(lambda: address, lambda: addresses - {address}, *files), tmp_path))
+        cache = blobs.BlobCache(tmp_path, [client], owner=address, exchange=exchanges[-1])
+        async with client.request("manifests/1", {"Accept": MANIFEST_TYPES}) as reply:
+            cache.add_manifest("big", manifest := await reply.read(MB))
+        return sum(
+            [len(piece) for digest in tickets_of("big", manifest) async for piece in cache.read(digest)]
+        )
+
+    async def test(_runtime):
+        async with FlakyProxy(cut=5 * MB).up() as proxy:
+            sizes = await asyncio.gather(*map(pull, addresses))
+        for each in exchanges:
+            each.server.clear()
+        assert LAYER_BYTES < min(sizes) < proxy.received < LAYER_BYTES * 1.1
+
+    run_in_machine(test)
+
+
+def test_pulling_image_layers_from_another_node_still_requires_registry_credentials(run_in_machine, files):
+    async def test(runtime):
+        first = runtime(Lan(lambda: "127.0.0.2", lambda: ["127.0.0.3"], *files)).images
+        second = runtime(Lan(lambda: "127.0.0.3", lambda: ["127.0.0.2"], *files)).images
+        async with FlakyProxy().up() as proxy:
+            image_id = await first.pull(NAME, CREDENTIALS)
+            await first.remove(NAME)
+            with pytest.raises(ImagePullError):
+                await second.pull(NAME)
+            assert await second.pull(NAME, CREDENTIALS) == image_id
+        for board in (first, second):
+            await board.remove_partial_downloads()
+        assert LAYER_BYTES < proxy.received < LAYER_BYTES * 1.01
+
+    run_in_machine(test)
+
+
+def test_restarted_agent_resumes_partial_image_download(run_in_machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(blobs, "MAX_ATTEMPTS", 2)
+
+    async def test(runtime):
+        async with FlakyProxy(total=8 * MB).up() as first:
+            with pytest.raises(ImagePullError, match="are cached"):
+                await runtime().images.pull(NAME, CREDENTIALS)
+            with pytest.raises(ImageNotFound):
+                await runtime().images.inspect(NAME)
+            with pytest.raises(ImagePullError):  # No data arrives, and the cached data is kept.
+                await runtime().images.pull(NAME, CREDENTIALS)
+        assert cached_bytes(tmp_path) > 7 * MB
+        async with FlakyProxy().up() as second:
+            await runtime().images.pull(NAME, CREDENTIALS)
+        assert LAYER_BYTES < first.received + second.received < LAYER_BYTES * 1.05
+
+    run_in_machine(test)
+
+
+def test_removing_partial_image_downloads_frees_disk_space(run_in_machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(blobs, "MAX_ATTEMPTS", 1)
+
+    async def test(runtime):
+        async with FlakyProxy(total=8 * MB).up():
+            with pytest.raises(ImagePullError):
+                await runtime().images.pull(NAME, CREDENTIALS)
+        assert cached_bytes(tmp_path)
+        await runtime().images.remove_partial_downloads()
+        assert not cached_bytes(tmp_path)
+
+    run_in_machine(test)
+
+
+def test_image_pull_recovers_from_corrupt_partial_download(run_in_machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(blobs, "MAX_ATTEMPTS", 1)
+
+    async def test(runtime):
+        async with FlakyProxy(total=8 * MB).up():
+            with pytest.raises(ImagePullError):
+                await runtime().images.pull(NAME, CREDENTIALS)
+        largest = max((tmp_path / "downloads").iterdir(), key=lambda path: path.stat().st_size)
+        with largest.open("r+b") as file:
+            file.write(b"a power cut")
+        async with FlakyProxy().up():
+            assert await runtime().images.pull(NAME, CREDENTIALS)
+
+    run_in_machine(test)
+
+
+def test_image_pulled_by_digest_is_listed_under_that_digest(run_in_machine, registry):
+    async def test(runtime):
+        async with FlakyProxy().up() as proxy:
+            images = runtime().images
+            first = await images.inspect(await images.pull(NAME, CREDENTIALS))
+            await images.remove(NAME)
+            exact = first.digests[0]
+            proxy.received = 0
+            second = await images.inspect(await images.pull(exact.replace("@", ":1@"), CREDENTIALS))
+            assert exact in second.digests
+            assert proxy.received < LAYER_BYTES * 1.05
+
+    run_in_machine(test)
+    assert "edgekube-pull" not in registry.podman("images", "--digests")
+
+
+def test_tag_that_has_moved_in_the_registry_is_pulled_again(run_in_machine, registry, tmp_path):
+    old_id = write_archive(tmp_path / "old.tar", NAME, files={"data": b"old"})
+
+    async def test(runtime):
+        await runtime().images.load(tmp_path / "old.tar")
+        async with FlakyProxy().up():
+            assert await runtime().images.pull(NAME, CREDENTIALS) != old_id
+
+    run_in_machine(test)
+
+
+def test_image_pull_errors_distinguish_failed_authentication_from_an_unknown_manifest(run_in_machine):
+    async def test(runtime):
+        async with FlakyProxy().up():
+            with pytest.raises(ImagePullError, match=r"big:1: .*authentication required"):
+                await runtime().images.pull(NAME, RegistryCredentials("ann", "wrong"))
+            with pytest.raises(ImagePullError, match="manifest unknown"):
+                await runtime().images.pull("127.0.0.1:5001/big:2", CREDENTIALS)
+
+    run_in_machine(test)
+
+
+async def test_partial_image_download_is_reused_only_with_the_same_repository_and_credentials(tmp_path):
+    """Otherwise, anyone who knows a private layer's digest could obtain it by naming it in an image."""
+    layer = b"private"
+    digest = f"sha256:{hashlib.sha256(layer).hexdigest()}"
+    owners = {
+        (repository, login): owner_of(repository, login)
+        for repository in ("r/a", "r/b")
+        for login in (None, CREDENTIALS)
+    }
+    (tmp_path / f"{owners['r/a', CREDENTIALS]}-{digest.replace(':', '-')}").write_bytes(layer)
+    for key, owner in owners.items():
+        cache = blobs.BlobCache(tmp_path, (), owner=owner)
+        if key == ("r/a", CREDENTIALS):
+            assert [piece async for piece in cache.read(digest)] == [layer]
+        else:
+            with pytest.raises(RegistryRefusal):
+                assert [piece async for piece in cache.read(digest)]
+
+
+def test_authenticated_mirror_in_registries_yaml_serves_pulls_by_tag_and_digest(
+    run_in_machine, registry, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("HTTPS_PROXY", "http://127.0.0.1:1")
+    file = tmp_path / "registries.yaml"
+    mirrors = "mirrors: {ghcr.io: {endpoint: ['http://127.0.0.1:5000'], rewrite: {'^home/(.*)': '$1'}}}\n"
+    mirrors += "auths: {}\n"  # This unknown key is common in files for k3s.
+
+    async def test(_runtime):
+        images = PodmanRuntime(
+            registry.paths.socket, pulls=PullOptions(downloads=tmp_path / "downloads", registries=file)
+        ).images
+        file.write_text("mirrors: []")
+        with pytest.raises(ImagePullError, match=r"registries.yaml: .*mirrors"):
+            await images.pull("ghcr.io/home/big:1")
+        file.write_text(mirrors + "configs: {'127.0.0.1:5000': {auth: {username: ann, password: secret}}}")
+        image_id = await images.pull("ghcr.io/home/big:1")
+        with pytest.raises(ImageNotFound):
+            await images.inspect("home/big:1")  # This name means Docker Hub.
+        (by_digest,) = (await images.inspect("ghcr.io/home/big:1")).digests
+        await images.remove(image_id)
+        assert await images.pull(by_digest) == (await images.inspect(by_digest)).id == image_id
+
+    run_in_machine(test)
+
+
+@pytest.mark.attack("pod", "accesses the node's files or devices through its image")
+@pytest.mark.parametrize("digest", ["sha256:/../../outside", f"sha256:{'0' * 64}/../../outside", "none:00"])
+async def test_malicious_image_layer_digest_cannot_be_used_to_access_files_on_the_node(tmp_path, digest):
+    cache = blobs.BlobCache(tmp_path / "downloads", (), owner="o")
+    with pytest.raises(RegistryRefusal):
+        await anext(cache.read(digest))
+    assert not list(tmp_path.iterdir())
+
+
+def test_image_pull_that_exceeds_the_size_limit_fails_before_downloading_large_layers(
+    run_in_machine, tmp_path
+):
+    async def test(runtime):
+        async with FlakyProxy().up():
+            with pytest.raises(PullTooLarge):
+                await runtime().images.pull(NAME, CREDENTIALS, max_bytes=5 * MB)
+            assert cached_bytes(tmp_path) < MB
+        # Data that is requested again after a dropped connection counts only once.
+        async with FlakyProxy(cut=8 * MB).up():
+            assert await runtime().images.pull(NAME, CREDENTIALS, max_bytes=LAYER_BYTES + MB)
+
+    run_in_machine(test)
+
+
+async def test_cached_layer_is_deleted_as_soon_as_podman_can_unpack_it(tmp_path):
+    layers = {f"sha256:{hashlib.sha256(data).hexdigest()}": data for data in (b"base", b"top")}
+    files = [tmp_path / f"o-{digest.replace(':', '-')}" for digest in layers]
+    for file, data in zip(files, layers.values(), strict=True):
+        file.write_bytes(data)
+    cache = blobs.BlobCache(tmp_path, (), owner="o")
+    entries = [{"digest": digest, "size": len(data)} for digest, data in layers.items()]
+    cache.add_manifest("app", json.dumps({"layers": entries}).encode())
+    base, top = map(cache.read, layers)
+    assert await anext(base) == b"base"
+    assert [chunk async for chunk in top] == [b"top"]
+    assert all(file.exists() for file in files)
+    assert [chunk async for chunk in base] == []
+    assert not any(file.exists() for file in files)

@@ -1,0 +1,8 @@
+"""Tests the settings of the systemd units."""
+
+from edgekube.install import units
+from edgekube.install.settings import SERVER
+
+
+def test_processes_of_pods_do_not_count_against_a_limit_of_the_helper_programs():
+    assert "LimitNPROC=infinity" in units._BODY[SERVER].splitlines()

@@ -1,0 +1,200 @@
+"""Tests `upgrade.sh` with real apt and dpkg. `tests/system/fleet_updates` adds systemd and real packages."""
+
+import fcntl
+import hashlib
+import itertools
+import platform
+import shutil
+from pathlib import Path
+
+import pytest
+from hypothesis import settings
+
+from edgekube.host.service import upgrade_status
+from tests.support.disks import fill_disk
+from tests.support.machines.images import run
+from tests.support.paths import REPO_ROOT
+from tests.support.upgrade_root import PREFIX, RUN_ROLLBACK_UNIT, SCRIPT, STOPPED, UpgradeRoot, build_package
+
+pytestmark = pytest.mark.root
+UNHEALTHY = "echo 'no camera'; false"
+ADDED_LIBRARY = f"{PREFIX}/lib/site-packages/libcloud.py"
+
+
+@pytest.fixture
+def machine(simulated_disk, tmp_path):
+    machine = UpgradeRoot(simulated_disk, tmp_path / "packages")
+    machine.create(build_package(machine.packages, "1"))
+    return machine
+
+
+def outcome(machine):
+    status = machine.status()
+    return (status.state, status.old_version, status.new_version)
+
+
+def test_healthy_version_is_kept_and_the_saved_package_installs_the_old_one_again(machine):
+    old = machine.installation()
+    output = machine.upgrade(build_package(machine.packages, "2"))
+    assert outcome(machine) == ("succeeded", "1", "2"), output
+    assert "edgekube install\nedgekube upgrade\n" in output
+    assert machine.installation()["status"] == "install ok installed 2"
+    assert {each.name for each in machine.path(upgrade_status.FOLDER).iterdir()} == {"status", "previous.deb"}
+
+    machine.upgrade(f"{upgrade_status.FOLDER}/previous.deb")
+    assert outcome(machine) == ("succeeded", "2", "1")
+    assert machine.installation() == old
+
+
+@pytest.mark.parametrize(
+    ("faults", "seconds", "reason"),
+    [
+        ({"postinst": "exit 7"}, 600, "error exit status 7"),
+        ({"install": "sleep 600"}, 1, "The new version did not start: The time limit has expired."),
+        ({"check": UNHEALTHY}, 600, "The new version did not become healthy: no camera"),
+    ],
+    ids=["postinst fails", "start hangs", "check fails"],
+)
+def test_faulty_version_is_rolled_back_with_the_reason(machine, faults, seconds, reason):
+    machine.path(ADDED_LIBRARY).write_text("The owner has installed this library with pip.")
+    old = machine.installation()
+    output = machine.upgrade(build_package(machine.packages, "2", **faults), seconds=seconds)
+    assert outcome(machine) == ("rolled-back", "1", "2"), output
+    assert reason in machine.status().reason
+    assert machine.installation() == old
+    assert "systemctl restart --no-block edgekube-agent.service" in output
+
+
+@pytest.mark.extended
+def test_version_that_fills_the_disk_is_rolled_back(machine):
+    old = machine.installation()
+    # A large file leaves little space, so that the new version fills the disk quickly.
+    fill_disk(machine.path("var/filler"))
+    with machine.path("var/filler").open("r+b") as filler:
+        filler.truncate(machine.path("var/filler").stat().st_size - (1 << 20))
+        package = build_package(
+            machine.packages, "2", check="yes > /var/more; sync -f /var; yes >> /var/more"
+        )
+        assert "error: the upgrade needs 7 MiB of free space" in machine.upgrade(package)
+        filler.truncate(machine.path("var/filler").stat().st_size - (8 << 20))
+    output = machine.upgrade(package)
+    assert outcome(machine) == ("rolled-back", "1", "2"), output
+    assert "did not become healthy" in machine.status().reason
+    assert machine.installation() == old
+
+
+@pytest.mark.extended
+def test_bundle_is_installed_with_a_new_dependency_only_if_its_checksums_match(machine, tmp_path):
+    name = Path(build_package(machine.packages, "2", depends="tool")).name
+    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    repository = machine.packages / f"debs/{release}-{Path(name).stem.rpartition('_')[2]}"
+    control = "Package: tool\nVersion: 1\nArchitecture: all\nMaintainer: tests\nDescription: a dependency\n"
+    for folder in (repository, tmp_path / "tool/DEBIAN"):
+        folder.mkdir(parents=True)
+    (tmp_path / "tool/DEBIAN/control").write_text(control)
+    run("dpkg-deb", "--build", tmp_path / "tool", repository / "tool.deb")
+    content = (repository / "tool.deb").read_bytes()
+    fields = f"Filename: ./tool.deb\nSize: {len(content)}\nSHA256: {hashlib.sha256(content).hexdigest()}\n"
+    (repository / "Packages").write_text(control + fields)
+    shutil.copy(REPO_ROOT / "edgekube/install/install.sh", machine.packages)
+    sums = machine.packages / "SHA256SUMS"
+    sums.write_text(f"{'0' * 64}  {name}\n")
+    machine.upgrade("/mnt")
+    assert outcome(machine) == ("rolled-back", "1", "2")
+    assert "the bundle is damaged" in machine.status().reason
+
+    sums.write_text(f"{hashlib.sha256((machine.packages / name).read_bytes()).hexdigest()}  {name}\n")
+    output = machine.upgrade("/mnt")
+    assert outcome(machine) == ("succeeded", "1", "2"), output
+    assert "Setting up tool (1)" in output
+
+
+def test_upgrade_does_not_start_with_a_damaged_package_or_during_another_upgrade(machine):
+    package = build_package(machine.packages, "2")
+    (machine.packages / "cut.deb").write_bytes((machine.packages / Path(package).name).read_bytes()[:20000])
+    assert "error: /mnt/cut.deb is damaged" in machine.upgrade("/mnt/cut.deb")
+    assert machine.status() is None
+
+    machine.run(f"sh /{SCRIPT} start {package} 600")
+    assert outcome(machine) == ("preparing", "1", "2")
+    assert "error: another upgrade is in progress" in machine.upgrade(package)
+
+
+@pytest.mark.extended
+def test_upgrade_that_requires_a_login_is_kept_only_after_that_login(machine):
+    old = machine.installation()
+    start = f"EDGEKUBE_REQUIRE_LOGIN=1 sh /{SCRIPT} start {build_package(machine.packages, '2')}"
+    machine.run(f"{start} 5; sh /run/upgrade-command; {RUN_ROLLBACK_UNIT}")
+    assert "could not log in" in machine.status().reason
+    assert machine.installation() == old
+
+    log_in = f"until rm {upgrade_status.FOLDER}/work/awaiting-login 2>/dev/null; do sleep 0.2; done"
+    output = machine.run(f"{start} 600; {log_in} & sh /run/upgrade-command; {RUN_ROLLBACK_UNIT}")
+    assert outcome(machine) == ("succeeded", "1", "2"), output
+
+
+@pytest.mark.extended
+def test_upgrade_ends_without_a_rollback_while_another_program_holds_the_dpkg_lock(machine):
+    old = machine.installation()
+    package = build_package(machine.packages, "2")
+    apt = machine.path("usr/local/sbin/apt-get")
+    apt.write_text('#!/bin/sh\nexec /usr/bin/apt-get "$@" -oDPkg::Lock::Timeout=1\n')
+    apt.chmod(0o755)
+    with machine.path("var/lib/dpkg/lock-frontend").open("w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        output = machine.upgrade(package)
+    assert outcome(machine) == ("failed", "1", "2"), output
+    assert "dpkg frontend lock" in machine.status().reason
+    assert "systemctl restart" not in output
+    assert machine.installation() == old
+
+    machine.upgrade(package)
+    assert outcome(machine) == ("succeeded", "1", "2")
+
+
+@pytest.mark.extended
+def test_upgrade_starts_although_its_session_ends_after_the_rollback_was_enabled(machine):
+    machine.path("usr/local/sbin/ln").write_text('#!/bin/sh\n/usr/bin/ln "$@"\nkill -HUP $PPID\n')
+    machine.path("usr/local/sbin/ln").chmod(0o755)
+    output = machine.upgrade(build_package(machine.packages, "2"))
+    assert outcome(machine) == ("succeeded", "1", "2"), output
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize(
+    ("check", "sample"),
+    [("", "postrm upgrade"), (UNHEALTHY, "edgekube upgrade")],
+    ids=["healthy", "unhealthy"],
+)
+def test_power_cut_at_any_step_leaves_one_complete_version(machine, check, sample):
+    """`make test` cuts the power at one checkpoint, and the `fuzz` suite cuts it at all of them."""
+    old = machine.installation()
+    old_package = f"/mnt/{next(machine.packages.glob('*.deb')).name}"
+    package = build_package(machine.packages, "2", check=check)
+    states = set()
+    for number, checkpoint in enumerate([sample] if settings().derandomize else itertools.count(1)):
+        if number:
+            machine.create(old_package)
+        output = machine.upgrade(package, stop_at=checkpoint)
+        if not output.endswith(STOPPED):
+            break
+        # The power fails again while the rollback runs. Its fifth checkpoint is inside dpkg.
+        output += machine.boot(stop_at=1 + (number + 4) % 14)
+        output += machine.boot()
+        status = machine.status()
+        state = status.state if status else "not started"
+        states.add(state)
+        found = machine.installation()
+        if state == "succeeded":
+            assert not check
+            assert found["status"] == "install ok installed 2", (checkpoint, output)
+            assert found["root/etc/edgekube/config.yaml"] == "2\n"
+        else:
+            # A unit file that was never enabled has no effect.
+            if state == "not started":
+                found.pop("root/etc/systemd/system/edgekube-rollback.service", None)
+            assert state in {"not started", "failed", "rolled-back"}, (checkpoint, output)
+            assert found == old, (checkpoint, output)
+        if state in {"failed", "rolled-back"}:
+            assert "lost power" in status.reason or "no camera" in status.reason
+    assert "rolled-back" in states

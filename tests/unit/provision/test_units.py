@@ -1,8 +1,0 @@
-"""Tests the settings of the systemd units."""
-
-from edgekube.provision import units
-from edgekube.provision.settings import SERVER
-
-
-def test_processes_of_pods_do_not_count_against_a_limit_of_the_helper_programs():
-    assert "LimitNPROC=infinity" in units._BODY[SERVER].splitlines()

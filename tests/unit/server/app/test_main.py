@@ -1,0 +1,153 @@
+"""Tests that every loop of a running server is supervised, and that the server survives the end of each."""
+
+import asyncio
+import re
+import socket
+import sys
+from contextlib import aclosing
+
+import msgspec
+import pytest
+
+from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
+from edgekube.api.kinds.core_v1 import NODES, PODS, SERVICES
+from edgekube.api.resource import Key
+from edgekube.config.options import ServerOptions
+from edgekube.lib.errors import leaf_exceptions
+from edgekube.lib.problems import Problems
+from edgekube.lib.tasks import UnexpectedCancellation, time_limit
+from edgekube.server.app import main
+from edgekube.server.app.leader import Leader
+from tests.support.etcd_cluster import running_etcd
+from tests.support.loops import BreakableSupervisor, InjectedCrash
+from tests.support.pushed_images import server_starter
+from tests.support.waiting import until
+
+
+@pytest.fixture
+async def start(tmp_path, monkeypatch):
+    """Return a function that starts a server, and returns it with its supervisor."""
+    monkeypatch.setattr("edgekube.lib.supervisor.FIRST_DELAY_SECONDS", 0.001)
+    async with server_starter(tmp_path, monkeypatch) as start_server:
+
+        async def start(**options):
+            supervisor = BreakableSupervisor(Problems())
+            with supervisor.supervising():
+                return await start_server(**options), supervisor
+
+        yield start
+
+
+@pytest.fixture
+def etcd(tmp_path):
+    (tmp_path / "etcd").mkdir()
+    with running_etcd(tmp_path / "etcd") as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def unprovoked_failures(monkeypatch):
+    """Return a list that receives the failures of loops that the test has not caused."""
+    failures = []
+
+    def record(_message, path, **_options):
+        errors = leaf_exceptions(sys.exception())
+        failures.extend(
+            (path, each) for each in errors if not isinstance(each, InjectedCrash | UnexpectedCancellation)
+        )
+
+    monkeypatch.setattr("edgekube.lib.supervisor.log.exception", record)
+    return failures
+
+
+async def check_workload(server, name):
+    """Check that a Deployment's pod is scheduled, watched, served over HTTP and garbage collected."""
+    client = server.plane.manager
+
+    async def create(resource, namespace="default", **fields):
+        tree = {"metadata": {"name": name, "namespace": namespace}, **fields}
+        return await client.create(resource, msgspec.convert(tree, resource.type))
+
+    await create(NODES, "", status={"allocatable": {"cpu": "1", "memory": "1Gi", "pods": "10"}})
+    labels = {"app": name}
+    pod = {
+        "containers": [{"name": "web", "image": "web:1"}],
+        "tolerations": [{"operator": "Exists"}],
+        "terminationGracePeriodSeconds": 0,
+    }
+    template = {"metadata": {"labels": labels}, "spec": pod}
+    await create(DEPLOYMENTS, spec={"selector": {"matchLabels": labels}, "template": template})
+    async with time_limit(30), aclosing(client.watch(PODS, labels=f"app={name}")) as events:
+        while not (await anext(events)).object.spec.node_name:
+            pass
+        assert name.encode() in await server.call(lambda http: http.request("GET", "/api/v1/pods"))
+        await client.delete(DEPLOYMENTS, Key("default", name))
+        while (await anext(events)).type != "DELETED":
+            pass
+    assert (await create(SERVICES, spec={"ports": [{"port": 80}]})).spec.cluster_ip
+
+
+async def break_loops(supervisor, paths):
+    for path in paths:
+        await supervisor.break_loop(path, crash=False, seconds=20)
+        await supervisor.break_loop(path, crash=True, seconds=20)
+
+
+def unobserved_tasks():
+    """Return the tasks whose end neither a task group nor another task would notice."""
+    return {task for task in asyncio.all_tasks() if not task._callbacks}
+
+
+async def test_single_server_works_after_each_loop_was_canceled_and_crashed(start, unprovoked_failures):
+    foreign = asyncio.all_tasks()
+    server, supervisor = await start(snapshot_schedule_cron="0 0 * * *", disable=())
+    await check_workload(server, "before")
+    paths = supervisor.paths()
+    assert {"http", "api/caches/pods", "informers/pods", "leader/scheduler/pods"} <= set(paths)
+    # The restart of a parent would hide a child that has not recovered.
+    parents = [path for path in paths if any(each.startswith(f"{path}/") for each in paths)]
+    for name, broken in (("children", [each for each in paths if each not in parents]), ("parents", parents)):
+        await break_loops(supervisor, broken)
+        await until(lambda: set(paths) <= set(supervisor.paths()), "all loops run")
+        await check_workload(server, name)
+    await until(lambda: unobserved_tasks() - foreign == {server.task}, "every task has an owner")
+    assert not unprovoked_failures
+
+
+async def test_servers_with_etcd_survive_the_end_of_each_loop_and_never_both_lead(
+    etcd, start, monkeypatch, unprovoked_failures
+):
+    leading = set()
+    run = Leader.run
+
+    async def lead_alone(leader):
+        assert not leading
+        leading.add(leader)
+        try:
+            await run(leader)
+        finally:
+            leading.remove(leader)
+
+    monkeypatch.setattr(Leader, "run", lead_alone)
+    await etcd.ready()
+    first, leader = await start(store=etcd.url)
+    await until(lambda: leading)
+    # The test of a single server covers the nested loops.
+    await break_loops(leader, [each for each in leader.paths() if re.fullmatch("election/[^/]+", each)])
+    second, follower = await start(store=etcd.url)
+    await until(lambda: follower.find("follower/history/informers"))
+    paths = [each for each in follower.paths() if "/" not in each or each.startswith("follower/")]
+    assert {"peers", "election", "etcd-watch"} <= set(paths)
+    await break_loops(follower, paths)
+    await break_loops(leader, ["servers", "peers", "election"])
+    await until(lambda: leading and all(each.plane._replica.is_etcd_ready() for each in (first, second)))
+    await check_workload(second, "after")
+    assert not unprovoked_failures
+
+
+async def test_server_exits_if_its_port_is_in_use(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        options = ServerOptions(data_dir=tmp_path, bind=("127.0.0.1",), port=taken.getsockname()[1])
+        with pytest.raises(ExceptionGroup) as caught:
+            await asyncio.wait_for(main.serve(options, Problems()), 60)
+    assert caught.group_contains(OSError, match="in use")

@@ -1,0 +1,80 @@
+"""Tests the status and the problems that are derived from a LocalVolume."""
+
+import msgspec
+import pytest
+
+from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.lib.clock import format_time
+from edgekube.server.health.metrics import collect_volume_metrics
+from edgekube.server.health.volume_plan import plan_summary
+from tests.support.volume_states import local_volume
+
+NOW = 1_800_000_000
+ONLINE = {"barn": True, "shed": True}
+RECENT = format_time(NOW - 400)
+OLD = format_time(NOW - 86400)
+CURRENT = {"time": OLD, "isCurrent": True}
+
+
+def summarize(online=ONLINE, **state):
+    return plan_summary(msgspec.convert(local_volume(**state), LocalVolume), online, now=NOW)
+
+
+@pytest.mark.parametrize(
+    ("state", "status", "problems"),
+    [
+        ({}, "Ready", []),
+        ({"epoch": 0}, "Pending", []),
+        ({"state": "Missing"}, "Missing", ["DataMissing"]),
+        ({"state": "Pending", "message": "The disk is full."}, "Pending", ["DataNotPrepared"]),
+        ({"online": {}}, "Stranded", ["DataStranded"]),
+        ({"online": {"barn": False}}, "Offline", []),
+        ({"online": {"barn": False, "shed": True}, "copy": CURRENT}, "Offline", ["FailoverWaiting"]),
+        ({"copy": {"time": RECENT}}, "Ready", []),
+        ({"copy": CURRENT}, "Ready", []),
+        ({"copy": {"time": OLD}}, "Ready", ["CopyStale"]),
+        ({"copy": {"time": "9999-12-31T23:59:59-12:00"}}, "Ready", ["CopyStale"]),
+        ({"copy": {"time": RECENT, "error": "No space left"}}, "Ready", ["CopyFailed"]),
+        ({"copy": CURRENT, "standby_state": "Pending"}, "Ready", ["CopyMissing"]),
+        ({"copy": CURRENT, "online": {"barn": True}}, "Ready", ["CopyMissing"]),
+        ({"copy": CURRENT, "online": {"barn": True, "shed": False}}, "Ready", ["CopyStale"]),
+        ({"backup": {"time": OLD, "dueSince": RECENT}}, "Ready", []),
+        ({"backup": {"dueSince": OLD}}, "Ready", ["BackupOverdue"]),
+        ({"backup": {"dueSince": OLD, "error": "refused"}}, "Ready", ["BackupFailed"]),
+        ({"backup": {"damage": "bad pack", "error": "bad pack"}}, "Ready", ["BackupDamaged"]),
+    ],
+)
+def test_status_and_problems(state, status, problems):
+    summary = summarize(**state)
+    assert (summary.status, [each.type for each in summary.problems]) == (status, problems)
+
+
+@pytest.mark.parametrize(
+    ("state", "command"),
+    [
+        ({}, "volume start-empty"),
+        ({"copy": {}, "standby_state": "Pending"}, "volume use-standby"),
+        ({"backup": {"time": OLD}}, "backup restore"),
+        ({"backup": {"time": OLD}, "copy": {"time": RECENT}}, "volume use-standby"),
+        ({"backup": {"time": RECENT}, "copy": {"time": OLD}}, "backup restore --discard-standby"),
+    ],
+)
+def test_lost_volume_is_recovered_from_the_newest_data(state, command):
+    (problem,) = summarize(state="Missing", **state).problems
+    assert problem.command == f"edgekube {command} db -n default"
+
+
+@pytest.mark.parametrize(("is_online", "copy_age"), [(True, 0), (False, 86400)])
+def test_metrics_count_a_copy_as_current_only_while_the_primary_is_online(is_online, copy_age):
+    summary = summarize(ONLINE | {"barn": is_online}, copy=CURRENT, backup={"time": RECENT})
+    families = collect_volume_metrics([summary], now=NOW)
+    values = {family.name: sample.value for family in families for sample in family.samples}
+    assert values["edgekube_volume_copy_age_seconds"] == copy_age
+    assert values["edgekube_volume_backup_age_seconds"] == 400
+    assert values["edgekube_volume_used_bytes"] == 82_000_000
+
+
+def test_volume_that_an_old_agent_cannot_copy_has_a_problem():
+    tree = local_volume(copy={}) | {"status": {"message": "Node barn needs a newer version."}}
+    (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW).problems
+    assert (problem.type, problem.message) == ("CopyMissing", "Node barn needs a newer version.")

@@ -1,0 +1,75 @@
+"""Tests that a node without a hardware clock gets the time from its server."""
+
+import asyncio
+import subprocess
+import sys
+import time
+
+import pytest
+
+from edgekube.agent.link.time_sync import TimeSync, plan
+from edgekube.host.board.clock import FakeClock
+from edgekube.protocol.wire import ServerTime
+from tests.support.file_damage import flip_bit
+from tests.support.tasks import running
+from tests.support.waiting import until
+
+DAY = 86400
+
+
+@pytest.mark.parametrize(
+    ("now", "server", "step"),
+    [
+        pytest.param(0, ServerTime(9000, False, 1), 9001, id="forward by any server"),
+        pytest.param(9003, ServerTime(9000, True, 1), 0, id="not within the round trip"),
+        pytest.param(9901, ServerTime(9000, True, 1), -900, id="back by a server with NTP"),
+        pytest.param(9901, ServerTime(9000, False, DAY), -900, id="back by a server with a long uptime"),
+        pytest.param(9901, ServerTime(9000, False, 1), 0, id="not back by a server that has just booted"),
+        pytest.param(9901, ServerTime(4000, True, DAY), 0, id="never behind the known time"),
+    ],
+)
+def test_server_time_may_advance_the_node_clock_but_only_a_trusted_server_may_set_it_back(now, server, step):
+    assert plan(now, server, round_trip=2, known=5000) == step
+
+
+@pytest.mark.parametrize("offset", [-20_000 * DAY, 400 * DAY])
+async def test_node_restores_the_time_last_synced_from_the_server_when_it_boots_offline(
+    cluster, tmp_path, offset
+):
+    clock = FakeClock(offset=offset)
+    file = tmp_path / "clock"
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
+        time_sync = TimeSync(clock, link, file=file, marker=tmp_path / "marker")
+        assert not time_sync.is_trusted()
+        await time_sync.reconcile()
+        assert time_sync.is_trusted()
+        assert (tmp_path / "marker").exists() == (await link.requests.server_time()).is_synchronized
+    assert abs(clock.offset) < 60
+    clock = FakeClock(offset=-time.time())
+    async with running(TimeSync(clock, link, file=file).run()):
+        await until(lambda: abs(clock.offset) < 60)
+    flip_bit(file, 1)
+    clock = FakeClock(offset=-1000 * DAY)
+    async with running(TimeSync(clock, link, file=file).run()):
+        await asyncio.sleep(0)
+    assert clock.offset == -1000 * DAY, "a damaged file should not set the clock"
+
+
+async def test_time_sync_does_not_change_ntp_synchronized_clock(cluster, tmp_path):
+    clock = FakeClock(offset=-DAY, synchronized=True)
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
+        await TimeSync(clock, link, file=tmp_path / "clock").reconcile()
+    assert clock.offset == -DAY
+
+
+@pytest.mark.root
+def test_agent_in_container_refuses_to_set_host_clock():
+    code = "from edgekube.host.board.clock import LinuxClock; LinuxClock().step(0)"
+    # The capability is dropped, so that the clock cannot change even if this test fails.
+    sandbox = ("unshare", "--pid", "--fork", "setpriv", "--bounding-set", "-sys_time")
+    result = subprocess.run(
+        [*sandbox, sys.executable, "-c", code], capture_output=True, text=True, check=False
+    )
+    assert "cannot set the clock from a container" in result.stderr

@@ -1,0 +1,128 @@
+"""Tests which users and nodes may push and download images, with a real server and docker-registry."""
+
+import asyncio
+import json
+from functools import partial
+
+import pytest
+import yaml
+
+from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, PodUpdate, encode
+from edgekube.api.errors import BadRequest, Forbidden, NotFound, StatusError
+from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
+from edgekube.api.types import meta_v1, rbac_v1
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.user import User
+from edgekube.client.rest import RestClient
+from tests.support.paths import REPO_ROOT
+from tests.support.pushed_images import layer_of, registry_path, small_layout
+from tests.support.waiting import until
+
+RBAC = "rbac.authorization.k8s.io"
+
+
+async def grant(server, user, role):
+    """Give a user a default role in the namespace default, and wait until it is effective."""
+    binding = rbac_v1.RoleBinding(
+        metadata=meta_v1.ObjectMeta(namespace="default", name=user),
+        role_ref=rbac_v1.RoleRef(api_group=RBAC, kind="ClusterRole", name=role),
+        subjects=(rbac_v1.Subject(api_group=RBAC, kind="User", name=user),),
+    )
+    await server.plane.manager.create(ROLE_BINDINGS, binding)
+    access = AccessRequest(verb="list", plural="pods", namespace="default")
+    await until(lambda: server.plane.api.services.authorization.allows(User(user, ()), access))
+
+
+@pytest.mark.attack("user", "pushes or downloads an image without the permission")
+async def test_only_editors_of_a_namespace_can_push_and_download_its_images(server, tmp_path):
+    await grant(server, "viewer", "view")
+    await grant(server, "editor", "edit")
+    await server.create_namespace("shop")
+    own, foreign = (small_layout(tmp_path, seed=seed) for seed in (1, 2))
+    await server.push(foreign, namespace="shop")
+    await server.push(own, user="editor")
+    own_layer = f"blobs/{layer_of(own).digest}"
+    assert await server.read(own_layer, user="editor") == layer_of(own).path.read_bytes()
+
+    def send(method, path, user, **options):
+        return server.call(
+            lambda client: client.request(method, registry_path("default", "app:1", path), **options), user
+        )
+
+    with pytest.raises(Forbidden, match='cannot patch resource "pushedimages"'):
+        await server.push(foreign, user="viewer")
+    with pytest.raises(Forbidden, match='cannot create resource "pushedimages/registry"'):
+        await send("POST", "blobs/uploads/", "viewer")
+    with pytest.raises(Forbidden, match='cannot get resource "pushedimages/registry"'):
+        await server.read(own_layer, user="viewer")
+    with pytest.raises(Forbidden, match='in the namespace "shop"'):
+        await server.read(f"blobs/{layer_of(foreign).digest}", namespace="shop", user="editor")
+
+    # Knowing a digest is not enough to get a blob of another namespace.
+    stolen = layer_of(foreign).digest
+    await send("POST", "blobs/uploads/", "editor", query={"mount": stolen, "from": "shop"})
+    manifest = foreign.manifests[0]
+    with pytest.raises(BadRequest, match="MANIFEST_BLOB_UNKNOWN"):
+        await send(
+            "PUT",
+            f"manifests/{manifest.digest}",
+            "editor",
+            body=manifest.data,
+            content_type=manifest.media_type,
+        )
+    with pytest.raises(NotFound, match="has no blob"):
+        await server.read(f"blobs/{stolen}", user="editor")
+    for path in (f"../shop/blobs/{stolen}", "manifests/latest", "tags/list"):
+        with pytest.raises(NotFound, match="does not serve"):
+            await server.read(path, user="editor")
+    with pytest.raises(BadRequest, match="the manifest is invalid"):
+        await send(
+            "PUT", f"manifests/{manifest.digest}", "editor", body=b"[]", content_type=manifest.media_type
+        )
+
+
+@pytest.mark.extended
+async def test_documented_admission_policy_forbids_pushes(server, tmp_path):
+    layout = small_layout(tmp_path)
+    await server.push(layout)
+    section = (REPO_ROOT / "docs/reference/images.md").read_text().partition("### Forbidding pushes")[2]
+    manifests = yaml.safe_load_all(section.split("```")[1].removeprefix("yaml"))
+    for plural, manifest in zip(("policies", "policybindings"), manifests, strict=True):
+        path = f"/apis/{manifest['apiVersion']}/validatingadmission{plural}"
+        body = json.dumps(manifest).encode()
+        await server.call(partial(RestClient.request, method="POST", path=path, body=body))
+
+    async def push_until_the_policy_applies(image):
+        for _ in range(100):
+            await server.push(layout, image)
+            await asyncio.sleep(0.1)
+
+    for image in ("app:1", "registry.example.com/app:1"):
+        with pytest.raises(StatusError, match="Images must come from a registry"):
+            await push_until_the_policy_applies(image)
+
+
+@pytest.mark.attack("stolen board", "downloads the pushed image of another node")
+async def test_node_can_download_only_the_images_of_its_own_pods(server, tmp_path):
+    layouts = {image: small_layout(tmp_path, image, seed=image) for image in ("app:1", "app:2", "other:1")}
+    for image, layout in layouts.items():
+        await server.push(layout, image)
+    layers = {image: f"blobs/{layer_of(layout).digest}" for image, layout in layouts.items()}
+    update = encode(PodUpdate(id="1", images=("app:2",)))
+    key = await server.bind_pod("node1", "localhost/app:1")
+    await server.plane.manager.patch(PODS, key, {"metadata": {"annotations": {UPDATE_ANNOTATION: update}}})
+    await server.bind_pod("node1", "other:1", annotations={"kubernetes.io/config.mirror": "x"})
+    await server.bind_pod("node2", "other:1")
+
+    for node, image in (("node1", "app:1"), ("node1", "app:2"), ("node2", "other:1")):
+        assert (
+            await server.read(layers[image], image, user=node) == layer_of(layouts[image]).path.read_bytes()
+        )
+    with pytest.raises(Forbidden, match='cannot get resource "pushedimages/registry"'):
+        await server.read(layers["other:1"], "other:1", user="node1")
+    with pytest.raises(Forbidden, match="is not a part of the newest push of app:1"):
+        await server.read(layers["other:1"], "app:1", user="node1")
+    path = registry_path("default", "app:1", "blobs/uploads/")
+    with pytest.raises(Forbidden, match='cannot create resource "pushedimages/registry"'):
+        await server.call(lambda client: client.request("POST", path), "node1")

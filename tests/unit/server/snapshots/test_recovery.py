@@ -1,0 +1,240 @@
+"""Tests that a server recovers from damaged files, and the remedy for a damaged store."""
+
+import asyncio
+import shlex
+import shutil
+import ssl
+import subprocess
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+from cryptography import x509
+
+from edgekube.cli.main import run
+from edgekube.config import cluster_name, saved_options
+from edgekube.config.options import ServerOptions, UpOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.problems import ProblemError, Problems
+from edgekube.server.app.config import broker_options
+from edgekube.server.broker.mosquitto import Broker
+from edgekube.server.security import ca_rotation, credentials, server_files
+from edgekube.server.snapshots.archive import Snapshots, read_key
+from edgekube.server.snapshots.folder import read_verified
+from edgekube.server.snapshots.recovery import keep_files_repaired, recover_files, restore_problem
+from tests.support.file_damage import DAMAGES, delete, empty, flip_bit
+from tests.support.snapshots import SECRET, put, started_server
+from tests.support.tasks import running
+
+OLDER = "snapshot-9-20300101T000000Z"
+NEWER = "snapshot-10-19700101T000000Z"
+
+
+@pytest.fixture
+async def paths(tmp_path):
+    """Return a stopped server whose Secret has a different value in each snapshot and in the store."""
+    paths = ServerPaths(tmp_path / "my data")
+    async with started_server(paths) as encryption:
+        paths.snapshots.mkdir()
+        for name in (OLDER, NEWER):
+            await put(encryption.store, SECRET, name.encode())
+            (paths.snapshots / name).write_bytes(await Snapshots(encryption, paths.snapshot_key).take())
+        await put(encryption.store, SECRET, b"current")
+    return paths
+
+
+async def secret_after_start(paths):
+    async with started_server(paths) as encryption:
+        record = await encryption.store.get(SECRET)
+        return record and record.value
+
+
+def irreplaceable_files(paths):
+    files = [paths.root / name for name in server_files.FILES if (paths.root / name).exists()]
+    return {file: file.read_bytes() for file in (*files, *map(copy_of, files))}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+async def test_each_damaged_key_token_or_copy_is_repaired_and_reported(paths, damage):
+    before = irreplaceable_files(paths)
+    assert len(before) == 2 * 16
+    for file, content in before.items():
+        problems = Problems()
+        damage(file)
+        recover_files(paths, problems)
+        assert file.read_bytes() == content
+        assert [str(file) in repair.message for repair in problems.take_repairs()] == [True]
+    assert irreplaceable_files(paths) == before
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("name", ["apiserver.crt", "apiserver.key"])
+def test_damaged_leaf_certificate_or_key_is_reissued(paths, damage, name):
+    damage(paths.tls / name)
+    damaged = (paths.tls / name).read_bytes() if damage is not delete else None
+    credentials.prepare(ServerOptions(), paths)
+    assert (paths.tls / name).read_bytes() != damaged
+    ssl.create_default_context().load_cert_chain(paths.tls / "apiserver.crt", paths.tls / "apiserver.key")
+
+
+@pytest.mark.parametrize(
+    ("name", "damage"),
+    [
+        ("tls/server-ca.crt", flip_bit),
+        ("tls/client-ca.key", flip_bit),
+        ("tls/broker-ca.key", delete),
+        ("tls/service-account.key", empty),
+        ("cluster-name", empty),
+        ("encryption-config.json", delete),
+    ],
+)
+async def test_key_that_lost_both_copies_is_taken_from_a_snapshot_and_never_generated(paths, name, damage):
+    file = paths.root / name
+    before = irreplaceable_files(paths)
+
+    def lose():
+        damage(file)
+        copy_of(file).unlink()
+
+    lose()
+    assert await secret_after_start(paths) == b"current"
+    assert irreplaceable_files(paths) == before
+    lose()
+    shutil.rmtree(paths.snapshots)
+    with pytest.raises(ProblemError, match=name) as refusal:
+        await secret_after_start(paths)
+    assert refusal.value.problem.reason == "KeyLost"
+
+
+def lose_both_copies(*files):
+    for file in files:
+        empty(file)
+        empty(copy_of(file))
+
+
+def problem_at_start(paths):
+    with pytest.raises(ProblemError) as refusal:
+        recover_files(paths, Problems())
+    assert refusal.value.problem.reason == "KeyLost"
+    return refusal.value.problem
+
+
+async def test_remedy_for_a_lost_key_enters_the_snapshot_key_if_that_is_lost_too(paths):
+    saved_key = paths.snapshot_key.read_bytes()
+    lose_both_copies(paths.api_authority, paths.snapshot_key)
+    subprocess.run(shlex.split(problem_at_start(paths).command)[1:], input=saved_key, check=True)
+    assert await secret_after_start(paths) == b"current"
+
+
+async def test_remedy_for_a_lost_encryption_key_starts_an_empty_cluster_with_the_same_cas(paths):
+    authority = paths.api_authority.read_bytes()
+    shutil.rmtree(paths.snapshots)
+    lose_both_copies(paths.encryption_config)
+    assert run(shlex.split(problem_at_start(paths).command)[2:]) == 0
+    assert await secret_after_start(paths) is None
+    assert paths.api_authority.read_bytes() == authority
+
+
+@pytest.mark.parametrize("has_other_servers", [False, True])
+def test_lost_key_has_no_command_if_an_empty_cluster_is_no_remedy(paths, has_other_servers):
+    shutil.rmtree(paths.snapshots)
+    lose_both_copies(paths.encryption_config)
+    assert problem_at_start(paths).command
+    if has_other_servers:
+        paths.member.write_text("{}")
+    else:
+        lose_both_copies(paths.api_authority)
+    assert not problem_at_start(paths).command
+
+
+def test_admin_token_that_lost_both_copies_is_replaced_instead_of_being_empty(paths):
+    empty(paths.admin_token)
+    empty(copy_of(paths.admin_token))
+    problems = Problems()
+    recover_files(paths, problems)
+    assert len(credentials.prepare(ServerOptions(), paths).admin_token) == 43
+    assert [repair.reason for repair in problems.take_repairs()] == ["FileLost"]
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_commands_read_the_cluster_name_and_the_saved_options_before_they_are_repaired(paths, damage):
+    saved_options.save_options(UpOptions(data_dir=paths.root.parent, port=7443))
+    damage(paths.root.parent / saved_options.FILE)
+    damage(paths.name)
+    assert saved_options.load_options(paths.root.parent).port == 7443
+    assert cluster_name.stored_name(paths) == "edgekube"
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+async def test_remedy_restores_the_newest_snapshot_that_verifies_despite_a_damaged_key(paths, damage):
+    for name in (NEWER, OLDER, None):
+        empty(paths.store)
+        damage(paths.snapshot_key)
+        problem = restore_problem(paths, "the store is damaged")
+        assert (name or "no intact snapshot") in problem.remedy
+        assert run(shlex.split(problem.command)[2:]) == 0
+        assert await secret_after_start(paths) == (name and name.encode())
+        if name:
+            damage(paths.snapshots / name)
+
+
+@pytest.mark.looptime
+async def test_running_server_repairs_a_deleted_ca_instead_of_generating_one(tmp_path):
+    paths = ServerPaths(tmp_path)
+    authority = credentials.prepare(ServerOptions(), paths).authorities.server.certificate
+    delete(paths.api_authority)
+    async with running(keep_files_repaired(paths, Problems())):
+        await asyncio.sleep(601)
+    assert paths.api_authority.read_bytes() == authority
+
+
+@pytest.mark.parametrize("name", ["acl", "revoked.crl", "boards.json"])
+def test_broker_keeps_its_access_rules_and_revocations_despite_a_damaged_file(paths, name):
+    def start(boards):
+        recover_files(paths, Problems())
+        authority = credentials.prepare(ServerOptions(), paths).authorities.broker
+        Broker(broker_options(ServerOptions(), paths)).set_boards(boards, authority)
+        revoked = x509.load_pem_x509_crl((paths.broker / "revoked.crl").read_bytes())
+        return (paths.broker / "acl").read_text(), [each.serial_number for each in revoked]
+
+    start({"0a": "kept", "0b": "stolen"})
+    access, revoked = start({"0a": "kept"})
+    assert revoked == [0x0B]
+    empty(paths.broker / name)
+    assert start({"0a": "kept"}) == (access, revoked)
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_only_an_empty_restore_replaces_the_node_token_that_may_have_been_revoked(paths, is_empty):
+    before = credentials.prepare(ServerOptions(), paths).node_token
+    source = "--empty" if is_empty else str(paths.snapshots / NEWER)
+    assert run(["snapshot", "restore", source, "--data-dir", str(paths.root)]) == 0
+    recover_files(paths, Problems())
+    assert (credentials.prepare(ServerOptions(), paths).node_token != before) is is_empty
+
+
+async def rotate_authorities(paths):
+    rotation = ca_rotation.new_rotation(paths.root, overlap_seconds=0, now=datetime.now(UTC))
+    ca_rotation.save(paths.root, replace(rotation, phase=ca_rotation.Phase.RETIRED))
+    assert await secret_after_start(paths) == b"current"
+    ca_rotation.save(paths.root, ca_rotation.Rotation(id=rotation.id, phase=ca_rotation.Phase.COMPLETE))
+    return rotation
+
+
+async def test_ca_rotation_moves_the_saved_snapshots_to_the_new_keys(paths):
+    old_key = read_key(paths.snapshot_key)
+    await rotate_authorities(paths)
+    assert read_verified(paths.snapshots / OLDER, old_key) is None
+    content = read_verified(paths.snapshots / OLDER, read_key(paths.snapshot_key))
+    assert content.files == server_files.read_identity_files(paths.root)
+
+
+@pytest.mark.attack("stolen server", "waits for the restore of a snapshot from before a CA rotation")
+async def test_restoring_a_snapshot_from_before_a_ca_rotation_keeps_the_new_keys(paths, tmp_path):
+    snapshot = shutil.copy(paths.snapshots / OLDER, tmp_path)
+    key = shutil.copy(paths.snapshot_key, tmp_path)
+    rotation = await rotate_authorities(paths)
+    assert run(["snapshot", "restore", snapshot, f"--key-file={key}", f"--data-dir={paths.root}"]) == 0
+    assert await secret_after_start(paths) == OLDER.encode()
+    assert server_files.read_files(paths.root, rotation.new) == rotation.new
