@@ -109,10 +109,6 @@ class ServerOptions:
     """The name of this server within the control plane. "" means the host name."""
     virtual_ip: str = ""
     """A virtual IP address for a control plane with several servers. The current leader holds it."""
-    cells: bool = False
-    """Whether every server, not only the leader, runs a hub for the nodes that are connected to its own MQTT
-    broker.
-    """
     tls_san: tuple[str, ...] = ()
     etcd_port: int = ETCD
     is_replicated: bool = False

@@ -225,7 +225,7 @@ class Lab:
         # Only a new disk gets the images here, so that a removed image does not come back after a power cut.
         if not (folder / "agent" / "images").exists():
             self._copy_images(folder / "agent" / "images")
-        server = self.servers[self.names.index(node) % len(self.servers) if self.options.cells else 0]
+        server = self.servers[0]
         agent: tuple[str, ...] = (
             *self.programs.get(node, PROGRAM),
             "agent",
@@ -380,7 +380,7 @@ class Lab:
         address = virtual_ip(self.options)
         token = self._machines.folder(name) / SERVER_TOKEN
         if name == FIRST_SERVER_NAME and (self.server_paths.member.exists() or not token.exists()):
-            return "--cluster-init", "--virtual-ip", address, *(("--cells",) if self.options.cells else ())
+            return "--cluster-init", "--virtual-ip", address
         return "--server", f"https://{url_host(address)}:6443", "--token-file", str(token)
 
     def _must_join(self, server: str) -> bool:

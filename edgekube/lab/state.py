@@ -41,7 +41,6 @@ class LabState(msgspec.Struct):
     images: list[str]
     machines: dict[str, MachineState]
     servers: int = 1
-    cells: bool = False
     sites: int = 0
     server_flags: tuple[str, ...] = ()
     agent_flags: tuple[str, ...] = ()
@@ -56,7 +55,6 @@ class LabState(msgspec.Struct):
             name=self.name,
             nodes=self.nodes,
             servers=self.servers,
-            cells=self.cells,
             lans=self.lans,
             port=self.port,
             sites=self.sites,
@@ -77,7 +75,6 @@ def initial_state(options: LabOptions, names: list[str]) -> LabState:
         name=options.name,
         nodes=options.nodes,
         servers=options.servers,
-        cells=options.cells,
         lans=options.lans,
         port=options.port,
         network=options.network,

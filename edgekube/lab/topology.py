@@ -54,7 +54,6 @@ class LabOptions:
     nodes: int = 3
     servers: int = 1
     """The number of servers. Several servers share an etcd cluster, the virtual IP and `port`."""
-    cells: bool = False
     lans: int = 1
     sites: int = 0
     """The number of additional LANs behind NAT, which all use the same addresses.

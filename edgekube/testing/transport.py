@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 
 from edgekube.protocol.base import ConnectionState, Disconnected, Message, QoS
 from edgekube.protocol.delivery import MessageDelivery
-from edgekube.protocol.options import TransportOptions
 from edgekube.protocol.topics import matches
 
 RECONNECT_SECONDS = 0.05
@@ -189,8 +188,3 @@ class MemoryTransport:
     def _notify_state(self, state: ConnectionState) -> None:
         for handler in self._state_handlers:
             handler(state)
-
-
-def open_transport(options: TransportOptions, *, broker: MemoryBroker) -> MemoryTransport:
-    """Return a transport that uses `broker`. The URLs in `options` are ignored."""
-    return MemoryTransport(broker, client_id=options.client_id, will=options.will)

@@ -37,7 +37,7 @@ class MemoryLab:
 
     def open(self, name, will=None):
         options = TransportOptions(brokers=("memory://",), client_id=name, will=will)
-        return memory.open_transport(options, broker=self.broker)
+        return memory.MemoryTransport(self.broker, client_id=options.client_id, will=options.will)
 
     async def kill_broker(self):
         self.broker.stop()

@@ -90,14 +90,6 @@ def add_up(parser: argparse.ArgumentParser) -> None:
         metavar="NUMBER",
         help="the number of servers. With three, the cluster survives the loss of any one (requires etcd)",
     )
-    group.add_argument(
-        "--cells",
-        action="store_true",
-        help=(
-            "with --servers: divide the nodes among the servers, so that each server handles only "
-            "the nodes that connect to its own MQTT broker"
-        ),
-    )
     group = parser.add_argument_group("Network")
     group.add_argument(
         "--lan",
@@ -384,7 +376,6 @@ def run_up(options: argparse.Namespace) -> int:
             name=options.name or NAME,
             nodes=options.nodes,
             servers=options.servers,
-            cells=options.cells,
             lans=options.lan,
             sites=options.sites,
             port=options.port,

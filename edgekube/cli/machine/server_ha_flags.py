@@ -59,14 +59,6 @@ def add(parser: argparse.ArgumentParser) -> None:
         ),
     )
     group.add_argument(
-        "--cells",
-        action="store_true",
-        help=(
-            "let each server handle only the nodes that connect to its own MQTT broker. "
-            "This feature is experimental"
-        ),
-    )
-    group.add_argument(
         "--tls-san",
         action="append",
         default=[],

@@ -31,7 +31,6 @@ SETTINGS = (
     *FIXED_SETTINGS,
     "virtual_ip",
     "tls_san",
-    "cells",
     "service_node_port_range",
     "external_ip_cidr",
     "ingress_trusted_proxies",

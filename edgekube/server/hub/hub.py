@@ -204,7 +204,7 @@ class Hub:
 
     def serve_tunnels(self, relay: TunnelRelay) -> None:
         """Let nodes on separate networks reach each other through the WireGuard relay `relay`."""
-        notify = partial(self.messenger.notify, message=(MessageKind.TUNNEL_CHANGED, TunnelChanged()))
+        notify = partial(self.messenger.send, message=(MessageKind.TUNNEL_CHANGED, TunnelChanged()))
         tunnels = TunnelDirectory(relay, is_connected=self.presence.is_connected, notify=notify)
         self.requests.register(TUNNEL_REQUEST, tunnels.handle)
         self._nodes.subscribe(tunnels.node_changed)

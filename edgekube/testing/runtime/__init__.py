@@ -7,6 +7,6 @@ the runtime interface on top of it. Each container runs a `process`, whose comma
 
 from edgekube.testing.runtime.machine import FakeMachine
 from edgekube.testing.runtime.process import FakeProcess
-from edgekube.testing.runtime.runtime import FakeRuntime, open_runtime
+from edgekube.testing.runtime.runtime import FakeRuntime
 
-__all__ = ["FakeMachine", "FakeProcess", "FakeRuntime", "open_runtime"]
+__all__ = ["FakeMachine", "FakeProcess", "FakeRuntime"]

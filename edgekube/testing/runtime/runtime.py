@@ -376,8 +376,3 @@ class FakeRuntime:
 
     async def close(self) -> None:
         """Do nothing. The fake containers keep running after the runtime client is closed."""
-
-
-def open_runtime(_url: str) -> FakeRuntime:
-    """Open a `fake://` runtime with a new, empty machine."""
-    return FakeRuntime()

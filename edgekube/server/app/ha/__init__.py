@@ -2,6 +2,5 @@
 
 Read the modules `startup` and `replica` first. `startup` creates or joins the etcd cluster. `replica` then
 serves the API and takes part in leader election. `leadership` runs while this server is the elected leader.
-The optional `cell` module lets a server that is not the leader communicate with some of the agents.
 `brokers` connects to the MQTT brokers of all servers.
 """

@@ -79,8 +79,6 @@ class BrokerLinks:
                 alive = election.alive
                 # A server without a lease is about to stop its broker, so streams must not use that broker.
                 used = alive if transport is self._streams else known
-                if self._options.cells and transport is not self._streams:
-                    used = [election.identity]
                 transport.set_brokers(list(map(self.url_of, used)), alive=list(map(self.url_of, alive)))
                 await election.changed.until_changed(lambda: (election.known, election.alive), (known, alive))
 

@@ -34,7 +34,6 @@ from edgekube.lib.tasks import time_limit
 from edgekube.server.app.addons import IngressProxy
 from edgekube.server.app.control_plane import ControlPlane, ReplicaHooks
 from edgekube.server.app.ha.brokers import BrokerLinks
-from edgekube.server.app.ha.cell import Cell
 from edgekube.server.app.ha.leadership import Leadership
 from edgekube.server.broker.mosquitto import limit_connections
 from edgekube.server.ha import joining
@@ -122,14 +121,12 @@ class Replica:
         )
         roster = Roster(options, durable, election=election, generation=state.generation)
         self._leadership = Leadership(plane, store, election=election, brokers=self._brokers, roster=roster)
-        self._cell = Cell(plane, state.name)
         self._tokens = tokens = ServerTokens(plane.manager, secret.authorities.server)
         plane.api.routes.add(*server_routes(roster, tokens, election=election, peers=peers))
         self._peer_methods: PeerMethods = {
             **store.methods,
             **self._encryption.methods,
             **forwarding_methods(plane.api.handler),
-            **self._cell.methods,
             **plane.rotation.methods,
             **plane.images.methods,
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
@@ -252,7 +249,7 @@ class Replica:
             while True:
                 with suppress(StoreUnavailable):
                     connection = await self._peers.connect(leader)
-                    await race(self._store.follow(connection, self.state.name), self._cell.run(connection))
+                    await self._store.follow(connection, self.state.name)
                 await asyncio.sleep(RETRY_SECONDS)
 
         while True:

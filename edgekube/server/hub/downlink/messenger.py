@@ -21,14 +21,6 @@ class NodeMessenger:
         self._sessions = sessions
         self._downlink = downlink
 
-    def notify(self, node: str, message: tuple[MessageKind, object]) -> None:
-        """Send a message with an empty body to a node.
-
-        The message also reaches a node that is connected to another of the cluster's MQTT brokers.
-        """
-        self._sessions.elsewhere.notify(node, message[0])
-        self.send(node, message)
-
     def send(self, node: str, message: tuple[MessageKind, object]) -> None:
         """Send a message to a node, unless an equal message is already queued for it.
 

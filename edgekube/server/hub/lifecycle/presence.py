@@ -43,9 +43,8 @@ class NodePresence:
 
     def is_connected(self, node: str) -> bool:
         """Return whether a node is connected to any of the cluster's MQTT brokers."""
-        has_session = self._sessions.is_connected(node) or bool(self._sessions.elsewhere.cells_of(node))
         # Messages that were in transit when a Node was deleted can still create a session.
-        return has_session and self._nodes.get(Key("", node)) is not None
+        return self._sessions.is_connected(node) and self._nodes.get(Key("", node)) is not None
 
     def node_connected(self, node: str) -> None:
         """Update the Node status and the Lease of a node that has just connected or reconnected."""

@@ -10,7 +10,6 @@ from edgekube.protocol.sequence import SequenceReceiver, SequenceSender
 from edgekube.protocol.wire import MessageKind
 from edgekube.server.hub.object_refs import ObjectRef
 from edgekube.server.hub.sessions import resync_state
-from edgekube.server.hub.sessions.cells import OtherCells
 from edgekube.server.hub.sessions.duplicates import DuplicateDetector
 from edgekube.server.hub.sessions.flap_damping import FlapDamper
 from edgekube.server.hub.sessions.resync_state import NodeSync
@@ -79,7 +78,6 @@ class NodeSessions:
         self._connection_number = 0
         self.epoch = epoch
         self.broadcast_sender = SequenceSender(epoch)
-        self.elsewhere = OtherCells()
         self._sessions: dict[str, NodeSession] = {}
 
     def __iter__(self) -> Iterator[tuple[str, NodeSession]]:
@@ -109,7 +107,7 @@ class NodeSessions:
             session.pending_replies = []
 
     def is_connected(self, node: str) -> bool:
-        """Return whether a node is connected to the MQTT broker that this server uses."""
+        """Return whether a node is connected to an MQTT broker."""
         session = self._sessions.get(node)
         return session is not None and session.connectivity is NodeConnectivity.CONNECTED
 

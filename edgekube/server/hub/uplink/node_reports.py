@@ -149,8 +149,7 @@ class NodeReportWriter:
         session = self._sessions.get(name)
         report = self._pending.get(name)
         node = self._nodes.get(Key("", name))
-        has_moved = not self._sessions.is_connected(name) and self._sessions.elsewhere.cells_of(name)
-        if session is None or has_moved:
+        if session is None:
             return None
         epoch = session.receiver.epoch
         now = asyncio.get_running_loop().time()

@@ -78,7 +78,7 @@ class SummaryCollector:
             self.by_node.apply(node, delta)
             self._publish(node, self.by_node[node])
         except MalformedData:
-            self._messenger.notify(node, (MessageKind.STATS_WANTED, StatsWanted()))
+            self._messenger.send(node, (MessageKind.STATS_WANTED, StatsWanted()))
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
         """Delete the metrics summary of a node whose Node object was deleted."""

@@ -1,4 +1,4 @@
-"""Tests that the hub stays cheap with many nodes, and stays correct when the cluster has several cells."""
+"""Tests that the hub stays cheap with many nodes."""
 
 from collections import Counter
 
@@ -9,10 +9,9 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.informer import Informers
 from edgekube.lib.rate_limit import FloodGate, TokenBucket
 from edgekube.protocol.wire import EventReport, MessageKind
-from edgekube.server.hub.sessions.cells import CellAnswer, CellReport, OtherCells
 from edgekube.server.hub.sessions.leases import NodeLeases
 from edgekube.server.hub.uplink.event_reports import EventReportWriter, RoutineEventLimit
-from tests.support.hub.objects import POD_A, RUNNING, node_object, node_of
+from tests.support.hub.objects import POD_A, RUNNING
 from tests.support.hub.topics import TOPICS
 from tests.support.waiting import until
 
@@ -90,30 +89,3 @@ async def test_event_flood_drops_normal_events_but_keeps_warnings():
             f"n{seq % 99}", seq, EventReport("v1/pods", "a", f"p{seq}", "u", "", *kind, "", 1, "", "")
         )
     assert {seq % 2 for seq in dropped} == {0}
-
-
-async def test_node_stays_ready_after_moving_to_another_shard_of_the_control_plane(cluster, monkeypatch):
-    monkeypatch.setattr("edgekube.server.hub.sessions.cells.REPORT_TIMEOUT_SECONDS", 3600)
-    async with cluster.hub_running() as hub:
-        async with cluster.node_running() as link:
-            link.reporter.node_status(node_object())
-            await until(lambda: not link.unconfirmed)
-            hub.sessions.elsewhere.answer(CellReport("other", frozenset({"n1"})), hub.presence.is_connected)
-        await until(lambda: not hub.sessions.is_connected("n1"))
-        await until(
-            lambda: not any(each.queue.metrics.queued or each.queue.metrics.taken for each in hub.controllers)
-        )
-        assert hub.presence.is_connected("n1")
-        assert (await node_of(cluster)).status.conditions[0].status == "True"
-
-
-async def test_control_plane_shard_receives_notifications_for_its_nodes_until_its_node_list_expires(
-    monkeypatch,
-):
-    cells = OtherCells()
-    report = CellReport("a", frozenset({"n1"}), frozenset({"moved", "dead"}))
-    cells.answer(report, bool)
-    cells.notify("n1", MessageKind.TUNNEL_CHANGED)
-    monkeypatch.setattr("edgekube.server.hub.sessions.cells.REPORT_TIMEOUT_SECONDS", 0)
-    assert cells.answer(report, "moved".__eq__) == CellAnswer({"moved"}, {("n1", MessageKind.TUNNEL_CHANGED)})
-    assert not cells.cells_of("n1")
