@@ -138,7 +138,7 @@ start() {
     [ "$(dpkg-deb --show --showformat '${Package} ${Architecture}' "$package")" = "edgekube $architecture" ] ||
         fail "$package is not a package of edgekube for $architecture"
     dpkg-deb --fsys-tarfile "$package" | tar -t .$PACKAGED_SCRIPT > /dev/null 2>&1 ||
-        fail "$package is damaged, or its version is too old to check its own health. To install an old version, use apt or edgekube_rollback=false"
+        fail "$package is damaged"
     from=$(dpkg-query -W -f '${Version}' edgekube)
     to=$(dpkg-deb --field "$package" Version)
 

@@ -14,8 +14,6 @@ import msgspec
 from edgekube.api.types import meta_v1
 
 LOCAL_VOLUMES_PATH = "edgekube.io/v1/localvolumes"
-LOCAL_VOLUMES_FEATURE = "EdgekubeLocalVolumes"
-"""The entry in a Node's `status.declaredFeatures` which shows that its agent acts on LocalVolumes."""
 
 VolumeRole = Literal["Primary", "Standby", "Retired", "Deleted"]
 
@@ -44,7 +42,7 @@ class VolumeSource(_Value, frozen=True, kw_only=True):
     type: Literal["Empty", "Existing", "Standby", "Backup"]
     """Standby is the node's own copy.
 
-    Existing is the volume's directory, even if the node has set it aside or an earlier version created it.
+    Existing is the volume's directory, even if the node has set it aside.
     """
     backup: str = ""
     """The ID of the backup to restore. If it is empty, the newest backup is restored."""

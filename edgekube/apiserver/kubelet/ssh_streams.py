@@ -104,8 +104,6 @@ async def _receive_host_keys(stream: Stream, node: str) -> bytes:
     if channel != ERROR:
         raise ServiceUnavailable(f"node {node} did not send its host keys")
     refusal = status_error(data)
-    if refusal.message == f"unknown stream type {NODE_SSH}":
-        raise BadRequest(f"node {node} runs a version of edgekube without SSH streams. Upgrade the node")
     # A compromised node must not choose a status such as 401, which would seem to come from the server.
     kind = Forbidden if isinstance(refusal, Forbidden) else ServiceUnavailable
     raise kind(_quoted(node, refusal.message))

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 import msgspec
 
 from edgekube.api.edge.local_volumes import LocalVolume
-from edgekube.api.errors import Forbidden, NotFound
+from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
 from edgekube.cli.cluster.volume_requests import (
     Action,
@@ -169,11 +169,11 @@ def _notes(summary: VolumeSummary) -> Iterator[str]:
 def list_summaries(session: Session, namespace: str = "") -> list[VolumeSummary]:
     """Return the summaries of the volumes in one namespace, or in all namespaces.
 
-    The list is empty if the user may not read them, or if the server is too old to provide them.
+    The list is empty if the user may not read them.
     """
     try:
         return msgspec.convert(session.get(VOLUME_SUMMARIES.path(namespace))["items"], list[VolumeSummary])
-    except (Forbidden, NotFound):
+    except Forbidden:
         return []
 
 

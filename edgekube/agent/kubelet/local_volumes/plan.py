@@ -68,7 +68,7 @@ def _plan_primary(spec: LocalVolumeSpec, path: str, *, disk: DiskState) -> Step 
     needs_new_data = source not in {"", "Existing"} and disk.epoch < spec.epoch
     if disk.unmounted:
         return Outcome("Pending" if needs_new_data else "Missing", unmounted_message(disk.unmounted))
-    # In the first epoch, no outdated data exists. An earlier version of the agent creates no identity.
+    # In the first epoch, no outdated data exists. A directory without an identity is the original.
     is_original = spec.epoch == 1 and (disk.is_identity_damaged or source == "Empty")
     oldest_epoch = spec.source.epoch if spec.source else 0
     accepts_existing = source == "Existing" and disk.epoch >= oldest_epoch

@@ -10,7 +10,6 @@ from edgekube.api.edge import budgets, pod_rollouts
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION
 from edgekube.api.edge.offline_pods import offline_reason
 from edgekube.api.edge.offline_policy import REPLACEABLE
-from edgekube.api.helpers.node_features import DOWNLOAD_FIRST
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step, cannot_start, node_message
 from edgekube.server.controllers.rollouts.workload import ENDING, Replica, Workload, replicas_of, update_id
@@ -27,12 +26,11 @@ class Plan(NamedTuple):
 
 
 def downloads_first(node: core_v1.Node) -> bool:
-    """Return whether a node is metered or has a budget, and its agent can download ahead of an update."""
+    """Return whether a node is metered or has a budget, so that it downloads ahead of an update."""
     annotations = node.metadata.annotations
-    is_metered = annotations.get(CONNECTION_ANNOTATION) == "metered" or any(
+    return annotations.get(CONNECTION_ANNOTATION) == "metered" or any(
         name in annotations for name in budgets.PARSERS
     )
-    return is_metered and DOWNLOAD_FIRST in node.status.declared_features
 
 
 def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
-from edgekube.api.helpers.node_features import DOWNLOAD_FIRST
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
@@ -160,8 +159,6 @@ def _failure(observed: ObservedRollout, replica: Replica, *, status: StagedRollo
 def _outage(workload: Workload, node: core_v1.Node, *, replicas: Sequence[Replica]) -> Obstacle | None:
     if not is_node_ready(node) or any(is_marked_not_ready(replica.pod) for replica in replicas):
         return Obstacle("NodeOffline", "The node is offline or not ready. It catches up when it returns.")
-    if DOWNLOAD_FIRST not in node.status.declared_features:
-        return Obstacle("AgentTooOld", "The node's agent does not support staged rollouts. Upgrade it.")
     if workload.daemon_nodes is not None and not workload.daemon_nodes.get(node.metadata.name, True):
         return Obstacle("NodeTainted", "The node has a NoSchedule taint that the pod does not tolerate.")
     return None

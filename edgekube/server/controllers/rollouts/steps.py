@@ -14,7 +14,6 @@ from edgekube.api.edge.offline_pods import stops_when_offline
 from edgekube.api.edge.pod_rollouts import MaintenanceWindow
 from edgekube.api.helpers import taints
 from edgekube.api.helpers.node_affinity import matches_node
-from edgekube.api.helpers.node_features import IN_PLACE_SWITCH, LOCAL_SWITCH
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeState
 from edgekube.api.types import apps_v1, core_v1
@@ -176,17 +175,13 @@ def _decide_download(condition: core_v1.PodCondition, update_id: str) -> Decisio
 
 def _replacement(workload: Workload, replica: Replica, *, revision: str, node: core_v1.Node) -> Action:
     """Choose how to replace a pod. A trial is preferred, because the node can undo it by itself."""
-    features = node.status.declared_features
     if isinstance(workload.owner, apps_v1.StatefulSet):
-        is_possible = (
-            IN_PLACE_SWITCH in features
-            and replica.revision in workload.revisions
-            and _without_images(workload.template_of(replica.revision))
-            == _without_images(workload.template_of(revision))
-        )
+        is_possible = replica.revision in workload.revisions and _without_images(
+            workload.template_of(replica.revision)
+        ) == _without_images(workload.template_of(revision))
         return Action.SWITCH_IN_PLACE if is_possible else Action.RECREATE
     successor = workload.new_pod(revision, replica.node)
-    is_possible = LOCAL_SWITCH in features and _can_succeed(replica.pod, successor, node=node)
+    is_possible = _can_succeed(replica.pod, successor, node=node)
     return Action.SWITCH if is_possible else Action.RECREATE
 
 

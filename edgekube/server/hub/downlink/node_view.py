@@ -20,7 +20,6 @@ from edgekube.api.edge.pod_rollouts import SWITCHED, UPDATE_READY
 from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage, PushedImageSpec
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices, unneeded_claims
 from edgekube.api.helpers.device_taints import device_id, results_of
-from edgekube.api.helpers.persistent_volumes import is_deleted_and_unbound
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.taints import TO_BE_DELETED
 from edgekube.api.helpers.trust_bundles import TRUST_BUNDLES_PATH, TrustBundle
@@ -219,13 +218,6 @@ def _pushed_image(pushed: PushedImage) -> PushedImage:
     )
 
 
-def _persistent_volume(volume: core_v1.PersistentVolume) -> core_v1.PersistentVolume:
-    """Hide the deletion of a volume until its claim is gone, because an old agent would delete the data."""
-    if not volume.metadata.deletion_timestamp or is_deleted_and_unbound(volume):
-        return volume
-    return replace(volume, metadata=replace(volume.metadata, deletion_timestamp=""))
-
-
 def _local_volume(volume: LocalVolume) -> LocalVolume:
     """Reduce a LocalVolume to its identity and its spec, without the request to the controller."""
     meta = volume.metadata
@@ -244,7 +236,6 @@ SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     RESOURCE_CLAIMS_PATH: _resource_claim,
     TRUST_BUNDLES_PATH: _trust_bundle,
     PUSHED_IMAGES_PATH: _pushed_image,
-    VOLUMES: _persistent_volume,
     LOCAL_VOLUMES_PATH: _local_volume,
 }
 """For each resource path, the function that reduces an object to the fields that are sent."""

@@ -147,15 +147,6 @@ async def test_refusals_name_their_cause(echoing_node):
     assert (code, f"cannot connect to the local port {closed}: Connection refused" in message) == (503, True)
 
 
-async def test_agent_of_an_earlier_version_is_reported_as_such(echoing_node):
-    async def earlier_agent(request, stream):
-        status = {"reason": "BadRequest", "message": f"unknown stream type {request.kind}"}
-        await stream.send(ERROR, json.dumps(status).encode())
-
-    echoing_node.agent.serve = earlier_agent
-    assert "without SSH streams. Upgrade the node" in (await attempt(echoing_node))[1]
-
-
 @pytest.mark.attack("stolen board", "misleads the administrator's tools with false data")
 async def test_node_cannot_choose_the_status_or_send_control_characters_in_a_refusal(echoing_node):
     async def hostile_agent(_request, stream):

@@ -74,7 +74,7 @@ def test_metrics_count_a_copy_as_current_only_while_the_primary_is_online(is_onl
     assert values["edgekube_volume_used_bytes"] == 82_000_000
 
 
-def test_volume_that_an_old_agent_cannot_copy_has_a_problem():
-    tree = local_volume(copy={}) | {"status": {"message": "Node barn needs a newer version."}}
+def test_volume_without_reports_shows_why_it_has_no_copy():
+    tree = local_volume(copy={}) | {"status": {"message": "No node can hold a copy."}}
     (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW).problems
-    assert (problem.type, problem.message) == ("CopyMissing", "Node barn needs a newer version.")
+    assert (problem.type, problem.message) == ("CopyMissing", "No node can hold a copy.")

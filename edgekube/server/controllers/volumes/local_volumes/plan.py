@@ -5,7 +5,7 @@ import dataclasses
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.local_volumes import LocalVolumeSpec, LocalVolumeStatus, VolumeNodeStatus, VolumeSource
+from edgekube.api.edge.local_volumes import LocalVolumeSpec, LocalVolumeStatus
 from edgekube.api.helpers.persistent_volumes import Volume, is_being_reclaimed, is_deleted_and_unbound
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
@@ -67,15 +67,8 @@ def planned_status(state: VolumeState, planned: Plan) -> LocalVolumeStatus:
     """Return the new status. It omits the reports of former nodes, which would mislead if a node returned."""
     status = state.volume.status
     nodes = {each.node for each in state.spec.placements}
-    reports = tuple(_refreshed_report(state, each) for each in status.nodes if each.node in nodes)
+    reports = tuple(each for each in status.nodes if each.node in nodes)
     return replace(status, nodes=reports, result=planned.result or status.result, message=planned.message)
-
-
-def _refreshed_report(state: VolumeState, report: VolumeNodeStatus) -> VolumeNodeStatus:
-    """Let copies age after a rollback, because an old agent updates neither them nor its report."""
-    if not state.has_old_agent(report.node):
-        return report
-    return replace(report, standbys=tuple(replace(each, is_current=False) for each in report.standbys))
 
 
 def depends_on_time(state: VolumeState) -> bool:
@@ -89,9 +82,6 @@ def _plan_protection(state: VolumeState) -> Plan:
     spec = state.spec
     if spec.copies > 1 and not state.is_online(state.primary):
         return plan_failover(state)
-    if state.has_old_agent(state.primary):
-        message = f"Node {state.primary} needs a newer version of edgekube to copy the volume."
-        return Plan(spec=spec, message=message if spec.copies > 1 else "")
     planned = (plan_drain(state) or plan_standbys(state)) if state.is_primary_healthy else Plan(spec=spec)
     others = (each.node for each in spec.placements if each.role != "Primary")
     if newer := next(filter(state.has_newer_data, others), ""):
@@ -119,22 +109,15 @@ def _refreshed_spec(state: VolumeState, persistent: Volume) -> LocalVolumeSpec:
         spec = replace(spec, handover="")
     if (report := state.report(state.primary)) and report.state == "Ready":
         return replace(spec, source=None, epoch=report.epoch)
-    has_run = any(pod.status.phase == "Running" for pod in state.pods)
-    if spec.source and spec.source.type == "Empty" and has_run and state.has_old_agent(state.primary):
-        # An old agent creates the directory without a report. A replacement board must not create it again.
-        return replace(spec, source=VolumeSource(type="Existing"))
     return spec
 
 
 def _without_deleted(state: VolumeState) -> LocalVolumeSpec:
     """Remove the placements of the nodes that have deleted their data."""
-
-    def has_deleted(node: str) -> bool:
-        # An old agent reports the deletion only by releasing the PersistentVolume.
-        return state.reports(node, "Deleted") or (state.persistent is None and state.has_old_agent(node))
-
     remaining = (
-        each for each in state.spec.placements if each.role != "Deleted" or not has_deleted(each.node)
+        each
+        for each in state.spec.placements
+        if each.role != "Deleted" or not state.reports(each.node, "Deleted")
     )
     return replace(state.spec, placements=tuple(remaining))
 

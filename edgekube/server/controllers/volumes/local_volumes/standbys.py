@@ -41,8 +41,6 @@ def target_refusal(state: VolumeState, name: str) -> str:
     """Return why a node cannot take the volume and its pods now, such as "is cordoned", or "" if it can."""
     if not state.is_online(name):
         return "is not Ready" if name in state.nodes else "does not exist"
-    if state.has_old_agent(name):
-        return "needs a newer version of edgekube"
     node = state.nodes[name]
     if node.spec.unschedulable:
         return "is cordoned"
@@ -120,7 +118,7 @@ def _ranked(state: VolumeState, names: set[str]) -> list[str]:
 
 def _can_stay(state: VolumeState, name: str) -> bool:
     """Return whether a standby is still useful. A cordon or a short outage does not change that."""
-    if state.is_written_off(name) or state.has_old_agent(name):
+    if state.is_written_off(name):
         return False
     if not state.is_online(name) and state.now - state.readiness_changed_at(name) > REPLACE_OFFLINE_SECONDS:
         return False

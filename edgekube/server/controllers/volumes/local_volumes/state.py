@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from edgekube.api.edge.local_volumes import (
-    LOCAL_VOLUMES_FEATURE,
     LocalVolume,
     LocalVolumeSpec,
     RequestResult,
@@ -98,10 +97,6 @@ class VolumeState:
     def is_written_off(self, node: str) -> bool:
         """Return whether an administrator has removed a node or tainted it as out of service."""
         return node not in self.nodes or is_out_of_service(self.nodes[node])
-
-    def has_old_agent(self, node: str) -> bool:
-        """Return whether a node is online with an agent that ignores LocalVolumes."""
-        return self.is_online(node) and LOCAL_VOLUMES_FEATURE not in self.nodes[node].status.declared_features
 
     def readiness_changed_at(self, node: str) -> float:
         """Return the Unix time at which a node last went online or offline, or `now` if that is unknown."""

@@ -121,7 +121,7 @@ def _cancellation(state: VolumeState, transition: VolumeTransition) -> str:
 
 def _copy_failure(state: VolumeState, transition: VolumeTransition) -> str:
     for node in (transition.from_node, transition.to_node):
-        if not state.is_online(node) or state.has_old_agent(node):
+        if not state.is_online(node):
             return f"node {node} became unavailable"
     if not state.is_primary_healthy:
         return "its data is missing"
@@ -134,7 +134,7 @@ def _copy_failure(state: VolumeState, transition: VolumeTransition) -> str:
 
 def _target_failure(state: VolumeState, transition: VolumeTransition) -> str:
     target = transition.to_node
-    if state.is_online(target) and not state.has_old_agent(target):
+    if state.is_online(target):
         is_retried = transition.action in {"Move", "Failover"} and state.error_seconds < COPY_ERROR_SECONDS
         return "" if is_retried else step_error(state.volume)
     # The target may have the only good data. The transition waits for it, unless there is an alternative.

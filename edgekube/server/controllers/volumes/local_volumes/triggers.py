@@ -156,8 +156,6 @@ def _default_target(state: VolumeState, request: VolumeRequest) -> str:
 def _primary_refusal(state: VolumeState, action: str, *, target: str) -> str:
     """Return why the state of the primary forbids an action, or "" if it allows it."""
     primary = state.primary
-    if state.has_old_agent(primary):
-        return f"Node {primary} needs a newer version of edgekube."
     if action == "Move":
         text = (
             f"A move requires that node {primary} is Ready and has the data. Use a standby copy or a backup."
@@ -207,7 +205,7 @@ def _nodes_with_copies(state: VolumeState) -> list[str]:
         # The server was restored from a snapshot that was taken before this node became a standby.
         names.append(state.primary)
     return sorted(
-        (name for name in names if state.is_online(name) and not state.has_old_agent(name)),
+        (name for name in names if state.is_online(name)),
         key=lambda name: (
             not (name in standbys and state.has_newer_data(name)),
             not (name in standbys and state.reports(name, "Ready")),

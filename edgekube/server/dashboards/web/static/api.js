@@ -61,8 +61,7 @@ export class Source {
     try {
       for await (const lines of linesOf(await call(url(this.path, this.query), { signal }))) { text += lines.join(""); progress(); }
     } catch (error) {
-      // An older server lacks some of the collections.
-      if (![403, 404].includes(error.status)) throw error;
+      if (error.status !== 403) throw error;
     }
     const { items = [], metadata = {} } = JSON.parse(text || "{}");
     this.items = new Map(items.map((object) => [object.metadata.uid, this.convert(object)]));

@@ -147,7 +147,7 @@ async def test_copy_of_the_storage_directory_is_accepted_but_an_empty_replacemen
 
 
 @pytest.mark.parametrize("source", ["Existing", "Empty"])
-async def test_directory_of_an_earlier_version_is_adopted_without_a_restart(node, source):
+async def test_directory_without_an_identity_is_adopted_without_a_restart(node, source):
     node.directory.mkdir(parents=True)
     node.file.write_text("original")
     node.harness.start()

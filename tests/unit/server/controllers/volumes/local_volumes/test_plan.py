@@ -12,11 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import (
-    LOCAL_VOLUMES_FEATURE,
     StandbyCopy,
     VolumeNodeStatus,
     VolumeRequest,
-    VolumeSource,
 )
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.types import core_v1, meta_v1, storage_v1
@@ -80,7 +78,7 @@ class Cluster:
         meta = replace(volume.metadata, resource_version=str(self.revision))
         self.volumes[index] = replace(volume, metadata=meta)
 
-    def set_node(self, name, *, ready=True, taint="", cordoned=False, is_old=False, labels=(), path=""):
+    def set_node(self, name, *, ready=True, taint="", cordoned=False, labels=(), path=""):
         condition = {"type": "Ready", "status": "True" if ready else "Unknown"}
         node = {
             "metadata": {
@@ -94,7 +92,6 @@ class Cluster:
             },
             "status": {
                 "conditions": [condition | {"lastTransitionTime": format_time(self.times["now"])}],
-                "declaredFeatures": [] if is_old else [LOCAL_VOLUMES_FEATURE],
             },
         }
         self.nodes[name] = msgspec.convert(node, core_v1.Node)
@@ -198,7 +195,7 @@ class Cluster:
 
     def _is_working(self, node):
         status = self.nodes[node].status if node in self.nodes else None
-        return status and status.conditions[0].status == "True" and status.declared_features
+        return status and status.conditions[0].status == "True"
 
     def run_agent(self, node, index=0):
         role = self.roles(index).get(node)
@@ -285,7 +282,6 @@ def test_only_a_new_volume_starts_empty(make):
         ({"ready": False}, "b is not Ready"),
         ({"cordoned": True}, "b is cordoned"),
         ({"taint": "camera"}, "b has the taint camera"),
-        ({"is_old": True}, "b needs a newer version"),
         ({"path": "../etc"}, "b has an invalid storage directory"),
         ({"labels": {"topology.kubernetes.io/zone": "shop"}}, "label topology.kubernetes.io/zone"),
         ({"labels": {"kubernetes.io/arch": "arm"}}, "label kubernetes.io/arch"),
@@ -731,27 +727,6 @@ def test_lost_local_volume_catches_up_with_the_epoch_on_disk(make):
     assert (cluster.served(), cluster.spec.epoch) == (("b", "latest"), cluster.disk("b").epoch)
 
 
-def test_volume_on_an_old_agent_is_not_created_twice_and_is_copied_after_the_upgrade(make):
-    cluster = make(nodes={"a": {"is_old": True}})
-    assert (cluster.roles(), cluster.spec.source) == ({"a": "Primary"}, VolumeSource(type="Existing"))
-    assert "newer version" in cluster.status.message
-    assert "newer version" in cluster.request("StartEmpty").message
-    cluster.set_node("a")
-    cluster.settle()
-    assert cluster.disk("b").copy == "latest"
-
-
-def test_copy_ages_after_a_rollback_of_the_primary_agent(make):
-    cluster = make()
-    copy = StandbyCopy(node="b", time=format_time(START), is_current=True)
-    cluster.report("a", state="Ready", standbys=(copy,))
-    cluster.set_node("a", is_old=True)
-    cluster.settle(now=START + 6000)
-    cluster.write_off("a")
-    cluster.settle()
-    assert "Up to 100 minutes" in cluster.events[0]
-
-
 def test_deletion_keeps_the_data_after_a_disabled_provisioner_has_removed_its_finalizer(make):
     cluster = make()
     old = cluster.persistent[0]
@@ -766,15 +741,6 @@ def test_volume_is_ephemeral_if_a_pod_controls_its_claim(make, kind, expected):
     meta = meta_v1.ObjectMeta(name="data0", owner_references=(owner,))
     claim = core_v1.PersistentVolumeClaim(metadata=meta, spec=core_v1.PersistentVolumeClaimSpec())
     assert plan(dataclasses.replace(make().state(), claim=claim)).spec.is_ephemeral == expected
-
-
-def test_deletion_does_not_wait_for_a_report_of_an_old_agent(make):
-    cluster = make(nodes={"a": {"is_old": True}})
-    cluster.delete()
-    assert cluster.roles() == {"a": "Deleted"}
-    cluster.persistent.clear()
-    cluster.settle()
-    assert not cluster.roles()
 
 
 def test_deletion_waits_for_the_claim_and_reaches_a_node_that_joins_again(make):
