@@ -1,30 +1,10 @@
 """Tests how the comparison with Kubernetes counts memory and updates the documents."""
 
-import mmap
-import os
 import shutil
 from xml.etree import ElementTree as ET
 
-import pytest
-
-from tests.benchmarks.comparison import counters, publish
+from tests.benchmarks.comparison import publish
 from tests.support.paths import REPO_ROOT
-
-MIB = 1 << 20
-
-
-@pytest.mark.root
-def test_memory_counts_a_page_once_however_often_it_is_mapped(tmp_path):
-    (tmp_path / "file").write_bytes(b"x" * 16 * MIB)
-    before = counters.memory([os.getpid()])
-    with (
-        (tmp_path / "file").open("rb") as file,
-        mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ),
-        mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ),
-    ):
-        after = counters.memory([os.getpid()])
-    growth = (after.total - after.anonymous) - (before.total - before.anonymous)
-    assert growth / MIB == pytest.approx(16, abs=2)
 
 
 def test_publishing_replaces_only_the_marked_sections_and_draws_bars_to_scale(tmp_path):

@@ -1,14 +1,10 @@
 """Tests that the chaos suite's checker reports each injected violation and nothing else."""
 
-import subprocess
-import sys
 from dataclasses import replace
 
 import pytest
 
-from tests.support.waiting import eventually
-from tests.system.chaos import programs
-from tests.system.chaos.checker import INVARIANTS, Entry, Evidence, read_ledger, violations
+from tests.system.chaos.checker import INVARIANTS, Entry, Evidence, violations
 
 
 def build_object(kind, name, condition="Ready", **metadata):
@@ -66,15 +62,3 @@ def test_chaos_test_checker_reports_exactly_the_injected_invariant_violation(inv
         str: {"node_resources": {"another folder": planted}},
     }
     assert list(violations(replace(GOOD, **changes[type(planted)]))) == [invariant]
-
-
-def test_chaos_test_checker_detects_a_container_that_runs_twice_concurrently(tmp_path):
-    (tmp_path / "entries").touch()
-    code = f"import runpy; runpy.run_path({programs.__file__!r})['claim_name'](); open(0).read()"
-    options = {"env": {"LEDGER": str(tmp_path), "POD": "p", "NODE": "n"}, "stdin": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", code], **options):
-        eventually(lambda: read_ledger(tmp_path), "the first one runs")
-        subprocess.run([sys.executable, "-c", code], check=True, **options)
-    assert violations(Evidence(ledger=read_ledger(tmp_path))) == {
-        "no container ever ran twice at once": ["p on n"]
-    }

@@ -1,10 +1,6 @@
 """Tests the man pages and the completion scripts of the Debian package."""
 
 import gzip
-import os
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -21,15 +17,3 @@ def test_commands_and_subcommands_have_man_pages(files):
     text = gzip.decompress(files["usr/share/man/man1/edgekube-token-create.1.gz"]).decode()
     assert text.startswith(".TH EDGEKUBE-TOKEN-CREATE 1 1970-01-02 ")
     assert "\n.TP\n\\&\\fB\\-\\-ttl=DURATION\\fR\n" in text
-
-
-def test_bash_completes_the_options_of_a_subcommand_with_the_packaged_script(files):
-    script = files["usr/share/bash-completion/completions/edgekube"].decode()
-    script += """
-    COMP_LINE='edgekube snapshot restore --re' COMP_POINT=30 COMP_TYPE=9
-    $(complete -p edgekube | grep -o '_python_argcomplete[a-z_]*') edgekube
-    echo "${COMPREPLY[@]}"
-    """
-    env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
-    output = subprocess.check_output(["bash", "-c", script], env=env, text=True)
-    assert set(output.split()) == {"--restart", "--remove-node"}

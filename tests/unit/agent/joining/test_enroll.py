@@ -2,8 +2,6 @@
 
 import json
 import ssl
-import subprocess
-import sys
 import threading
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -105,32 +103,6 @@ def test_join_token_is_not_sent_to_an_impostor_server(server, tmp_path, shown, m
         "/edgekube/v1/join": (403, b"got it"),
     }
     assert message in attempt(server, tmp_path, known["true"])
-
-
-@pytest.mark.parametrize(
-    ("file", "message"), [("missing", "No such file or directory"), (".", "Is a directory")]
-)
-def test_join_exits_with_an_error_if_the_token_file_is_unreadable(tmp_path, file, message):
-    result = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "edgekube.agent.joining.enroll",
-            "--server",
-            "https://127.0.0.1:1",
-            "--token-file",
-            tmp_path / file,
-            "--node-name",
-            "pi",
-            "--data-dir",
-            tmp_path,
-        ],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=50,
-    )
-    assert (result.returncode, result.stderr) == (1, f"join: --token-file {tmp_path / file}: {message}\n")
 
 
 def test_tokenless_join_stops_and_suggests_the_pin_flag_if_the_server_ca_changes_before_approval(

@@ -6,15 +6,11 @@ until the scenario no longer reaches it. `make test` samples the crash points, a
 none of them.
 """
 
-from pathlib import Path
-
-import msgspec
 import pytest
 
-from edgekube.api.types import core_v1
-from edgekube.lib.filesystem.mounts import unmount
 from tests.support.kubelet.crash import CHANGES, READS, SAMPLE_INTERVAL, CrashInjector, sampled_crash_points
 from tests.support.kubelet.crash_scenarios import PLAIN, names, run_until_stable, run_with_crash
+from tests.support.kubelet.crash_volumes import filled
 from tests.support.kubelet.kubelet_harness import make_pod
 
 pytestmark = [pytest.mark.looptime, pytest.mark.timeout(180)]
@@ -26,30 +22,6 @@ WITH_INIT_CONTAINERS = {
         {"name": "second", "image": "fake/exit:0"},
     ],
     "containers": [{"name": "one"}],
-}
-WITH_VOLUMES = {
-    "volumes": [
-        {"name": "scratch", "emptyDir": {}},
-        {"name": "config", "configMap": {"name": "settings"}},
-        {"name": "secret", "secret": {"secretName": "login"}},
-        {
-            "name": "token",
-            "projected": {
-                "sources": [
-                    {"serviceAccountToken": {"path": "token"}},
-                    {"downwardAPI": {"items": [{"path": "l", "fieldRef": {"fieldPath": "metadata.labels"}}]}},
-                ]
-            },
-        },
-    ],
-    "containers": [
-        {
-            "name": "one",
-            "volumeMounts": [
-                {"name": n, "mountPath": f"/{n}"} for n in ("scratch", "config", "secret", "token")
-            ],
-        }
-    ],
 }
 WITH_HOOKS = {
     "containers": [
@@ -78,24 +50,6 @@ async def ordered(run):
     await run_until_stable(run, WITH_INIT_CONTAINERS, ["first-0", "one-0", "second-0", "side-0"])
     statuses = run.harness.reporter.last().init_container_statuses
     assert [s.restart_count for s in statuses] == [0, 0, 0]
-
-
-async def filled(run):
-    await run_until_stable(run, WITH_VOLUMES, ["one-0"])
-    folder = run.harness.folder / "pods/default_web_uid-web/.volumes"
-    found = {p: (folder / p).read_text() for p in ("config/a", "secret/pw", "token/token")}
-    assert (found["config/a"], found["secret/pw"]) == ("1", "hush")
-    assert found["token/token"].startswith("token-")
-    tree = {
-        "metadata": {"name": "settings", "namespace": "default", "resourceVersion": "99"},
-        "data": {"a": "2", "b": "3"},
-    }
-    run.harness.cache.config_maps.set(msgspec.convert(tree, core_v1.ConfigMap))
-    await run.until(lambda: (folder / "config/a").read_text() == "2")
-    await run.sleep(3)
-    assert (folder / "config/b").read_text() == "3"
-    data_dirs = [path.name for path in (folder / "config").iterdir() if path.name.startswith("..20")]
-    assert len(data_dirs) == 1, "partially written data directories must be removed"
 
 
 async def hooked(run):
@@ -188,28 +142,3 @@ async def test_pod_recovers_from_an_agent_crash_at_any_file_system_write(
             if not await run_with_crash(SCENARIOS[scenario], folder, injector, {}):
                 break
     assert crash_point > 15
-
-
-@pytest.mark.fuzz
-@pytest.mark.root
-async def test_agent_crash_at_any_file_system_write_leaks_no_volume_mounts(tmp_path, monkeypatch):
-    for crash_point in sampled_crash_points(4):
-        folder = tmp_path / str(crash_point)
-        injector = CrashInjector(crash_point, after=False)
-        folder.mkdir()
-        try:
-            with injector.instrument_files(folder, monkeypatch):
-                crashed = await run_with_crash(filled, folder, injector, {}, tmpfs=True)
-            assert mounts(folder) == []
-        finally:
-            for mount in mounts(folder):
-                unmount(mount)
-        if not crashed:
-            break
-    assert crash_point > 15
-
-
-def mounts(folder):
-    """Return the mount points below a directory."""
-    points = (line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines())
-    return [Path(point) for point in points if point.startswith(f"{folder}/")]

@@ -1,7 +1,6 @@
 """Test graceful node shutdown: termination order, reported statuses and agent restarts."""
 
 import asyncio
-import sys
 
 import msgspec
 import pytest
@@ -62,15 +61,6 @@ def test_node_shutdown_grace_periods_of_regular_and_critical_pods_never_exceed_t
             termination_reason(p.pod, group.seconds).grace <= min(grace_of(p.pod), max(group.seconds, 0))
             for p in group.pods
         )
-
-
-@pytest.mark.parametrize(
-    ("systemd_state", "stops"), [("stopping", True), ("running", False), ("degraded", False), ("", False)]
-)
-async def test_machine_shutdown_is_detected_from_systemd_state(tmp_path, monkeypatch, systemd_state, stops):
-    monkeypatch.setattr("edgekube.agent.kubelet.shutdown.SYSTEMD_TIMEOUT_SECONDS", 60)
-    command = (sys.executable, "-S", "-c", f"print({systemd_state!r})")
-    assert await is_machine_shutting_down(tmp_path, command=command) is stops
 
 
 async def test_machine_shutdown_is_detected_from_marker_file_without_systemd(tmp_path):

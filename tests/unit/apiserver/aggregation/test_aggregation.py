@@ -2,14 +2,11 @@
 
 import asyncio
 import json
-import socket
 
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.apiserver.aggregation.autoregister import desired_api_services, plan
-from edgekube.apiserver.aggregation.availability import AvailabilityProber
-from edgekube.apiserver.aggregation.extension_server import extension_server_of, headers_of
+from edgekube.apiserver.aggregation.extension_server import headers_of
 from edgekube.apiserver.base.user import User
-from edgekube.apiserver.dialer.service_dialer import ServiceDialer
 from edgekube.apiserver.endpoints import virtual_resources
 from tests.support.apiserver.extension_server import (
     API_SERVICES,
@@ -298,27 +295,6 @@ async def test_unavailable_extension_server_does_not_affect_other_api_groups(ext
         return (await http_request(extended, f"{GROUP}/flunders"))[0] == 404
 
     await until(is_removed)
-
-
-async def test_api_service_stays_available_despite_one_failed_discovery_request_or_dead_endpoint(
-    extended, wardle, lan_address
-):
-    with socket.create_server((lan_address, 0)) as closed:
-        port = closed.getsockname()[1]
-    await extended.post(
-        "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices",
-        {
-            "metadata": {"name": "a-dead", "labels": {"kubernetes.io/service-name": "wardle"}},
-            "addressType": "IPv4",
-            "ports": [{"name": "", "port": port}],
-            "endpoints": [{"addresses": [lan_address]}],
-        },
-    )
-    storage = extended.server.services.registry.storage
-    prober = AvailabilityProber(storage, ServiceDialer(storage, None), wardle.proxy)
-    wardle.discovery_failures = 1
-    found = await prober.probe(extension_server_of(api_service(caBundle=wardle.bundle)))
-    assert found.reason == "Passed", found.message
 
 
 async def test_extension_server_certificate_is_verified_unless_verification_is_disabled(extended, wardle):

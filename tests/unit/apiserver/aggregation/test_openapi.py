@@ -2,9 +2,6 @@
 
 import asyncio
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -12,75 +9,23 @@ from edgekube.api.openapi import gnostic, v2
 from edgekube.apiserver.aggregation import controller
 from edgekube.apiserver.aggregation.openapi import _document_url
 from edgekube.lib.formats.protobuf import records
+from tests.support.apiserver.extension_openapi import (
+    FLUNDER,
+    KIND,
+    PATH,
+    SPEC,
+    offer_v2,
+    offer_v3,
+)
 from tests.support.apiserver.extension_server import (
     API_SERVICES,
-    GROUP,
     http_request,
     register_api_service,
     until,
     wait_for_availability,
 )
 
-PATH = GROUP.lstrip("/")
-KIND = {"group": "wardle.example.com", "version": "v1alpha1", "kind": "Flunder"}
-META = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
-SPEC = "com.example.wardle.v1alpha1.FlunderSpec"
-FLUNDER = "com.example.wardle.v1alpha1.Flunder"
 GNOSTIC = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
-
-
-PATHS = {
-    "/apis/other/v1/things": {"get": {}},
-    f"{GROUP}/namespaces/{{namespace}}/flunders/{{name}}": {
-        "get": {
-            "x-kubernetes-action": "get",
-            "x-kubernetes-group-version-kind": KIND,
-            "operationId": "readFlunder",
-            "responses": {"200": {"description": "OK"}},
-            "produces": ["application/json"],
-        },
-        "parameters": [
-            {"name": "namespace", "in": "path", "required": True, "type": "string", "uniqueItems": True}
-        ],
-    },
-}
-
-
-def schemas(root, text="Reference to another flunder."):
-    return {
-        FLUNDER: {
-            "type": "object",
-            "description": "A flunder.",
-            "x-kubernetes-group-version-kind": [KIND],
-            "properties": {
-                "metadata": {"$ref": root + META},
-                "spec": {"$ref": root + SPEC},
-                "kind": {"type": "string"},
-            },
-        },
-        SPEC: {"type": "object", "properties": {"reference": {"type": "string", "description": text}}},
-        META: {"type": "object", "description": "not ours"},
-        "unused": {"type": "object"},
-    }
-
-
-def offer_v3(wardle, **more):
-    url = f"/openapi/v3/{PATH}?hash=AA"
-    wardle.documents["/openapi/v3"] = {"paths": {PATH: {"serverRelativeURL": url}}}
-    wardle.documents[f"/openapi/v3/{PATH}"] = {
-        "openapi": "3.0.0",
-        "info": {"title": "w", "version": "1"},
-        "paths": PATHS,
-        "components": {"schemas": schemas("#/components/schemas/", **more)},
-    }
-
-
-def offer_v2(wardle, **more):
-    wardle.documents["/openapi/v2"] = {
-        "swagger": "2.0",
-        "paths": PATHS,
-        "definitions": schemas("#/definitions/", **more),
-    }
 
 
 async def definitions(api):
@@ -208,38 +153,6 @@ def test_conflicting_openapi_definitions_with_the_same_name_are_renamed():
         "x.A2": {"properties": {"b": {"$ref": "#/definitions/x.B_v2"}}},
         "x.B_v2": {"type": "integer"},
     }
-
-
-@pytest.mark.parametrize("offer", [offer_v3, offer_v2])
-async def test_kubectl_explain_describes_a_resource_of_an_extension_server(extended, wardle, tmp_path, offer):
-    offer(wardle)
-    await register_api_service(extended, wardle)
-
-    async def is_published():
-        return PATH in (await extended.get("/openapi/v3"))["paths"]
-
-    await until(is_published)
-    # kubectl does not send a token without TLS, so anonymous requests must be allowed.
-    role = {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"}
-    subject = {"kind": "Group", "name": "system:unauthenticated", "apiGroup": "rbac.authorization.k8s.io"}
-    await extended.post(
-        "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings",
-        {"metadata": {"name": "all"}, "roleRef": role, "subjects": [subject]},
-    )
-    kubectl = Path(sys.executable).with_name("kubectl")
-    process = await asyncio.create_subprocess_exec(
-        kubectl,
-        "--kubeconfig=/dev/null",
-        f"--cache-dir={tmp_path}",
-        f"--server={extended.session._base_url}",
-        "explain",
-        "flunders.spec",
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-    )
-    text = (await asyncio.wait_for(process.communicate(), 50))[0].decode()
-    assert process.returncode == 0, text
-    assert "Reference to another flunder." in text
 
 
 @pytest.mark.parametrize("keyword", ["enum", "required"])

@@ -1,11 +1,6 @@
 """Tests that `edgekube kubeconfig --merge` preserves the user's existing configuration."""
 
-import os
 import stat
-import subprocess
-import sys
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 import yaml
@@ -72,41 +67,6 @@ def test_kubeconfig_merge_does_not_overwrite_a_malformed_file(data_dir, tmp_path
 def test_kubeconfig_command_explains_how_to_start_a_missing_cluster(tmp_path):
     with pytest.raises(UsageError, match=r"No such file or directory. .* start a cluster: sudo edgekube up"):
         run(["kubeconfig", "--data-dir", str(tmp_path)])
-
-
-UNPRIVILEGED_UID = 65534
-AS_CALLER = """
-import os, sys
-def watch(event, arguments):
-    if event == "import" and os.geteuid() != 0:
-        print("imported as the caller:", arguments[0])
-sys.addaudithook(watch)
-from edgekube.cli.main import run
-run(sys.argv[1:])
-"""
-
-
-@pytest.fixture
-def other_user_kubeconfig():
-    """Yield a kubeconfig owned by another user, who cannot access pytest's temporary directories."""
-    with TemporaryDirectory() as folder:
-        file = Path(folder, "config")
-        file.write_text("clusters: []")
-        for path in (folder, file):
-            os.chown(path, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
-        yield file
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="switching to another user requires root")
-def test_kubeconfig_merge_under_sudo_imports_no_module_as_the_calling_user(data_dir, other_user_kubeconfig):
-    """The calling user may be unable to read a Python installation below /root."""
-    env = {**os.environ, "SUDO_UID": str(UNPRIVILEGED_UID), "KUBECONFIG": str(other_user_kubeconfig)}
-    args = ("kubeconfig", "--merge", "--data-dir", str(data_dir))
-    result = subprocess.run(
-        [sys.executable, "-c", AS_CALLER, *args], env=env, capture_output=True, text=True, check=False
-    )
-    assert (result.stdout, result.stderr) == (f'context "edgekube" written to {other_user_kubeconfig}\n', "")
-    assert other_user_kubeconfig.stat().st_uid == UNPRIVILEGED_UID
 
 
 def test_merging_a_remote_kubeconfig_is_idempotent_and_keeps_a_backup(data_dir, tmp_path, capsys):

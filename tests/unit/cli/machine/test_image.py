@@ -1,6 +1,6 @@
 """Tests `edgekube image` on a machine whose agent is not running.
 
-tests/unit/agent/kubelet/images/test_commands.py covers a running agent.
+tests/integration/agent/kubelet/images/test_commands.py covers a running agent.
 """
 
 import gzip

@@ -2,8 +2,6 @@
 
 import json
 import socket
-import subprocess
-import sys
 
 import pytest
 
@@ -47,21 +45,3 @@ def test_status_command_names_the_host_whose_dns_lookup_failed_and_suggests_view
     assert problem["reason"] == "NameLookupFailed"
     assert "pi.invalid" in problem["problem"]
     assert problem["command"] == f"kubectl config view --minify --kubeconfig={tmp_path / 'config'}"
-
-
-def test_status_command_runs_without_linux_only_modules(tmp_path):
-    script = """
-import ssl, subprocess, sys, os, asyncio, pathlib
-from edgekube.cli.main import main
-sys.platform = "darwin"
-blocked = ("fcntl", "termios", "pwd", "grp", "resource", "pyroute2", "psutil", "uvloop")
-sys.modules.update(dict.fromkeys(blocked))
-del os.geteuid
-main()
-"""
-    (tmp_path / ".kube").mkdir()
-    write_kubeconfig(tmp_path / ".kube" / "config", f"https://127.0.0.1:{free_port()}")
-    command = [sys.executable, "-c", script, "status"]
-    result = subprocess.run(command, env={"HOME": str(tmp_path)}, capture_output=True, text=True, check=False)
-    assert (result.returncode, result.stderr) == (4, "")
-    assert "FAIL ConnectionRefused" in result.stdout

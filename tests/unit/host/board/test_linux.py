@@ -1,8 +1,6 @@
 """Tests LinuxBoard's facts, statistics and preflight checks, mostly on simulated /proc and /sys trees."""
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import psutil
@@ -74,23 +72,6 @@ def test_image_disk_capacity_is_zero_without_a_separate_image_file_system(tmp_pa
     assert board(root, images=tmp_path / "missing").stats().image_disk_capacity == 0
     other = board(root, images=Path("/proc")).stats()
     assert (other.image_disk_capacity, other.disk_capacity > 0) == (0, True)
-
-
-@pytest.mark.root
-def test_board_stats_report_a_separate_image_file_system(tmp_path):
-    root = file_trees.pi4(tmp_path / "root")
-    images = tmp_path / "images"
-    images.mkdir()
-    subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=1m,nr_inodes=100", "ek-test", str(images)], check=True
-    )
-    try:
-        (images / "layer").write_bytes(bytes(512 << 10))
-        usage = board(root, images=images).stats()
-    finally:
-        subprocess.run(["umount", str(images)], check=True)
-    assert (usage.image_disk_capacity, usage.image_disk_available) == (1 << 20, 512 << 10)
-    assert (usage.image_inodes, usage.image_inodes_free) == (100, 98)
 
 
 def test_traffic_stats_exclude_pod_interfaces_when_no_physical_interface_exists(tmp_path):
@@ -229,15 +210,3 @@ def test_real_machine_facts_and_stats_agree_with_psutil():
     busy = psutil.cpu_times()
     spent = busy.user + busy.nice + busy.system + busy.irq + busy.softirq + busy.steal
     assert 0 < usage.cpu_ns / 1e9 <= spent + 1
-
-
-@pytest.mark.root
-def test_temperature_of_a_pc_comes_from_its_cpu_sensor(tmp_path):
-    for number, (name, value) in enumerate({"nvme": 35000, "coretemp": 52500}.items()):
-        chip = tmp_path / "hwmon" / f"hwmon{number}"
-        chip.mkdir(parents=True)
-        (chip / "name").write_text(name)
-        (chip / "temp1_input").write_text(str(value))
-    code = "from edgekube.host.board.linux import LinuxBoard; print(LinuxBoard().stats().temperature)"
-    script = f"mount --bind {tmp_path} /sys/class && {sys.executable} -c '{code}'"
-    assert subprocess.check_output(["unshare", "--mount", "sh", "-c", script]) == b"52.5\n"

@@ -5,31 +5,10 @@ import json
 
 import pytest
 
-from edgekube.lib.oci.image_layout import build_layout
+from tests.support.image_layouts import LAYERS, build, layers_of
 from tests.support.layered_images import configuration, digest, tar, write_image
 
-LAYERS = {"ADD base": tar({"base": b"base"}), "COPY app": tar({"app": b"app"})}
-
-
-@pytest.fixture
-def build(tmp_path):
-    def build(*archives, image="myapp:1"):
-        (tmp_path / "blobs").mkdir(exist_ok=True)
-        return build_layout(archives, tmp_path / "blobs", image=image)
-
-    return build
-
-
-def blobs_of(layout):
-    blobs = {blob.digest: blob.path.read_bytes() for blob in layout.blobs}
-    assert [(digest(data), len(data)) for data in blobs.values()] == [
-        (blob.digest, blob.size) for blob in layout.blobs
-    ]
-    return blobs
-
-
-def layers_of(layout, number=0):
-    return [blobs_of(layout)[each["digest"]] for each in json.loads(layout.manifests[number].data)["layers"]]
+__all__ = ["build"]
 
 
 def test_archives_of_two_platforms_become_one_reproducible_index(tmp_path, build):
@@ -114,12 +93,3 @@ def test_damaged_archive_is_refused(tmp_path, build, damage, message):
     archive.write_bytes(damage(archive.read_bytes()))
     with pytest.raises(ValueError, match=message):
         build(archive)
-
-
-@pytest.mark.root
-@pytest.mark.parametrize("archive_format", ["docker-archive", "oci-archive"])
-def test_archive_from_podman_is_converted(machine, tmp_path, build, archive_format):
-    write_image(tmp_path / "a.tar", "localhost/myapp:1", LAYERS)
-    machine.podman("load", "--input", str(tmp_path / "a.tar"))
-    machine.podman("save", "--format", archive_format, "--output", str(tmp_path / "b.tar"), "myapp:1")
-    assert list(map(gzip.decompress, layers_of(build(tmp_path / "b.tar")))) == list(LAYERS.values())

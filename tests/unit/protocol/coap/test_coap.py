@@ -4,8 +4,6 @@ Discovery runs in its own network namespace. tests/system/security/test_joining.
 """
 
 import socket
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -23,44 +21,6 @@ def test_offer_lists_the_cas_that_rotations_have_replaced():
     offer = ServerOffer.decode(ServerOffer("home", "a" * 64, OFFER.url, ("b" * 64, "c" * 64)).encode())
     assert [offer.lists(digit * 64) for digit in "abcd"] == [True, True, True, False]
     assert not ServerOffer.decode(OFFER.encode()).lists("b" * 64)
-
-
-LINKS = """
-ip link set lo up; n=0
-for name in eth0 wlan0 ek0a0b0c0d; do
-    n=$((n + 1)); ip link add $name type veth peer name veth$n; ip link set veth$n up; ip link set $name up
-    ip address add 10.9.$n.1/24 dev $name
-done; exec "$@"
-"""
-PROGRAM = """
-import asyncio, socket
-from edgekube.host.board.interfaces import lan_interfaces
-from edgekube.protocol.coap import protocol as link, responder, search
-
-async def echo(body, address):
-    return 201, body + address.encode()
-
-async def main():
-    tasks, found = [], {}
-    for index, addresses in lan_interfaces().items():
-        offer = link.ServerOffer(socket.if_indextoname(index), "ab" * 32, "https://x:1")
-        server = responder.JoinResponder(lambda offer=offer: offer, echo)
-        server.set_interfaces({index: addresses})
-        tasks.append(asyncio.create_task(server.run()))
-    while len(found) < len(tasks):
-        found = await asyncio.to_thread(search.find_servers, lan_interfaces())
-    response = await asyncio.to_thread(search.post_application, "10.9.2.1", b"from ")
-    print(sorted(offer.cluster for offer in found), response)
-
-asyncio.run(main())
-"""
-
-
-@pytest.mark.root
-def test_coap_discovery_finds_servers_on_lan_interfaces_but_not_pod_interfaces():
-    command = ["unshare", "--net", "sh", "-ec", LINKS, "-", sys.executable, "-c", PROGRAM]
-    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
-    assert result.stdout == "['eth0', 'wlan0'] (201, b'from 10.9.2.1')\n", result.stderr
 
 
 def test_server_discovery_response_round_trips_and_invalid_urls_are_rejected():

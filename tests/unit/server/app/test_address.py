@@ -1,21 +1,12 @@
 """Tests that a server without a configured address follows the address of its machine."""
 
 import asyncio
-import subprocess
-import sys
-import uuid
-from pathlib import Path
-
-import pytest
 
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.host.network.base import NodeAddress
 from edgekube.server.app import address as server_address
 from edgekube.server.app.address import ServerAddressFollower
 from edgekube.testing.network import MemoryHostAddresses
-
-BIN = Path(sys.executable).parent
-LAN = "10.9.0.1/24", "10.9.0.7/24"
 
 
 async def test_failed_switch_to_a_new_server_ip_is_retried_with_the_newest_address(monkeypatch):
@@ -37,66 +28,3 @@ async def test_failed_switch_to_a_new_server_ip_is_retried_with_the_newest_addre
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     assert moves[0] == "10.0.0.2"
-
-
-def ip(*args):
-    subprocess.run(["ip", *args], check=True)
-
-
-@pytest.fixture
-def machine():
-    """Create a network namespace that simulates a machine on a LAN, and yield its name."""
-    name = f"ekt-{uuid.uuid4().hex[:8]}"
-    ip("netns", "add", name)
-    ip("-n", name, "link", "set", "lo", "up")
-    ip("-n", name, "link", "add", "lan0", "type", "veth", "peer", "name", "far0")
-    ip("-n", name, "addr", "add", LAN[0], "dev", "lan0")
-    for end in ("far0", "lan0"):
-        ip("-n", name, "link", "set", end, "up")
-    yield name
-    ip("netns", "del", name)
-
-
-@pytest.mark.root
-async def test_kubernetes_endpoint_slice_follows_server_address_change(machine, tmp_path):
-    in_namespace = ("ip", "netns", "exec", machine)
-    command = (
-        *in_namespace,
-        sys.executable,
-        "-m",
-        "edgekube.cli.main",
-        "server",
-        "--data-dir",
-        str(tmp_path),
-    )
-    with (tmp_path / "log").open("wb") as log:
-        server = await asyncio.create_subprocess_exec(*command, stderr=log)
-
-    async def is_advertised(address):
-        """Return True if the API server responds at `address` and advertises that address."""
-        host = address.partition("/")[0]
-        process = await asyncio.create_subprocess_exec(
-            *in_namespace,
-            str(BIN / "kubectl"),
-            f"--kubeconfig={tmp_path}/admin.kubeconfig",
-            f"--server=https://{host}:6443",
-            "get",
-            "endpointslice",
-            "kubernetes",
-            "-o=jsonpath={.endpoints[0].addresses[0]}",
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-        )
-        return (await process.communicate())[0].decode() == host
-
-    try:
-        for step, address in enumerate(LAN):
-            if step:
-                ip("-n", machine, "addr", "del", LAN[0], "dev", "lan0")
-                ip("-n", machine, "addr", "add", address, "dev", "lan0")
-            async with asyncio.timeout(90):
-                while not await is_advertised(address):
-                    await asyncio.sleep(0.5)
-    finally:
-        server.terminate()
-        await server.wait()

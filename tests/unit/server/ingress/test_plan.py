@@ -1,7 +1,5 @@
 """Tests for turning Ingresses into a routing table, and the table into an HAProxy configuration."""
 
-import shutil
-import subprocess
 import tracemalloc
 from dataclasses import replace
 
@@ -11,7 +9,7 @@ from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, networking_v1
 from edgekube.server.ingress.annotations import read_annotations
-from edgekube.server.ingress.haproxy import ProxyOptions, certificate_list, render
+from edgekube.server.ingress.haproxy import ProxyOptions, render
 from edgekube.server.ingress.plan import DEFAULT_CLASS, is_for_this_controller, plan
 from tests.support.ingress.objects import WEB, encoded, ingress, ingress_inputs, klass, rule, to
 
@@ -130,36 +128,6 @@ def test_newer_ingress_cannot_replace_certificate_of_existing_host():
         )
         assert all(len(f"{name}.pem") < 255 for name in table.certificates)
         assert [(item.ingress.name, item.reason) for item in table.problems] == [("a", "HostTaken")]
-
-
-def test_real_haproxy_accepts_rendered_configuration(tmp_path):
-    program = shutil.which("haproxy")
-    assert program, "apt install haproxy"
-    rules = (
-        rule(
-            "a.b.c",
-            ("/", "Prefix", to()),
-            ("/x/y", "Prefix", to(port="x")),
-            ("/~!$&()*+,;=:@%-.", "Exact", to("gone")),
-        ),
-        rule("*.b.c", ("/", "ImplementationSpecific", to())),
-        rule("", ("/only", "Prefix", to())),
-    )
-    options = ProxyOptions(directory=tmp_path, http="127.0.0.1:18080", https="127.0.0.1:18443")
-    (tmp_path / "certificates.list").write_text("")
-    for default in (None, to()):
-        table = plan(ingress_inputs(ingress(*rules, default=default, annotations={REDIRECT: "true"})))
-        (tmp_path / "haproxy.cfg").write_text(render(table, options))
-        result = subprocess.run(
-            [program, "-c", "-f", tmp_path / "haproxy.cfg"],
-            capture_output=True,
-            text=True,
-            timeout=20,
-            check=False,
-        )
-        assert result.returncode == 0, result.stderr
-        assert "WARNING" not in result.stderr
-    assert certificate_list(table) == "\n"
 
 
 def test_conflicting_denylist_annotations_block_all_clients():

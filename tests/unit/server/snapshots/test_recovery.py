@@ -4,7 +4,6 @@ import asyncio
 import shlex
 import shutil
 import ssl
-import subprocess
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -20,34 +19,21 @@ from edgekube.lib.problems import ProblemError, Problems
 from edgekube.server.app.config import broker_options
 from edgekube.server.broker.mosquitto import Broker
 from edgekube.server.security import ca_rotation, credentials, server_files
-from edgekube.server.snapshots.archive import Snapshots, read_key
+from edgekube.server.snapshots.archive import read_key
 from edgekube.server.snapshots.folder import read_verified
 from edgekube.server.snapshots.recovery import keep_files_repaired, recover_files, restore_problem
 from tests.support.file_damage import DAMAGES, delete, empty, flip_bit
-from tests.support.snapshots import SECRET, put, started_server
+from tests.support.store.recovery import (
+    NEWER,
+    OLDER,
+    lose_both_copies,
+    paths,
+    problem_at_start,
+    secret_after_start,
+)
 from tests.support.tasks import running
 
-OLDER = "snapshot-9-20300101T000000Z"
-NEWER = "snapshot-10-19700101T000000Z"
-
-
-@pytest.fixture
-async def paths(tmp_path):
-    """Return a stopped server whose Secret has a different value in each snapshot and in the store."""
-    paths = ServerPaths(tmp_path / "my data")
-    async with started_server(paths) as encryption:
-        paths.snapshots.mkdir()
-        for name in (OLDER, NEWER):
-            await put(encryption.store, SECRET, name.encode())
-            (paths.snapshots / name).write_bytes(await Snapshots(encryption, paths.snapshot_key).take())
-        await put(encryption.store, SECRET, b"current")
-    return paths
-
-
-async def secret_after_start(paths):
-    async with started_server(paths) as encryption:
-        record = await encryption.store.get(SECRET)
-        return record and record.value
+__all__ = ["paths"]
 
 
 def irreplaceable_files(paths):
@@ -105,26 +91,6 @@ async def test_key_that_lost_both_copies_is_taken_from_a_snapshot_and_never_gene
     with pytest.raises(ProblemError, match=name) as refusal:
         await secret_after_start(paths)
     assert refusal.value.problem.reason == "KeyLost"
-
-
-def lose_both_copies(*files):
-    for file in files:
-        empty(file)
-        empty(copy_of(file))
-
-
-def problem_at_start(paths):
-    with pytest.raises(ProblemError) as refusal:
-        recover_files(paths, Problems())
-    assert refusal.value.problem.reason == "KeyLost"
-    return refusal.value.problem
-
-
-async def test_remedy_for_a_lost_key_enters_the_snapshot_key_if_that_is_lost_too(paths):
-    saved_key = paths.snapshot_key.read_bytes()
-    lose_both_copies(paths.api_authority, paths.snapshot_key)
-    subprocess.run(shlex.split(problem_at_start(paths).command)[1:], input=saved_key, check=True)
-    assert await secret_after_start(paths) == b"current"
 
 
 async def test_remedy_for_a_lost_encryption_key_starts_an_empty_cluster_with_the_same_cas(paths):

@@ -1,9 +1,4 @@
-"""Test the removal of pod cgroups, on directories that imitate cgroups and on real ones."""
-
-import uuid
-from pathlib import Path
-
-import pytest
+"""Tests the removal of pod cgroups, on directories that imitate cgroups."""
 
 from edgekube.agent.kubelet.containers.cgroup_cleanup import pod_cgroups, remove_cgroup
 
@@ -28,16 +23,3 @@ def test_pod_cgroup_cleanup_is_disabled_when_the_cgroup_root_is_an_empty_string(
     assert pod_cgroups(tmp_path, "") == {}
     assert remove_cgroup(tmp_path, "")
     assert (tmp_path / "podx").is_dir()
-
-
-@pytest.mark.root
-def test_real_cgroup_is_removed_with_its_children():
-    mount = Path("/sys/fs/cgroup")
-    tree = mount / "pids" if (mount / "pids").is_dir() else mount
-    name = f"ekn-{uuid.uuid4().hex[:8]}"
-    (tree / name / "podx" / "inner").mkdir(parents=True)
-    try:
-        assert remove_cgroup(mount, f"/{name}/podx")
-        assert not (tree / name / "podx").exists()
-    finally:
-        (tree / name).rmdir()

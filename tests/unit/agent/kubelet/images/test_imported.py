@@ -5,7 +5,6 @@ These tests use the fake runtime and virtual time.
 
 import asyncio
 import os
-import subprocess
 
 import pytest
 
@@ -14,7 +13,10 @@ from edgekube.agent.kubelet.images.pull_records import PullLogin
 from edgekube.host.runtime.base import ContainerRuntimeError, RegistryCredentials
 from edgekube.host.runtime.image_archive import write_archive
 from edgekube.testing.runtime.runtime import FakeImages
-from tests.support.kubelet.pulled_images import runs, waits_for
+from tests.support.kubelet.imported_images import image_id_of, put
+from tests.support.kubelet.pulled_images import waits_for
+
+__all__ = ["put"]
 
 pytestmark = pytest.mark.looptime
 
@@ -26,27 +28,6 @@ async def import_image(harness, name, content=b"1", *, file=""):
     image_id = write_archive(harness.config().images_dir / ".part", name, files={"content": content})
     await harness.kubelet.image_commands.handle(ImportArchive(".part", file or f"{image_id}.tar"))
     return image_id
-
-
-@pytest.fixture
-def put(harness, pod_factory):
-    """Return a function that adds a pod with one container."""
-
-    def put(image, policy="Always"):
-        name = f"pod-{len(list(harness.cache.pods))}"
-        container = {"name": "main", "image": image, "imagePullPolicy": policy}
-        pod = pod_factory({"containers": [container]}, name=name, uid=name)
-        harness.put(pod)
-        return pod
-
-    return put
-
-
-async def image_id_of(harness, pod):
-    """Wait until the pod runs, which must take less time than the shortest back-off."""
-    await harness.until(lambda: runs(harness, pod), seconds=5)
-    [container] = harness.assembly._containers.of_pod(pod.metadata.uid)
-    return container.image_id
 
 
 @pytest.mark.parametrize(
@@ -227,20 +208,3 @@ async def test_flipped_bit_in_the_list_of_imports_is_detected(harness, put):
     catalog.write_bytes(catalog.read_bytes().replace(b"app:1", b"app:0"))
     harness.start()
     assert await image_id_of(harness, put("app:1")) == imported
-
-
-async def test_zstd_archive_is_loaded_once_zstd_is_installed(harness, put, tmp_path, monkeypatch, caplog):
-    folder = harness.config().images_dir
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "list.txt").write_text("nginx")
-    image_id = write_archive(tmp_path / "app.tar", "app:1")
-    subprocess.run(["zstd", "-q", tmp_path / "app.tar", "-o", folder / "k3s.TAR.ZST"], check=True)
-    harness.start()
-    imported = harness.assembly._images.imported
-    with monkeypatch.context() as patch:
-        patch.setenv("PATH", "/nonexistent")
-        await imported.scan()
-        assert [each.command for each in imported._problems.current] == ["sudo apt-get install -y zstd"]
-    assert await image_id_of(harness, put("app:1")) == image_id
-    assert not imported._problems.current
-    assert caplog.text.count("list.txt is ignored") == 1

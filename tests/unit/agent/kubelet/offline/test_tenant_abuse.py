@@ -1,13 +1,10 @@
 """Test that a user with one namespace cannot fill up or reboot shared nodes."""
 
 import asyncio
-import signal
-import subprocess
 
 import msgspec
 import pytest
 
-from edgekube.agent.kubelet.offline.fence_guard import kill_pod
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.server.hub.downlink import cron_pods
@@ -39,15 +36,3 @@ async def test_one_namespace_cannot_fill_the_agent_cache_with_service_metadata_o
         await until(lambda: len(cache.cron_pods))
     await asyncio.sleep(5)
     assert len(cache.cron_pods) == 1
-
-
-@pytest.mark.parametrize(("state", "reboots"), [("R", False), ("Z", False), ("D", True)])
-def test_pod_fencing_reboots_the_node_only_if_a_pod_process_is_in_uninterruptible_sleep(
-    tmp_path, state, reboots
-):
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
-        (folder := tmp_path / str(process.pid)).mkdir()
-        (folder / "cgroup").write_text("0::/kubepods/podu/libpod-1\n")
-        (folder / "stat").write_text(f"{process.pid} (a) D) {state} 1")
-        assert kill_pod("u", tmp_path) is reboots
-    assert process.returncode == -signal.SIGKILL

@@ -1,34 +1,21 @@
 """Test how board health and devices in a fake file tree reach the node status and containers."""
 
-import os
 from pathlib import Path
 
 import pytest
 
-from edgekube.agent.kubelet.devices.board_devices import BoardDevices
-from edgekube.agent.kubelet.kubelet import KubeletHooks
-from edgekube.agent.kubelet.status.hardware import HardwareMonitor
 from edgekube.agent.kubelet.status.health_conditions import CHECKS, ConditionState, advance, health_metrics
-from edgekube.api.edge.resource_claims import ClaimedDevices
-from edgekube.api.types import meta_v1
 from edgekube.host.board.disk_health import DiskWear, parse_smart
 from edgekube.host.board.health import HealthSample, HealthSensors
 from edgekube.host.board.system_files import SystemFiles
 from tests.support.boards import file_trees
+from tests.support.kubelet.hardware import THROTTLED_FILE, pi, start
 
-THROTTLED_FILE = "sys/devices/platform/soc/soc:firmware/get_throttled"
+__all__ = ["pi"]
 CARD = "sys/devices/mmc0/mmcblk0"
 COOLING = "sys/class/thermal/cooling_device0"
 EXT4 = "sys/fs/ext4/mmcblk0p2"
 IO_ERROR = "I/O error, dev mmcblk0, sector 8 op 0x1:(WRITE) flags 0x800\n"
-
-
-@pytest.fixture
-def pi(tmp_path):
-    file_trees.write(
-        file_trees.pi4(tmp_path / "pi"), {THROTTLED_FILE: "0", "proc/uptime": "1000.5 3", "data/x": ""}
-    )
-    return tmp_path / "pi"
 
 
 @pytest.mark.parametrize(
@@ -131,19 +118,6 @@ def test_high_temperature_condition_does_not_flap_near_limit():
     assert timeline == "-" * 8 + "T" * 61 + "--"
 
 
-def start(harness, pi):
-    board_devices = BoardDevices(SystemFiles(pi))
-    harness.hooks = KubeletHooks(prepare_claimed=board_devices.prepare)
-    harness.start()
-    return HardwareMonitor(
-        SystemFiles(pi),
-        Path("/data"),
-        board_devices=board_devices,
-        devices=harness.kubelet.devices,
-        report=harness.kubelet.set_hardware,
-    )
-
-
 async def test_under_voltage_is_reported_in_a_node_condition_in_events_and_in_a_metric(harness, pi):
     def voltage():
         return [
@@ -176,75 +150,3 @@ async def test_under_voltage_is_reported_in_a_node_condition_in_events_and_in_a_
         ),
         150,
     )
-
-
-def spec_of(harness, name):
-    found = [each.spec for each in harness.machine.containers.values()]
-    return next((each for each in found if each.labels["edgekube.io/container-name"] == name), None)
-
-
-def status_contains(harness, uid, text):
-    return any(text in str(each.container_statuses) for each in harness.reporter.statuses.get(uid, ()))
-
-
-@pytest.mark.root
-async def test_pods_that_request_devices_by_limit_or_claim_get_exclusive_devices_or_wait_for_them(
-    harness, pi, pod_factory
-):
-    def pod(name, resources, **spec):
-        return pod_factory(
-            {"containers": [{"name": name, "resources": resources}], **spec}, name=name, uid=name
-        )
-
-    def claim(name, serial):
-        meta = meta_v1.ObjectMeta(name=name, namespace="default")
-        devices = (("r", f"camera-046d-0825-{serial}"),)
-        harness.cache.resource_claims.set(
-            ClaimedDevices(metadata=meta, devices=devices, node="pi", reserved_for=(name,))
-        )
-
-    def claiming(name, claimed):
-        return pod(
-            name,
-            {"claims": [{"name": "door"}]},
-            resourceClaims=[{"name": "door", "resourceClaimName": claimed}],
-        )
-
-    def given(name):
-        return {each.target: Path(each.source).name for each in spec_of(harness, name).devices}
-
-    file_trees.plug(pi, "1-1", "video2", serial="a")
-    file_trees.plug(pi, "1-2", "video4", serial="b")
-    os.chown(pi / "dev/video4", 0, 44)
-    monitor = start(harness, pi)
-    claim("owner", "a")
-    harness.put(pod("any", {"limits": {"edgekube.io/camera": "1"}}))
-    await harness.until(lambda: spec_of(harness, "any"))
-    assert harness.reporter.nodes[0].metadata.labels["edgekube.io/camera"] == "true"
-    assert given("any") == {"/dev/video4": "video4", "/dev/edgekube/camera0": "video4"}
-    assert spec_of(harness, "any").security.groups == (44,)
-    file_trees.unplug(pi, "video2")
-    await monitor.check_devices()
-    claim("late", "b")
-    for each in (
-        claiming("owner", "owner"),
-        claiming("thief", "owner"),
-        claiming("late", "late"),
-        pod("pins", {"limits": {"edgekube.io/gpio": "1"}}),
-    ):
-        harness.put(each)
-    await harness.until(lambda: status_contains(harness, "owner", "camera-046d-0825-a is not connected"))
-    await harness.until(lambda: any("not reserved" in event.message for event in harness.reporter.events))
-    await harness.until(
-        lambda: (
-            status_contains(harness, "late", "in use")
-            and status_contains(harness, "pins", "unavailable for edgekube.io/gpio")
-        )
-    )
-    file_trees.write(pi, {"dev/gpiochip0": ""})
-    file_trees.plug(pi, "1-3", "video6", serial="a")
-    await monitor.check_devices()
-    await harness.until(lambda: spec_of(harness, "owner") and spec_of(harness, "pins"))
-    assert given("owner") == {"/dev/video6": "video6", "/dev/edgekube/door": "video6"}
-    assert spec_of(harness, "owner").security.groups == ()
-    assert not spec_of(harness, "thief")

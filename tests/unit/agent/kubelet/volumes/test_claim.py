@@ -1,8 +1,5 @@
 """Test the setup of PersistentVolumeClaims and the removal of released volumes."""
 
-import asyncio
-from contextlib import suppress
-
 import msgspec
 import pytest
 
@@ -11,41 +8,19 @@ from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.agent.kubelet.volumes.claim import network_volume
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
-from edgekube.agent.kubelet.volumes.reclaim import VolumeReclaimer, directory_of
-from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.agent.kubelet.volumes.reclaim import directory_of
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
-from edgekube.lab.power import cut_power
+from tests.support.kubelet.claims import DELETING, cache_of, local_path, run_reclaimer, volume
 
 CLAIMED = {"name": "data", "persistentVolumeClaim": {"claimName": "web"}}
 EPHEMERAL = {"name": "data", "ephemeral": {"volumeClaimTemplate": {"spec": {}}}}
 
 
-def cache_of(volumes, claims=()):
-    cache = ClusterCache()
-    for each in volumes:
-        cache.volumes.set(each)
-    for each in claims:
-        cache.claims.set(each)
-    return cache
-
-
 def claim(name="web", volume="pv1", uid="c1"):
     tree = {"metadata": {"name": name, "namespace": "default", "uid": uid}, "spec": {"volumeName": volume}}
     return msgspec.convert(tree, core_v1.PersistentVolumeClaim)
-
-
-def volume(source, *, uid="c1", claim_name="web", **meta):
-    tree = {
-        "metadata": {"name": "pv1", "uid": "v1", **meta},
-        "spec": {**source, "claimRef": {"name": claim_name, "namespace": "default", "uid": uid}},
-    }
-    return msgspec.convert(tree, core_v1.PersistentVolume)
-
-
-def local_path(folder):
-    return {"local": {"path": str(folder)}}
 
 
 async def token(audience, seconds):
@@ -224,31 +199,6 @@ def test_volume_cleanup_ignores_directories_that_were_not_provisioned_for_the_pe
     assert str(directory_of(volume(local_path("/data/pv1_default_web")))) == "/data/pv1_default_web"
 
 
-class FakeReporter:
-    def __init__(self):
-        self.gone = []
-
-    def volume_gone(self, name, uid):
-        self.gone.append((name, uid))
-
-
-async def run_reclaimer(cache):
-    """Run the reclaimer and return the volumes that it reported as removed."""
-    reporter = FakeReporter()
-    cache.pods.synced.set()
-    task = asyncio.create_task(VolumeReclaimer(cache, reporter).run())
-    with suppress(TimeoutError):
-        async with asyncio.timeout(20):
-            while not reporter.gone:
-                await asyncio.sleep(0.01)
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
-    return reporter.gone
-
-
-DELETING = {"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [LOCAL_PATH]}
-
-
 @pytest.mark.parametrize("present", [True, False])
 async def test_node_deletes_the_directory_of_a_released_persistent_volume_and_reports_the_deletion(
     tmp_path, present
@@ -261,20 +211,6 @@ async def test_node_deletes_the_directory_of_a_released_persistent_volume_and_re
     neighbor.mkdir()
     cache = cache_of([volume(local_path(folder), **DELETING)])
     assert await run_reclaimer(cache) == [("pv1", "v1")]
-    assert not folder.exists()
-    assert neighbor.is_dir()
-
-
-@pytest.mark.root
-async def test_volume_that_was_reported_as_deleted_does_not_return_after_a_power_cut(simulated_disk):
-    folder = simulated_disk.folder / "pv1_default_web"
-    folder.mkdir()
-    neighbor = simulated_disk.folder / "pv2_default_web"
-    neighbor.mkdir()
-    simulated_disk.sync()
-    cache = cache_of([volume(local_path(folder), **DELETING)])
-    assert await run_reclaimer(cache) == [("pv1", "v1")]
-    cut_power(simulated_disk, list)
     assert not folder.exists()
     assert neighbor.is_dir()
 

@@ -1,62 +1,20 @@
 """Test volumes in a temporary directory, and the /etc files that every pod gets."""
 
-import base64
-import ctypes
 import math
 import os
 import stat
-import subprocess
-import threading
 
-import msgspec
 import pytest
 
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
-from edgekube.agent.kubelet.env.downward import PodPlacement
 from edgekube.agent.kubelet.env.environment import ConfigError
 from edgekube.agent.kubelet.volumes import etc
 from edgekube.agent.kubelet.volumes.atomic import write_files
-from edgekube.agent.kubelet.volumes.base import VolumeError, VolumeFile, on_disk
-from edgekube.agent.kubelet.volumes.manager import VolumeManager
-from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
-from edgekube.agent.state.cluster_cache import ClusterCache
-from edgekube.api.types import core_v1
-from edgekube.config.kubelet import KubeletConfig
-from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
+from edgekube.agent.kubelet.volumes.base import VolumeError, VolumeFile
 from tests.support.file_damage import DAMAGES
+from tests.support.kubelet.volumes import NOW, config, manager, set_up_volumes
 
-NOW = 1_700_000_000.0
-CONFIG = {
-    "metadata": {"name": "c", "namespace": "default"},
-    "data": {"a": "1", "b": "2"},
-    "binaryData": {"bin": "AAE="},
-}
-SECRET = {
-    "metadata": {"name": "s", "namespace": "default"},
-    "data": {"pw": base64.b64encode(b"hush").decode()},
-}
-
-
-async def token(audience, seconds):
-    return f"token for {audience}", "2023-11-14T23:13:20Z"
-
-
-@pytest.fixture
-def config(tmp_path):
-    return KubeletConfig(node_name="pi", node_ip="10.0.0.1", data_dir=tmp_path, cluster_dns=("10.96.0.10",))
-
-
-@pytest.fixture
-def manager(config):
-    cache = ClusterCache()
-    cache.config_maps.replace([msgspec.convert(CONFIG, core_v1.ConfigMap)])
-    cache.secrets.replace([msgspec.convert(SECRET, core_v1.Secret)])
-    cache.secrets.synced.set()
-    return VolumeManager(config, cache, clock=lambda: NOW, tmpfs=False, certificates=PodCertificates(None))
-
-
-async def set_up_volumes(manager, pod):
-    return await manager.make(pod, PodPlacement("10.244.0.5", "10.0.0.1"), token)
+__all__ = ["config", "manager"]
 
 
 def visible_files(folder):
@@ -158,37 +116,6 @@ async def test_empty_dir_volume_keeps_its_contents_when_it_is_set_up_again(manag
     assert not folder.exists()
 
 
-@pytest.mark.root
-@pytest.mark.parametrize(
-    ("pod_context", "container_context", "group", "expected_stat"),
-    [
-        ({"runAsUser": 1000}, {}, None, (0o600, 1000, 0)),
-        ({"runAsUser": 1000}, {}, 10000, (0o640, 1000, 10000)),
-        ({}, {}, 10000, (0o640, 0, 10000)),
-        ({}, {}, None, (0o644, 0, 0)),
-        ({"runAsUser": 1000}, {"runAsUser": 2000}, None, (0o644, 0, 0)),
-        ({}, {"runAsUser": 2000}, None, (0o644, 0, 0)),
-    ],
-)
-async def test_service_account_token_file_ownership_follows_run_as_user_and_fs_group(
-    manager, config, pod_factory, pod_context, container_context, group, expected_stat
-):
-    source = {"serviceAccountToken": {"path": "token"}}
-    containers = [{"name": "main"}, {"name": "other", "securityContext": container_context}]
-    security = {**pod_context, **({} if group is None else {"fsGroup": group})}
-    pod = pod_factory(
-        {
-            "securityContext": security,
-            "containers": containers,
-            "volumes": [{"name": "v", "projected": {"sources": [source]}}],
-        }
-    )
-    for _ in range(2):
-        await set_up_volumes(manager, pod)
-        file_stat = (PodFolder.of(config.pods_dir, pod).volume("v") / "token").stat()
-        assert (file_stat.st_mode & 0o777, file_stat.st_uid, file_stat.st_gid) == expected_stat
-
-
 async def test_fs_group_makes_secret_files_group_readable(manager, config, pod_factory):
     pod = pod_factory(
         {
@@ -207,34 +134,6 @@ async def test_missing_host_path_is_created_according_to_type(manager, tmp_path,
         manager, pod_factory({"volumes": [{"name": "v", "hostPath": {"path": str(target), "type": kind}}]})
     )
     assert target.is_file() if kind == "FileOrCreate" else target.is_dir()
-
-
-@pytest.fixture
-def dead(tmp_path):
-    """Yield the mount point of a FUSE file system whose server never responds."""
-    folder = tmp_path / "dead"
-    folder.mkdir()
-    server = os.open("/dev/fuse", os.O_RDWR)
-    options = f"fd={server},rootmode=40000,user_id=0,group_id=0".encode()
-    assert ctypes.CDLL(None).mount(b"dead", bytes(folder), b"fuse", 0, options) == 0
-    yield folder
-    os.close(server)  # Closing the device unblocks the threads that are waiting.
-    subprocess.run(["umount", "--lazy", folder], check=True)
-
-
-@pytest.mark.root
-async def test_unresponsive_file_system_blocks_only_pods_that_use_it(manager, pod_factory, dead, monkeypatch):
-    """File access on such a mount blocks in the kernel, and a timeout cannot interrupt it."""
-    monkeypatch.setattr(on_disk, "__kwdefaults__", {"timeout_seconds": 0.2})
-    pod = pod_factory({"volumes": [{"name": "v", "hostPath": {"path": str(dead / "data")}}]})
-    for _ in range(3):
-        with pytest.raises(VolumeError, match="timed out accessing"):
-            await set_up_volumes(manager, pod)
-    assert len([thread for thread in threading.enumerate() if str(dead) in thread.name]) == 1
-    monkeypatch.setattr(on_disk, "__kwdefaults__", {"timeout_seconds": 30})
-    await set_up_volumes(
-        manager, pod_factory({"volumes": [{"name": "v", "hostPath": {"path": str(dead.parent)}}]})
-    )
 
 
 async def test_container_mounts_include_sub_paths_propagation_and_etc_files(manager, config, pod_factory):
@@ -298,60 +197,6 @@ async def test_sub_path_cannot_escape_its_volume(manager, config, pod_factory, t
     (PodFolder.of(config.pods_dir, pod).volume("v") / "link").symlink_to(tmp_path)
     with pytest.raises(ConfigError):
         await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
-
-
-@pytest.fixture
-def mounting(config):
-    """Return a volume manager that creates real mounts."""
-    return VolumeManager(
-        config, ClusterCache(), clock=lambda: NOW, tmpfs=True, certificates=PodCertificates(None)
-    )
-
-
-SUB_PATH_SPEC = {
-    "volumes": [{"name": "v", "emptyDir": {}}],
-    "containers": [
-        {
-            "name": "main",
-            "volumeMounts": [
-                {"name": "v", "mountPath": "/part", "subPath": "a"},
-                {"name": "v", "mountPath": "/file", "subPath": "f"},
-            ],
-        },
-    ],
-}
-
-
-@pytest.mark.root
-async def test_sub_path_mount_is_unaffected_by_later_symlink_swap(mounting, config, pod_factory, tmp_path):
-    """Another container swaps in a symlink after the check, before the runtime opens the path."""
-    pod = pod_factory(SUB_PATH_SPEC)
-    folder = PodFolder.of(config.pods_dir, pod)
-    await set_up_volumes(mounting, pod)
-    volume = folder.volume("v")
-    (volume / "f").write_text("the pod's")
-    for _ in range(2):  # A restarted container gets new mounts.
-        mounts = await mounting.mounts(pod, pod.spec.containers[0], {}, attempt=0)
-        found = {mount.target: mount.source for mount in mounts}
-        (volume / "a").rename(volume / "b")
-        (volume / "f").rename(volume / "g")
-        (volume / "a").symlink_to("/")
-        (volume / "f").symlink_to("/etc/shadow")
-        assert os.listdir(found["/part"]) == []
-        with open(found["/file"]) as file:
-            assert file.read() == "the pod's"
-        with open(os.path.join(found["/part"], "kept"), "w"):
-            pass
-        assert (volume / "b/kept").exists()
-        for name, now in (("b", "a"), ("g", "f")):
-            (volume / now).unlink()
-            (volume / name).rename(volume / now)
-        (volume / "a/kept").unlink()
-    await mounting.remove(folder, everything=False)
-    assert not volume.exists()
-    assert not (config.sub_paths_dir / pod.metadata.uid).exists()
-    with open("/proc/self/mountinfo") as file:
-        assert str(tmp_path) not in file.read()
 
 
 @pytest.mark.parametrize(
@@ -418,21 +263,6 @@ def test_atomic_volume_update_removes_the_files_of_the_previous_version(tmp_path
     ]
     assert len([entry for entry in os.listdir(tmp_path / "v") if entry.startswith("..20")]) == 1
     assert not write_files(tmp_path / "v", {"a": VolumeFile(b"3")})
-
-
-@pytest.mark.root
-def test_tmpfs_mount_is_idempotent_size_limited_and_not_swapped(tmp_path):
-    folder = tmp_path / "m"
-    mount_tmpfs(folder, size=1 << 20)
-    try:
-        mount_tmpfs(folder, size=1 << 20)
-        assert os.statvfs(folder).f_blocks * os.statvfs(folder).f_frsize == 1 << 20
-        if tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 4):
-            with open("/proc/mounts") as mounts:
-                assert "noswap" in next(line for line in mounts if f" {folder} " in line)
-    finally:
-        unmount(folder)
-    assert not folder.is_mount()
 
 
 NODE_RESOLV_CONF = "nameserver 192.168.1.1\nsearch lan\noptions edns0\n"

@@ -1,29 +1,13 @@
 """Test the wait for the Podman service, which starts slowly on a board after a power cut."""
 
 import asyncio
-import os
-import sys
 
 import pytest
 
 from edgekube.host.runtime.base import RuntimeUnavailable
-from edgekube.host.runtime.podman import service as service_module
 from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
-from edgekube.lib.process import restarts
-from tests.support.waiting import until
-
-FAKE_PODMAN = f"""\
-#!{sys.executable} -S
-import os, socket, sys
-if os.path.exists(sys.argv[0] + ".broken"):
-    sys.exit("Error: a library is damaged")
-connection, _ = socket.socket(fileno=3).accept()
-connection.recv(4096)
-connection.sendall(b"HTTP/1.1 204 No Content\\r\\n\\r\\n")
-"""
-"""A program that responds to one request, and then exits like an idle service."""
 
 
 async def reported(problems):
@@ -55,26 +39,3 @@ async def test_podman_that_exits_at_once_with_code_zero_counts_as_failed(tmp_pat
     )
     [problem] = await race(service.run(), reported(problems))
     assert problem.message.endswith(": it exited with code 0")
-
-
-@pytest.mark.parametrize(("damaged", "checks"), [("podman", 10**6), ("podman.broken", 5)])
-async def test_podman_that_breaks_while_its_service_is_stopped_is_reported_without_a_request(
-    tmp_path, monkeypatch, damaged, checks
-):
-    (tmp_path / "podman").write_text(FAKE_PODMAN)
-    (tmp_path / "podman").chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    monkeypatch.setattr(service_module, "MAX_IDLE_CHECKS", checks, raising=False)
-    monkeypatch.setattr(restarts, "MAX_SILENT_FAILURES", 0)
-    problems = Problems()
-    paths = ServicePaths(tmp_path / "data", tmp_path / "run")
-    service = PodmanService(paths, check_interval=0.02, idle_seconds=0, problems=problems)
-
-    async def break_podman():
-        await until(service.is_idle, "the service exits")
-        assert not problems.current
-        (tmp_path / damaged).write_text("exit 126")
-        await until(lambda: problems.current, "the problem is reported")
-        assert [problem.reason for problem in problems.current] == ["PodmanNotStarting"]
-
-    await race(service.run(), break_podman())

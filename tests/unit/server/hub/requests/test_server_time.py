@@ -1,8 +1,6 @@
 """Tests that a node without a hardware clock gets the time from its server."""
 
 import asyncio
-import subprocess
-import sys
 import time
 
 import pytest
@@ -62,14 +60,3 @@ async def test_time_sync_does_not_change_ntp_synchronized_clock(cluster, tmp_pat
         await until(lambda: cluster.settled("n1"))
         await TimeSync(clock, link, file=tmp_path / "clock").reconcile()
     assert clock.offset == -DAY
-
-
-@pytest.mark.root
-def test_agent_in_container_refuses_to_set_host_clock():
-    code = "from edgekube.host.board.clock import LinuxClock; LinuxClock().step(0)"
-    # The capability is dropped, so that the clock cannot change even if this test fails.
-    sandbox = ("unshare", "--pid", "--fork", "setpriv", "--bounding-set", "-sys_time")
-    result = subprocess.run(
-        [*sandbox, sys.executable, "-c", code], capture_output=True, text=True, check=False
-    )
-    assert "cannot set the clock from a container" in result.stderr

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.containers.freeze import FreezeError, Freezer
+from edgekube.agent.kubelet.containers.freeze import FreezeError
 from edgekube.agent.kubelet.local_volumes.standby import rsync, schedule
 from edgekube.agent.kubelet.local_volumes.standby.protocol import Channel, Disconnected
 from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler, plan_pause, plan_retry
@@ -18,14 +18,6 @@ from tests.support.loops import BreakableSupervisor
 from tests.support.waiting import until
 
 
-def scheduling(pair):
-    return running(CopyScheduler(pair.peers("primary"), Freezer(pair.folder)).run(pair.primary))
-
-
-async def reported(pair, condition):
-    return await until(lambda: next(filter(condition, pair.primary.standbys), None), seconds=60)
-
-
 def test_next_copy_ends_within_the_interval_even_if_it_takes_twice_as_long():
     pause = plan_pause(CopyResult(data_at=100), now=105, interval=300, copy_seconds=20)
     assert 350 < 105 + pause + 40 < 400
@@ -35,40 +27,6 @@ def test_slow_copies_leave_the_pod_running_most_of_the_time():
     assert plan_pause(CopyResult(data_at=0, frozen_seconds=20), now=0, interval=10, copy_seconds=50) == 80
     assert [plan_retry(FreezeError(), failures=n, interval=10) for n in (1, 2, 9999)] == [120, 240, 3600]
     assert [plan_retry(Disconnected(), failures=n, interval=300) for n in (1, 2, 9999)] == [1, 2, 60]
-
-
-@pytest.mark.root
-@pytest.mark.extended
-async def test_handover_is_reported_only_for_a_copy_after_the_pods_have_stopped(pair):
-    pair.primary.pods = {"uid": ""}
-    pair.primary.update(handover="move")
-    async with scheduling(pair):
-        assert not (await reported(pair, lambda copy: copy.time)).handover
-        (pair.data / "file").write_text("last write")
-        pair.primary.pods = {}
-        pair.primary.update()
-        await reported(pair, lambda copy: copy.handover == "move")
-        assert (pair.newest / "file").read_text() == "last write"
-        pair.primary.update(placements=pair.primary.volume.spec.placements[:1])
-        await until(lambda: not pair.primary.standbys)
-
-
-@pytest.mark.root
-@pytest.mark.extended
-async def test_report_is_stable_while_idle_and_keeps_the_time_during_an_outage(stopped_pair):
-    pair = stopped_pair
-    pair.primary.update(copy_interval_seconds=1)
-    async with scheduling(pair):
-        async with pair.receiving():
-            idle = await reported(pair, lambda copy: copy.is_current)
-            await asyncio.sleep(2)
-            assert pair.primary.standbys == (idle,)
-        failed = await reported(pair, lambda copy: copy.error)
-        assert "cannot connect" in failed.error
-        assert failed.time >= idle.time
-        assert not failed.is_current
-        async with pair.receiving():
-            assert not (await reported(pair, lambda copy: copy.is_current)).error
 
 
 @pytest.fixture

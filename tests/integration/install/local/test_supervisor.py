@@ -1,0 +1,36 @@
+"""Tests that `edgekube status` shows why a supervised program crashes."""
+
+import time
+
+import pytest
+
+from edgekube.cli.main import run
+from edgekube.config import cluster_name, saved_options
+from edgekube.config.options import UpOptions
+from edgekube.install.local import sandbox
+
+
+@pytest.mark.root
+def test_status_shows_exit_code_and_last_output_of_a_crashing_server(tmp_path, capsys):
+    crashing = ("sh", "-c", "echo no room on the disk; exit 7")
+    machine = sandbox.Machine(
+        name=cluster_name.default_name(tmp_path),
+        run_dir=tmp_path / "run",
+        log_dir=tmp_path / "logs",
+        children=(("server", crashing),),
+        isolated=False,
+    )
+    saved_options.save_options(UpOptions(data_dir=tmp_path, run_dir=tmp_path / "run", name=machine.name))
+    args = ["status", "--data-dir", str(tmp_path)]
+    sandbox.start(machine)
+    try:
+        deadline = time.monotonic() + 20
+        while "2 times in a row" not in (output := (run(args), capsys.readouterr().out)[1]):
+            assert time.monotonic() < deadline, output
+            time.sleep(0.02)
+    finally:
+        sandbox.stop(tmp_path / "run", machine.name)
+    assert (
+        "restarting; server exited 2 times in a row, most recently with exit code 7: no room on the disk"
+        in output
+    )

@@ -1,0 +1,20 @@
+"""Tests the remedy for a lost key by running it in a shell."""
+
+import shlex
+import subprocess
+
+from tests.support.store.recovery import (
+    lose_both_copies,
+    paths,
+    problem_at_start,
+    secret_after_start,
+)
+
+__all__ = ["paths"]
+
+
+async def test_remedy_for_a_lost_key_enters_the_snapshot_key_if_that_is_lost_too(paths):
+    saved_key = paths.snapshot_key.read_bytes()
+    lose_both_copies(paths.api_authority, paths.snapshot_key)
+    subprocess.run(shlex.split(problem_at_start(paths).command)[1:], input=saved_key, check=True)
+    assert await secret_after_start(paths) == b"current"
