@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any, Generic, Protocol, TypeVar
 
-from edgekube.lib.tasks import time_limit
+from edgekube.lib.tasks import gather_outcomes, time_limit
 
 T = TypeVar("T")
 Loop = Callable[[], Coroutine[Any, Any, None]]
@@ -44,7 +44,7 @@ async def cancel_and_wait(*tasks: "asyncio.Task[Any]") -> None:
     """Cancel tasks and wait until they have finished."""
     for task in tasks:
         task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+    await gather_outcomes(*tasks)
 
 
 async def open_in_thread(

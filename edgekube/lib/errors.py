@@ -32,6 +32,16 @@ def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
+def public_description(error: BaseException) -> str:
+    """Describe the first error of a possible exception group, for a problem that many users can read.
+
+    The text of a bug such as a KeyError or a ValueError is omitted, because it could quote a Secret.
+    """
+    first = next(leaf_exceptions(error))
+    text = " ".join(str(first).split()) if isinstance(first, EdgekubeError | OSError | RuntimeError) else ""
+    return f"{type(first).__name__}: {text}" if text else type(first).__name__
+
+
 def release_frames(error: BaseException | None, *, keep: BaseException | None = None) -> None:
     """Drop the tracebacks of an exception that has been handled and logged, and those of its causes.
 

@@ -3,7 +3,7 @@
 import asyncio
 
 from edgekube.lib.problems import HealthCheck, Problem, Problems
-from edgekube.lib.tasks import time_limit
+from edgekube.lib.tasks import gather, time_limit
 
 TIMEOUT_SECONDS = 20.0
 """The time after which a check that has not returned counts as failed."""
@@ -22,7 +22,7 @@ async def check_now(problems: Problems, *, online: bool = False) -> tuple[Proble
         online: Whether to include the checks that fail on an offline node.
     """
     checks = [each for each in problems.checks if online or not each.needs_server]
-    results = await asyncio.gather(*map(_run, checks))
+    results = await gather(*map(_run, checks))
     for check, found in zip(checks, results, strict=True):
         if found is None and check.is_periodic:
             problems.clear(check.problem.reason)

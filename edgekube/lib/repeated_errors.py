@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass, replace
 
 from edgekube.lib.clock import Clock
-from edgekube.lib.errors import leaf_exceptions
+from edgekube.lib.errors import public_description
 from edgekube.lib.problems import READ_LOG, Problem, Problems
 
 REASON = "RepeatedError"
@@ -137,6 +137,5 @@ def _text(record: logging.LogRecord) -> str:
     except (TypeError, ValueError):
         text = str(record.msg)
     if record.exc_info and record.exc_info[1] is not None:
-        error = next(leaf_exceptions(record.exc_info[1]))
-        text += f": {type(error).__name__}: {error}"
+        text += f": {public_description(record.exc_info[1])}"
     return f"{record.name.removeprefix('edgekube.')}: {' '.join(text.split())}"[:MAX_MESSAGE]

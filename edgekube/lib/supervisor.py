@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass
 from typing import Protocol
 
-from edgekube.lib.errors import FatalError, leaf_exceptions, release_frames
+from edgekube.lib.errors import FatalError, leaf_exceptions, public_description, release_frames
 from edgekube.lib.problems import EXPECTED, READ_LOG, Problem, Problems
 from edgekube.lib.tasks import TaskGroup, UnexpectedCancellation, current_task
 
@@ -226,7 +226,7 @@ async def _run_once(
         if component.restart is Restart.WITH_PARENT or _is_fatal(error):
             raise
         log.exception("%s failed", loop.path, extra=EXPECTED)
-        cause = _describe(error)
+        cause = public_description(error)[:MAX_CAUSE_LENGTH]
         release_frames(error)
         if not group.is_stopping(loop.task):
             while loop.task.cancelling():
@@ -237,8 +237,3 @@ async def _run_once(
 
 def _is_fatal(error: Exception) -> bool:
     return any(isinstance(each, FatalError) for each in leaf_exceptions(error))
-
-
-def _describe(error: Exception) -> str:
-    first = next(leaf_exceptions(error))
-    return " ".join(f"{type(first).__name__}: {first}".split()).removesuffix(":")[:MAX_CAUSE_LENGTH]

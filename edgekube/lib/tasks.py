@@ -6,7 +6,8 @@ Lint rules require these instead of asyncio's own, which can end a loop silently
   canceled. If the parent is canceled at that moment, the cancellation is lost. Python 3.13 fixes both.
 - In a task that is marked as canceled, `asyncio.timeout` raises CancelledError instead of TimeoutError. This
   includes all cleanup after a real cancellation. Python 3.11.3 fixes it, but Debian 12 has 3.11.2.
-- In every version, `asyncio.TaskGroup` ignores a task that ends with CancelledError.
+- In every version, `asyncio.TaskGroup` ignores a task that ends with CancelledError, and `asyncio.gather`
+  loses a cancellation if a task fails at the same time.
 
 Use a TaskGroup for work that finishes. For loops, use `edgekube.lib.supervisor`.
 """
@@ -164,11 +165,19 @@ class TaskGroup:
         self._abort()
 
 
-async def cancelable(gathering: Awaitable[T]) -> T:
-    """Await the result of `asyncio.gather`, which loses a cancellation if a child fails at the same time."""
+async def gather_outcomes(*work: Awaitable[T]) -> list[T | BaseException]:
+    """Run awaitables concurrently, and return the result or the exception of each."""
+    return await asyncio.gather(*work, return_exceptions=True)
+
+
+async def gather(*work: Awaitable[T]) -> list[T]:
+    """Run awaitables concurrently, and return their results.
+
+    The first exception is raised unchanged. Unlike in a TaskGroup, the other awaitables then keep running.
+    """
     earlier_cancellations = current_task().cancelling()
     try:
-        return await gathering
+        return await asyncio.gather(*work)
     except Exception as error:
         if current_task().cancelling() > earlier_cancellations:
             raise asyncio.CancelledError from error

@@ -8,7 +8,7 @@ from edgekube.lib.supervisor import SupervisedLoop, Supervisor
 from tests.support.waiting import until
 
 
-class InjectedCrash(Exception):
+class InjectedCrash(RuntimeError):
     """The error with which `BreakableSupervisor.break_loop` ends a loop."""
 
 

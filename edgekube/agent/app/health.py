@@ -16,7 +16,7 @@ from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntime
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import READ_LOG, HealthCheck, Problem, Problems, disk_remedy
-from edgekube.lib.tasks import time_limit
+from edgekube.lib.tasks import gather, time_limit
 from edgekube.protocol.mqtt import MqttTransport
 
 CONNECT_SECONDS = 3.0
@@ -77,12 +77,12 @@ def connection_check(link: NodeLink, transport: MqttTransport, *, brokers: Seque
 
     async def check() -> str:
         if not link.connected:
-            if not any(await asyncio.gather(*map(_accepts_connections, brokers))):
+            if not any(await gather(*map(_accepts_connections, brokers))):
                 return ""
             if transport.last_error:
                 transport.reconnect()
         cause = await _request_server_time(link, transport)
-        return cause if cause and any(await asyncio.gather(*map(_accepts_connections, brokers))) else ""
+        return cause if cause and any(await gather(*map(_accepts_connections, brokers))) else ""
 
     return HealthCheck(run=check, problem=NOT_CONNECTED)
 

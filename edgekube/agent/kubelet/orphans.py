@@ -16,7 +16,7 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.runtime.base import ContainerInfo, ContainerManager, ContainerPhase
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.tasks import cancelable
+from edgekube.lib.tasks import gather
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class OrphanCleaner:
             i for i in self._containers.all() if not self._known(i.labels.get(container_labels.POD_UID, ""))
         ]
         if orphans:
-            await cancelable(asyncio.gather(*(self._remove_container(info) for info in orphans)))
+            await gather(*(self._remove_container(info) for info in orphans))
         network = self._network.pod_network
         if network is not None:
             for attachment in await network.list():
@@ -98,9 +98,7 @@ class OrphanCleaner:
             self._backoff.forget("cgroups")
         else:
             asyncio.get_running_loop().call_later(self._backoff.next("cgroups"), self.request_scan)
-        await cancelable(
-            asyncio.gather(*(self._dra.unprepare(uid) for uid in self._dra.pods() if not self._known(uid)))
-        )
+        await gather(*(self._dra.unprepare(uid) for uid in self._dra.pods() if not self._known(uid)))
 
     async def _remove_folders(self) -> None:
         for folder in await asyncio.to_thread(self._folders):

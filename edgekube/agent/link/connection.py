@@ -3,7 +3,7 @@
 import asyncio
 import logging
 
-from edgekube.lib.tasks import time_limit
+from edgekube.lib.tasks import gather, time_limit
 from edgekube.protocol.base import Disconnected, Message, Transport
 from edgekube.protocol.sequence import SequenceSender
 from edgekube.protocol.wire import MessageKind
@@ -37,7 +37,7 @@ class HubConnection:
         """
         # Even a single message gets a task. Otherwise, it could overtake messages with lower sequence
         # numbers whose tasks have not started yet, and the hub would drop those as duplicates.
-        await asyncio.gather(*map(self._publish_one, payloads))
+        await gather(*map(self._publish_one, payloads))
 
     async def announce_shutdown(self) -> None:
         """Try to send a DISCONNECT message, which lets the server distinguish a shutdown from a crash."""

@@ -9,7 +9,6 @@ pod.
 """
 
 import asyncio
-import contextlib
 import random
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, closing
@@ -23,9 +22,10 @@ from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.resource import Key
 from edgekube.apiserver.dialer.allowed_address import resolve_allowed
 from edgekube.apiserver.registry.storage import ObjectStorage
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
-from edgekube.lib.tasks import time_limit
+from edgekube.lib.tasks import gather, time_limit
 from edgekube.protocol.base import STDIN, STDOUT, Stream, StreamClosed, StreamGateway, StreamRequest
 
 CONNECT_TIMEOUT_SECONDS = 0.5
@@ -144,7 +144,7 @@ class ServiceDialer:
         At most `MAX_PROBED_ENDPOINTS` random endpoints are tested. If none is reachable, return one of them.
         """
         tried = random.sample(endpoints, min(len(endpoints), MAX_PROBED_ENDPOINTS))
-        reachable = await asyncio.gather(*map(self._is_reachable, tried))
+        reachable = await gather(*map(self._is_reachable, tried))
         return next((one for one, answered in zip(tried, reachable, strict=True) if answered), tried[0])
 
     async def _is_reachable(self, endpoint: Endpoint) -> bool:
@@ -229,6 +229,4 @@ async def _pump(stream: Stream, reader: asyncio.StreamReader, writer: asyncio.St
     except StreamClosed:
         return
     finally:
-        sending.cancel()
-        with contextlib.suppress(asyncio.CancelledError, EdgekubeError, OSError):
-            await sending
+        await cancel_and_wait(sending)

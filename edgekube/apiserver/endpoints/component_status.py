@@ -3,7 +3,6 @@
 The health checks run on each request. Kubernetes deprecated this API in v1.19 but still serves it.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -15,7 +14,7 @@ from edgekube.apiserver.base.request import Response
 from edgekube.apiserver.cache.lists import list_of
 from edgekube.apiserver.endpoints.list_watch import selection_of
 from edgekube.apiserver.endpoints.request_context import RequestContext
-from edgekube.lib.tasks import time_limit
+from edgekube.lib.tasks import gather, time_limit
 
 Component = Callable[[], Awaitable[str]]
 """A health check. It returns a description of the problem, or "" if the component is healthy."""
@@ -50,7 +49,7 @@ async def list_(context: RequestContext) -> Response:
         for name, component in context.services.components.items()
         if selection.labels.matches({}) and selection.fields.matches({"metadata.name": name})
     ]
-    return list_of(COMPONENT_STATUSES, await asyncio.gather(*checks))
+    return list_of(COMPONENT_STATUSES, await gather(*checks))
 
 
 async def _status(name: str, component: Component) -> bytes:

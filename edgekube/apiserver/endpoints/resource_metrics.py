@@ -3,7 +3,6 @@
 On each read, NodeMetrics and PodMetrics are built from the statistics that the nodes have reported.
 """
 
-import asyncio
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -23,6 +22,7 @@ from edgekube.apiserver.endpoints.request_context import RequestContext, VerbHan
 from edgekube.apiserver.registry import errors
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import gather
 
 WINDOW = "15s"
 """The period over which agents measure rates."""
@@ -132,7 +132,7 @@ async def _selected(context: RequestContext) -> list[bytes]:
     nodes = list(by_node)
     results = list[tuple[str, bytes]]()
     for start in range(0, len(nodes), NODES_AT_ONCE):
-        for node_results in await asyncio.gather(*map(read, nodes[start : start + NODES_AT_ONCE])):
+        for node_results in await gather(*map(read, nodes[start : start + NODES_AT_ONCE])):
             results += node_results
     return [raw for _path, raw in sorted(results)]
 

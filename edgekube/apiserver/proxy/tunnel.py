@@ -12,6 +12,7 @@ from multidict import CIMultiDict
 
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.serving.upgrade import UpgradedReader, upgrade
+from edgekube.lib.aio import cancel_and_wait
 
 CHUNK_BYTES = 64 * 1024
 
@@ -43,9 +44,7 @@ async def tunnel(
     try:
         await asyncio.wait(copy_tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in copy_tasks:
-            task.cancel()
-        await asyncio.gather(*copy_tasks, return_exceptions=True)
+        await cancel_and_wait(*copy_tasks)
         upstream.close()
     return response
 

@@ -19,7 +19,7 @@ from edgekube.apiserver.authn.authenticator import TOKEN_SUBPROTOCOL
 from edgekube.apiserver.base.request import Events
 from edgekube.apiserver.serving.responses import DRAIN_TIMEOUT_SECONDS, WRITE_BYTES
 from edgekube.apiserver.serving.upgrade import requested_protocol
-from edgekube.lib.aio import abort
+from edgekube.lib.aio import abort, cancel_and_wait
 from edgekube.lib.net.metered_server import limit_after_upgrade, renew_allowance
 from edgekube.lib.tasks import time_limit
 
@@ -164,9 +164,7 @@ async def send_events(
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
     async with _drain_timeout(request):
         await socket.close()
     return socket

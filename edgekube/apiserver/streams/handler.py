@@ -26,6 +26,7 @@ from edgekube.apiserver.streams.spdy_transport import (
     negotiate_protocol,
     spdy_upgrade,
 )
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.protocol.base import Stream, StreamClosed, StreamGateway, StreamRequest
 
 DISCONNECT_CHECK_SECONDS = 1.0
@@ -74,8 +75,7 @@ async def _log(
         try:
             await _copy(stream, data, Messages(socket))
         finally:
-            listening.cancel()
-            await asyncio.gather(listening, return_exceptions=True)
+            await cancel_and_wait(listening)
         return socket
     finally:
         watcher.cancel()

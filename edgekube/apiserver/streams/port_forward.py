@@ -20,6 +20,7 @@ from edgekube.api.errors import BadRequest, StatusError
 from edgekube.apiserver.streams import spdy
 from edgekube.apiserver.streams.node_data import receive_data
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport, handle_events
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
 from edgekube.lib.problems import EXPECTED
@@ -157,8 +158,7 @@ class _Tunnel:
         except StatusError as error:
             return error.message
         finally:
-            feeding.cancel()
-            await asyncio.gather(feeding, return_exceptions=True)
+            await cancel_and_wait(feeding)
             await stream.close()
         return ""
 
@@ -263,6 +263,5 @@ async def _copy_channel(
     except StatusError as error:
         await socket.send_bytes(bytes((2 * index + 1,)) + error.message.encode())
     finally:
-        feeding.cancel()
-        await asyncio.gather(feeding, return_exceptions=True)
+        await cancel_and_wait(feeding)
         await stream.close()

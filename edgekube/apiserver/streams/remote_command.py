@@ -15,6 +15,7 @@ from edgekube.api.errors import InternalError
 from edgekube.apiserver.streams import spdy
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport, handle_events
 from edgekube.apiserver.streams.websocket_channels import SUCCESS, failure_text
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.tasks import time_limit
 from edgekube.protocol.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Stream, StreamClosed, StreamRequest
@@ -54,8 +55,7 @@ async def serve(
     except ConnectionResetError:
         return
     finally:
-        input_task.cancel()
-        await asyncio.gather(input_task, return_exceptions=True)
+        await cancel_and_wait(input_task)
 
 
 class RemoteCommand:

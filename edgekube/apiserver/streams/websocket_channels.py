@@ -16,6 +16,7 @@ from aiohttp import WSMsgType, web
 
 from edgekube.api.errors import InternalError
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.protocol.base import ERROR, RESIZE, STDIN, Stream, StreamClosed
 
@@ -38,8 +39,7 @@ async def bridge(socket: web.WebSocketResponse, stream: Stream) -> None:
         await _drain(socket, stream)
         await socket.close()
     finally:
-        feeding.cancel()
-        await asyncio.gather(feeding, return_exceptions=True)
+        await cancel_and_wait(feeding)
 
 
 async def _feed(socket: web.WebSocketResponse, stream: Stream) -> None:

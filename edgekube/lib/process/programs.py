@@ -5,6 +5,8 @@ import contextlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from edgekube.lib.tasks import gather
+
 
 class ProgramResult(NamedTuple):
     """The exit code and the output of a program. A negative exit code is the number of a signal."""
@@ -48,7 +50,7 @@ async def run_program(
         if max_output_bytes is None:
             stdout, stderr = await process.communicate()
         else:
-            stdout, stderr = await asyncio.gather(
+            stdout, stderr = await gather(
                 _read_start(process.stdout, max_output_bytes), _read_start(process.stderr, max_output_bytes)
             )
             await process.wait()

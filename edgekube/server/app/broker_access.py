@@ -25,6 +25,7 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.typed import Client
 from edgekube.lib import pki
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import parse_time
 from edgekube.lib.tasks import time_limit
 from edgekube.protocol.base import ConnectionState
@@ -234,8 +235,7 @@ class BoardAccess:
                 )
                 self._broker.restart()
             finally:
-                running.cancel()
-                await asyncio.gather(running, return_exceptions=True)
+                await cancel_and_wait(running)
 
 
 def _expired_boards(nodes: Iterable[core_v1.Node], now: float) -> Mapping[str, str]:

@@ -1,6 +1,5 @@
 """Exchange health information between servers, such as their problems and their clocks."""
 
-import asyncio
 import time
 from collections.abc import Sequence
 from datetime import timedelta
@@ -12,6 +11,7 @@ from edgekube.apiserver.store.etcd.election import ServerIdentity
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.problems import Problem
+from edgekube.lib.tasks import gather
 from edgekube.server.ha.joining import call_server
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ async def _call_all(
     options: ServerOptions, servers: Sequence[ServerIdentity], *, method: str, returns: type[T]
 ) -> list[T | None]:
     paths = ServerPaths(options.data_dir)
-    return await asyncio.gather(
+    return await gather(
         *(
             call_server(paths, (each.address, options.peer_port), method=method, returns=returns)
             for each in servers

@@ -21,6 +21,7 @@ from edgekube.config.paths import SERVERS_PATH, ServerPaths
 from edgekube.lib.filesystem.files import erase, write_atomic
 from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.lib.net.tls import ignore_dates
+from edgekube.lib.tasks import gather
 from edgekube.server.ha.state import (
     MembershipError,
     MemberState,
@@ -163,7 +164,7 @@ async def peer_generations(paths: ServerPaths, state: MemberState) -> dict[str, 
 
     The generation is a counter that increases whenever the etcd cluster is reset or restored from a snapshot.
     """
-    answers = await asyncio.gather(
+    answers = await gather(
         *(
             call_server(paths, (each, state.peer_port), method="generation", returns=int)
             for each in state.peers
@@ -174,7 +175,7 @@ async def peer_generations(paths: ServerPaths, state: MemberState) -> dict[str, 
 
 async def fetch_revocations(paths: ServerPaths, state: MemberState) -> None:
     """Record the revocations that the responding servers recorded while this server was not running."""
-    answers = await asyncio.gather(
+    answers = await gather(
         *(
             call_server(paths, (each, state.peer_port), method="revocations", returns=dict[str, bytes])
             for each in state.peers

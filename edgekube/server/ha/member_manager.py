@@ -14,6 +14,7 @@ from edgekube.apiserver.store.etcd import EtcdStore, members
 from edgekube.apiserver.store.etcd.election import Election, ServerIdentity
 from edgekube.apiserver.store.etcd.members import Member
 from edgekube.config.options import ServerOptions
+from edgekube.lib.tasks import gather
 from edgekube.server.ha.etcd_process import peer_url
 from edgekube.server.ha.health import health_of
 from edgekube.server.ha.joining import ROTATION_FILES, SHARED_FILES, ServerJoinAnswer, ServerJoinRequest
@@ -117,7 +118,7 @@ class Roster:
     async def describe(self) -> list[dict[str, Any]]:
         """Return the status of each etcd member for `edgekube etcd member-list`. No quorum is needed."""
         all_members = sorted(await members.list_members(self._client), key=lambda member: member.name)
-        return list(await asyncio.gather(*map(self._describe, all_members)))
+        return list(await gather(*map(self._describe, all_members)))
 
     async def _describe(self, member: Member) -> dict[str, Any]:
         election = self._election
@@ -192,7 +193,7 @@ class Roster:
             await self._election.forget(name)
 
     async def _check_majority(self, remaining: Sequence[Member], name: str) -> None:
-        voters = await asyncio.gather(
+        voters = await gather(
             *(members.probe(self._client, each) for each in remaining if not each.is_learner)
         )
         if 2 * sum(map(bool, voters)) <= len(voters):

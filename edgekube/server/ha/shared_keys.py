@@ -15,6 +15,7 @@ from edgekube.apiserver.store.etcd.election import LEADER_KEY, Election, ServerI
 from edgekube.apiserver.store.peers import PeerConnection, PeerMethods
 from edgekube.apiserver.store.replicated import ReplicatedStore
 from edgekube.config.paths import ServerPaths
+from edgekube.lib.tasks import gather
 from edgekube.server.ha.peer_service import PeerService
 from edgekube.server.security.secrets_encryption import Keys, SecretsEncryption, new_key
 from edgekube.server.snapshots.restore import pre_restore_file
@@ -79,7 +80,7 @@ class SharedSecretsEncryption(SecretsEncryption):
         if self._election.known != servers:
             raise StoreUnavailable("a server joined or left during the key rotation. Try again")
         argument = (term.token.revision, keys)
-        await asyncio.gather(
+        await gather(
             *(self._peers.call(each, "set-keys", argument=argument, returns=object) for each in servers)
         )
 

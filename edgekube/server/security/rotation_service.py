@@ -33,7 +33,7 @@ from edgekube.lib import pki
 from edgekube.lib.aio import race
 from edgekube.lib.errors import EdgekubeError, FatalError
 from edgekube.lib.problems import Problem, Problems
-from edgekube.lib.tasks import time_limit
+from edgekube.lib.tasks import gather, time_limit
 from edgekube.server.controllers import service_account_tokens
 from edgekube.server.security import ca_rotation, server_files
 from edgekube.server.security.ca_rotation import Phase, Rotation
@@ -313,7 +313,7 @@ class RotationService:
                     return await others.call(name, "certificate-status", argument=None, returns=ServerStatus)
             return ServerStatus(name=name)
 
-        return await asyncio.gather(*map(request, others.names()))
+        return await gather(*map(request, others.names()))
 
     async def _ready_servers(self) -> Sequence[ServerStatus]:
         """Return the status of all servers, or raise ServiceUnavailable unless they are all ready."""

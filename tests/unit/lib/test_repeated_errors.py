@@ -74,7 +74,7 @@ async def test_loop_that_keeps_failing_is_reported_with_its_exception():
 
     async with observed(loop()) as problems:
         await asyncio.sleep(150)
-        assert problems.current[0].message.endswith("stats failed, restarting in 5 s: KeyError: 'name'")
+        assert problems.current[0].message.endswith("stats failed, restarting in 5 s: KeyError")
 
 
 @pytest.mark.parametrize(("error", "count"), [(ServiceUnavailable("down"), 1), (Forbidden("quota"), 0)])

@@ -82,6 +82,16 @@ async def test_failing_loops_back_off_and_are_one_problem():
         assert problem.message.endswith("OSError: broken")
 
 
+async def test_problem_does_not_quote_the_data_that_caused_a_bug(caplog):
+    async def parse() -> None:
+        int("hunter2")
+
+    async with supervised(Component("env", parse)) as (_, problems):
+        await asyncio.sleep(1)
+        assert problems.current[0].message.endswith("restarted: ValueError")
+        assert "hunter2" in caplog.text
+
+
 async def test_loop_that_fails_every_five_minutes_stays_reported():
     async with supervised(Component("copy", partial(asyncio.sleep, 300))) as (_, problems):
         await asyncio.sleep(610)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from edgekube.lib.tasks import TaskGroup, UnexpectedCancellation, time_limit
+from edgekube.lib.tasks import TaskGroup, UnexpectedCancellation, gather, time_limit
 
 pytestmark = pytest.mark.looptime
 
@@ -49,6 +49,16 @@ async def test_failure_stops_the_group_and_leaves_no_cancellation_behind(block_s
 @pytest.mark.parametrize("block_seconds", [0, 100])
 async def test_cancellation_is_not_lost_if_a_task_fails_at_the_same_time(block_seconds):
     parent = asyncio.create_task(run_group(fail_when_canceled(), block_seconds=block_seconds))
+    await asyncio.sleep(1)
+    parent.cancel()
+    await asyncio.wait([parent])
+    assert parent.cancelled()
+
+
+async def test_gather_raises_the_first_error_unless_it_was_canceled():
+    with pytest.raises(OSError, match="broken"):
+        await gather(fail_after(1))
+    parent = asyncio.create_task(gather(fail_when_canceled()))
     await asyncio.sleep(1)
     parent.cancel()
     await asyncio.wait([parent])

@@ -27,7 +27,7 @@ from edgekube.host.board.base import BoardFacts
 from edgekube.host.runtime.base import ContainerInfo, ContainerStats
 from edgekube.lib.clock import Clock, format_micro_time, format_time
 from edgekube.lib.json_types import JsonObject
-from edgekube.lib.tasks import cancelable
+from edgekube.lib.tasks import gather
 
 Pods = Mapping[str, JsonObject]
 """The entries of a report's `pods` section, by pod UID."""
@@ -98,9 +98,7 @@ class MetricsReporter:
     async def _add_claims(self, pods: Pods) -> None:
         mounted = self._with_volumes(pods)
         time = format_time(self._clock())
-        for pod, claims in zip(
-            mounted, await cancelable(asyncio.gather(*map(self._storage.claims, mounted))), strict=True
-        ):
+        for pod, claims in zip(mounted, await gather(*map(self._storage.claims, mounted)), strict=True):
             pods[pod.metadata.uid]["volume"] = [{"time": time, **claim} for claim in claims]
 
     async def _add_storage(self, node: JsonObject, pods: Pods, _latest: Measurement) -> None:

@@ -16,7 +16,7 @@ from edgekube.api.types import core_v1
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
-from edgekube.lib.tasks import cancelable
+from edgekube.lib.tasks import gather
 
 CLAIM_TIMEOUT_SECONDS = 2.0
 """The time after which a volume is omitted, for example because its NFS server does not respond."""
@@ -42,7 +42,7 @@ class StorageMeter:
         As in the kubelet, the values describe the whole file system that holds the volume.
         """
         claimed = (v for v in pod.spec.volumes if v.persistent_volume_claim is not None or v.ephemeral)
-        found = await cancelable(asyncio.gather(*(self._claim(pod, volume) for volume in claimed)))
+        found = await gather(*(self._claim(pod, volume) for volume in claimed))
         return [stats for stats in found if stats]
 
     async def _claim(self, pod: core_v1.Pod, volume: core_v1.Volume) -> JsonObject | None:

@@ -14,7 +14,7 @@ from edgekube.agent.kubelet.status.network_state import NetworkState, pod_addres
 from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntime
 from edgekube.lib.aio import run_until_event
-from edgekube.lib.tasks import cancelable, time_limit, time_limit_at
+from edgekube.lib.tasks import gather, time_limit, time_limit_at
 
 MIN_GRACE_SECONDS = 2.0
 """The minimum time that a container gets to exit after its preStop hook has used up the grace period."""
@@ -48,7 +48,7 @@ class ContainerStopper:
         self.grace_shortened.clear()
         _, finished = await run_until_event(self.grace_shortened, self._stop_all(pod, step))
         if not finished:
-            await cancelable(asyncio.gather(*(self._kill(target) for target in step.targets)))
+            await gather(*(self._kill(target) for target in step.targets))
         return True
 
     async def _stop_all(self, pod: core_v1.Pod, step: StopContainers) -> None:
@@ -61,7 +61,7 @@ class ContainerStopper:
             finally:
                 stopped[target.id].set()
 
-        await cancelable(asyncio.gather(*(one(target) for target in step.targets)))
+        await gather(*(one(target) for target in step.targets))
 
     async def _kill(self, target: ContainerToStop) -> None:
         with contextlib.suppress(ContainerNotFound):

@@ -41,7 +41,7 @@ from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.tasks import cancelable, time_limit
+from edgekube.lib.tasks import gather, time_limit
 
 HEAD_START_SECONDS = 0.03
 """The longest time for which network setup waits so that other work can use the event loop first.
@@ -108,7 +108,7 @@ class PodTokens:
             for source in volume.projected.sources
             if source.service_account_token is not None
         ]
-        await cancelable(asyncio.gather(*requests))
+        await gather(*requests)
 
     async def get(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:
         """Return a service account token and its expiration time. A prefetched token is used only once.
@@ -173,8 +173,8 @@ class SandboxNetwork:
             )
             return False
         try:
-            self._worker_state.attachment, _ = await cancelable(
-                asyncio.gather(self._start_attaching(network, pod), self._prefetch(pod))
+            self._worker_state.attachment, _ = await gather(
+                self._start_attaching(network, pod), self._prefetch(pod)
             )
         except NetworkError as error:
             self._failures.record(
@@ -241,7 +241,7 @@ class SandboxNetwork:
     async def _prefetch(self, pod: core_v1.Pod) -> None:
         """Prefetch the first container's image information and the pod's ServiceAccount tokens."""
         first = (*pod.spec.init_containers, *pod.spec.containers)[0]
-        await cancelable(asyncio.gather(self._images.warm(first), self._tokens.prefetch(pod)))
+        await gather(self._images.warm(first), self._tokens.prefetch(pod))
 
 
 class SandboxVolumes:

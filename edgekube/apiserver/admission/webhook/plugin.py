@@ -4,7 +4,6 @@ This module finds the webhooks that match a request, sends each an AdmissionRevi
 enforces their failure policies.
 """
 
-import asyncio
 import base64
 import binascii
 import logging
@@ -46,6 +45,7 @@ from edgekube.apiserver.registry.versions import VersionRegistry
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.tasks import gather
 from edgekube.lib.work_budget import WorkBudget
 
 log = logging.getLogger(__name__)
@@ -368,7 +368,7 @@ class ValidatingWebhooks(_WebhookDispatcher):
             if (converted := await self._request_for(hook, attributes, resource=resource))
         ]
         if calls:
-            results = await asyncio.gather(*(self._check(hook, converted) for hook, converted in calls))
+            results = await gather(*(self._check(hook, converted) for hook, converted in calls))
             for refusal in filter(None, results):
                 raise refusal
 

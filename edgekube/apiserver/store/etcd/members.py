@@ -3,7 +3,6 @@
 A failed call raises StoreUnavailable.
 """
 
-import asyncio
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from edgekube.apiserver.store.etcd import messages
 from edgekube.apiserver.store.etcd.client import EtcdClient, TlsFiles
 from edgekube.apiserver.store.etcd.url import endpoint_of
 from edgekube.lib.formats.protobuf import Message
+from edgekube.lib.tasks import gather
 
 PROBE_SECONDS = 2.0
 HASH_SECONDS = 20.0
@@ -139,10 +139,10 @@ async def data_hashes(endpoints: Sequence[tuple[str, int]], tls: TlsFiles) -> li
         return None
 
     # etcd refuses an explicit revision that it has compacted, and an idle cluster has compacted its newest.
-    responses = await asyncio.gather(*(hash_of(each, 0) for each in endpoints))
+    responses = await gather(*(hash_of(each, 0) for each in endpoints))
     revisions = {each.header.revision for each in responses if each}
     if len(revisions) > 1:
-        responses = await asyncio.gather(*(hash_of(each, min(revisions)) for each in endpoints))
+        responses = await gather(*(hash_of(each, min(revisions)) for each in endpoints))
     is_comparable = len({each.compact_revision for each in responses if each}) == 1
     return [each.hash if each and is_comparable else None for each in responses]
 

@@ -285,7 +285,7 @@ class EtcdStore:
 
     async def _start(self) -> None:
         self._check_open()
-        if self._watch_task is None:
+        if self._watch_task is None or self._watch_task.done():
             await self.revision()
 
     async def _fetch_revision(self) -> int:
@@ -297,7 +297,7 @@ class EtcdStore:
 
     async def _read_revision(self) -> int:
         revision = await self._fetch_revision()
-        if self._watch_task is None:
+        if self._watch_task is None or self._watch_task.done():
             self._history.restart(revision)
             watch = supervise(Component("etcd-watch", self._keep_watching))
             self._watch_task = asyncio.create_task(watch, name="etcd-watch")

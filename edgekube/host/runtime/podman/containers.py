@@ -47,6 +47,7 @@ from edgekube.host.runtime.podman.translate import (
 from edgekube.host.runtime.podman.writable_layer import writable_folders, written_bytes
 from edgekube.host.runtime.spec import ContainerSpec, ResourceLimits
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import gather
 
 ACTIONS = {
     "create": "created",
@@ -167,7 +168,7 @@ class PodmanContainers:
             is_initialized = item["State"]["Status"] == INITIALIZED
         try:
             preparations = [] if is_initialized else [self._post(container_id, "init")]
-            await asyncio.gather(*preparations, *([before_run()] if before_run else []))
+            await gather(*preparations, *([before_run()] if before_run else []))
             self._cgroup_paths[container_id] = path
             self._ooms.arm(container_id, path)
             await self._post(container_id, "start")

@@ -24,6 +24,7 @@ from edgekube.host.runtime.registry.client import (
     basic_authorization,
 )
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange
+from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.net.http1 import HttpError, Request, ServerConnection
 from edgekube.lib.oci.reference import ImageReference
 
@@ -88,9 +89,7 @@ class PullThroughRegistry:
         """Stop the local pull-through registry, and close all its connections."""
         assert self._server is not None
         self._server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     @property
     def name(self) -> str:

@@ -3,7 +3,6 @@
 The controller has a single work queue key, because the decision to evict pods depends on all nodes.
 """
 
-import asyncio
 import math
 from collections.abc import Sequence
 from itertools import islice
@@ -18,6 +17,7 @@ from edgekube.api.types import coordination_v1, core_v1
 from edgekube.client.control.object_errors import ObjectsFailed
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
+from edgekube.lib.tasks import gather_outcomes
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.nodes.health import Heartbeat, is_node_ready, plan, update_heartbeats
 
@@ -173,7 +173,7 @@ class NodeLifecycleReconciler:
                 )
                 for node in changed[start : start + MAX_CONCURRENT_WRITES]
             )
-            results += await asyncio.gather(*writes, return_exceptions=True)
+            results += await gather_outcomes(*writes)
         failures = [
             (node, error)
             for node, error in zip(changed, results, strict=True)

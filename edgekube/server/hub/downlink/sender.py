@@ -24,6 +24,7 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.tasks import gather_outcomes
 from edgekube.protocol.base import Disconnected, Message, Transport
 from edgekube.protocol.sequence import SequenceSender, compress
 from edgekube.protocol.topics import Topics
@@ -270,7 +271,7 @@ class Downlink:
         cannot overtake the messages that carry a node's snapshot of API objects.
         """
         sending = (self._transport.publish(Message(topic, payload)) for payload in payloads)
-        for error in await asyncio.gather(*sending, return_exceptions=True):
+        for error in await gather_outcomes(*sending):
             if error is not None:
                 raise error
 
