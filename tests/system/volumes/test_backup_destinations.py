@@ -12,10 +12,17 @@ import pytest
 from edgekube.api.edge.backups import BACKUPS_PATH, CONFIGURATION_PATH
 from edgekube.lib.process import children
 from tests.support import conda_forge
+from tests.support.backups import backup_server
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.fixture
+async def server(tmp_path, monkeypatch):
+    async with backup_server(tmp_path, monkeypatch) as running:
+        yield running
 
 
 @asynccontextmanager
