@@ -6,6 +6,9 @@ import gc
 import itertools
 import os
 import random
+import re
+import shlex
+import sys
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +28,7 @@ from edgekube.lib import time_budget
 # pytest only explains failed assertions in helper modules that are registered before they are imported.
 pytest.register_assert_rewrite("tests.support")
 
-from tests.support import cluster_logs  # noqa: E402
+from tests.support import cluster_logs, isolation  # noqa: E402
 from tests.support.apiserver.bootstrapped_store import CONTROLLER_MANAGER, bootstrapped_store  # noqa: E402
 from tests.support.steady_loop import CHECKS_PER_SLICE, SteadyLoop  # noqa: E402
 from tests.support.tasks import running  # noqa: E402
@@ -41,11 +44,58 @@ if settings().derandomize:
     # that.
     providers._get_local_constants = providers.Constants
 
+UNIT_TESTS = Path(__file__).resolve().with_name("unit")
+SYSTEM_TESTS = UNIT_TESTS.with_name("system")
 WRITES = frozenset({"create", "update", "patch", "delete", "deletecollection"})
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(cluster_logs.CHECK)
+    if not is_worker(config):
+        make_tun_device_usable()
+
+
+def is_worker(config: pytest.Config) -> bool:
+    return hasattr(config, "workerinput")
+
+
+def make_tun_device_usable() -> None:
+    """Give /dev/net/tun Debian's default mode on a machine without udev, because wireguard-go needs it."""
+    device = Path("/dev/net/tun")
+    if os.geteuid() == 0 and device.exists() and not Path("/run/udev/control").exists():
+        # The file can be read-only in a container. The tests that need it then report the remedy.
+        with contextlib.suppress(OSError):
+            device.chmod(0o666)
+
+
+def can_isolate(config: pytest.Config) -> bool:
+    """Return whether root runs the tests, and the command line selects no long suite.
+
+    The long suites stay on the host, because they download packages and boot machines.
+    """
+    paths = [(config.invocation_params.dir / argument).resolve() for argument in config.args]
+    suites = {"system", *(folder.name for folder in SYSTEM_TESTS.glob("*"))}
+    return (
+        os.geteuid() == 0
+        and not any(path.is_relative_to(SYSTEM_TESTS) for path in paths)
+        and suites.isdisjoint(re.findall(r"(?<!not )\b\w+", config.getoption("markexpr")))
+    )
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes(config: pytest.Config, specs) -> None:
+    """Start each worker in its own namespaces."""
+    if can_isolate(config):
+        for spec in specs:
+            spec.python = shlex.join([*isolation.COMMAND_PREFIX, sys.executable])
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtestloop(session: pytest.Session) -> None:
+    """Move a run without workers into its own namespaces, unless it has only unit tests."""
+    uses_host = any(not item.path.resolve().is_relative_to(UNIT_TESTS) for item in session.items)
+    if uses_host and not is_worker(session.config) and can_isolate(session.config):
+        isolation.enter()
 
 
 def pytest_sessionstart() -> None:
@@ -108,16 +158,6 @@ def no_fsync_on_the_host_disk(tmp_path_factory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", fsync)
         yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def usable_tun_device() -> None:
-    """Give /dev/net/tun Debian's default mode on a machine without udev, because wireguard-go needs it."""
-    device = Path("/dev/net/tun")
-    if os.geteuid() == 0 and device.exists() and not Path("/run/udev/control").exists():
-        # The file can be read-only in a container. The tests that need it then report the remedy.
-        with contextlib.suppress(OSError):
-            device.chmod(0o666)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import re
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -22,7 +21,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
-def footprint(name, folder):
+def footprint(name):
     """Return the host resources that a cluster could leave behind, by kind."""
 
     def lines(*command):
@@ -36,21 +35,15 @@ def footprint(name, folder):
         except OSError:
             return ""
 
-    def relevant(found):
-        """Drop other tests' mounts, and network namespaces that neither edgekube nor podman created."""
-        # The test helpers use prefixes such as ekt- and ekrt- for their namespaces and directories.
-        foreign = re.compile(r"/ek[a-z]+-|/pytest-of-|/edgekube-tests/|/run/netns/(?!ek-|netns-)")
-        return [line for line in found if str(folder) in line or not foreign.search(line)]
-
     processes = [
         line
         for entry in Path("/proc").iterdir()
         if entry.name.isdigit() and name in (line := command_line(entry))
     ]
     return {
-        "netns": relevant(sorted(map(str, Path("/run/netns").glob("*")))),
+        "netns": sorted(map(str, Path("/run/netns").glob("*"))),
         "links": lines("ip", "-o", "link"),
-        "mounts": relevant(sorted(Path("/proc/self/mounts").read_text().splitlines())),
+        "mounts": sorted(Path("/proc/self/mounts").read_text().splitlines()),
         "tables": lines("nft", "list", "tables"),
         "containers": lines("podman", "ps", "-a", "-q"),
         # glob is not used, because the cgroups of other tests can disappear during the search.
@@ -64,7 +57,7 @@ def footprint(name, folder):
 @pytest.mark.long
 def test_edgekube_up_and_down_are_idempotent_and_leave_only_cluster_data_on_the_host(tmp_path):
     name = f"ek-trace-{os.getpid()}"
-    before = footprint(name, tmp_path)
+    before = footprint(name)
     with running_cluster(tmp_path, name="ek-trace") as cluster:
         assert cluster.options.name == name
         assert "Hello from demo-" in cluster.run_demo()
@@ -72,10 +65,10 @@ def test_edgekube_up_and_down_are_idempotent_and_leave_only_cluster_data_on_the_
         up(cluster.options, print)
         assert (cluster.pid_of("edgekube.cli.main server"), cluster.pid_of("edgekube.cli.main agent")) == pids
         # Even while the cluster runs, only its cgroups and processes are visible on the host.
-        during = footprint(name, tmp_path)
+        during = footprint(name)
         for what in ("netns", "links", "mounts", "tables", "containers"):
             assert during[what] == before[what], what
-    assert footprint(name, tmp_path) == before
+    assert footprint(name) == before
     down(cluster.options, print)
     # The stored objects are still there after the next start.
     up(cluster.options, print)
@@ -84,7 +77,7 @@ def test_edgekube_up_and_down_are_idempotent_and_leave_only_cluster_data_on_the_
         assert "Hello from demo-" in cluster.run_demo()
     finally:
         down(cluster.options, print)
-    assert footprint(name, tmp_path) == before
+    assert footprint(name) == before
 
 
 def test_error_for_port_in_use_names_the_port_and_a_diagnostic_command():

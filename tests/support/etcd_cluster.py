@@ -21,7 +21,7 @@ CLIENT_TIMEOUT_SECONDS = 60.0
 
 class EtcdCluster:
     def __init__(self, folder, size, flags):
-        # Use random loopback addresses, so that parallel tests do not collide.
+        # Use random loopback addresses, so that several clusters can run at the same time.
         rng = random.SystemRandom()
         network = f"127.{rng.randrange(1, 255)}.{rng.randrange(255)}"
         addresses = [f"{network}.{number + 1}" for number in range(size)]

@@ -78,7 +78,7 @@ class PodmanMachine:
     def __init__(self, *, oci_runtime: str = "") -> None:
         # pytest's directory is not used, because a Unix socket path is limited to 107 characters.
         self.root = Path(tempfile.mkdtemp(prefix="ekrt-"))
-        self.cgroup = f"/ekrt-{uuid.uuid4().hex[:8]}"
+        self.cgroup = f"/ekrt-{os.getpid()}-{uuid.uuid4().hex[:8]}"
         self.paths = ServicePaths(self.root / "data", self.root / "run")
         self.oci_runtime = oci_runtime
         self.repairs: list[str] = []

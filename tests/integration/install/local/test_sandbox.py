@@ -3,7 +3,6 @@
 import os
 import signal
 import subprocess
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -44,10 +43,7 @@ def pid_namespaces():
 
 
 def mounts():
-    """Return the host's mounts, except the short-lived network namespaces and volumes of other tests."""
-    rows = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
-    others = ("/run/netns", f"{tempfile.gettempdir()}/")
-    return [row for row in rows if row[0] == "edgekube" or not row[1].startswith(others)]
+    return Path("/proc/self/mounts").read_text().splitlines()
 
 
 def run(handle, *command):

@@ -1,6 +1,6 @@
 """Tests the removal of real pod cgroups."""
 
-import uuid
+import os
 from pathlib import Path
 
 import pytest
@@ -12,7 +12,7 @@ from edgekube.agent.kubelet.containers.cgroup_cleanup import remove_cgroup
 def test_real_cgroup_is_removed_with_its_children():
     mount = Path("/sys/fs/cgroup")
     tree = mount / "pids" if (mount / "pids").is_dir() else mount
-    name = f"ekn-{uuid.uuid4().hex[:8]}"
+    name = f"ekn-{os.getpid()}"
     (tree / name / "podx" / "inner").mkdir(parents=True)
     try:
         assert remove_cgroup(mount, f"/{name}/podx")

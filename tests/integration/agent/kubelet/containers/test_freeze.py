@@ -1,6 +1,7 @@
 """Test the freezer with real processes, on each cgroup version that the machine has mounted."""
 
 import asyncio
+import os
 import signal
 import subprocess
 import sys
@@ -46,7 +47,7 @@ class Pod:
 
 @pytest.fixture(params=[mount for mount in (ROOT, ROOT / "unified") if mount.exists()], ids=str)
 def pod(request, tmp_path):
-    pod = Pod(request.param, f"/test-{uuid.uuid4().hex}/pod1", tmp_path / "output")
+    pod = Pod(request.param, f"/ekt-{os.getpid()}-{uuid.uuid4().hex}/pod1", tmp_path / "output")
     folder = Cgroups(pod.mount).folder("freezer", pod.cgroup)
     folder.mkdir(parents=True)
     writer = ["bash", "-c", "for ((i = 0; i < 60000; i++)); do echo; read -t 0.005; done"]
