@@ -37,34 +37,47 @@ up:
 down:
 	@if command -v edgekube >/dev/null; then $(SUDO) "$$(command -v edgekube)" down; else echo "edgekube is not installed."; fi
 
-# The tests spend most of their time waiting, so two workers run on each processor.
-JOBS ?= $(shell echo $$((2 * $$(nproc))))
-ONLY ?= lint unit e2e
-# The tests create namespaces and run containers, so they need root. They also start kubectl, helm and podman
-# thousands of times. Without GOGC, these programs spend half of each start collecting garbage.
-AS_ROOT    := tools/as-root GOGC=1000
-PYTEST     := $(BIN)/pytest --ignore tests/system $(TESTS)
-UNIT_TESTS := $(PYTEST) --numprocesses $(JOBS) -m "not e2e and not extended" --dist worksteal
-E2E_TESTS  := $(PYTEST) --numprocesses $(JOBS) -m "e2e and not extended" --dist loadgroup --no-loadscope-reorder \
-              --ignore tests/unit --ignore tests/contract
+KINDS := lint unit integration e2e
+ONLY  ?= $(KINDS)
+TESTS ?= tests/unit tests/integration tests/contract tests/e2e
+JOBS  ?= $(shell nproc)
 
-## Run the linters and the unit, contract and end-to-end tests.
-## ONLY=unit runs the unit and contract tests. ONLY=e2e runs the end-to-end tests.
-## TESTS="PATH ..." selects files or folders.
-test: $(VENV)/test.stamp
-	$(if $(filter-out lint unit e2e,$(ONLY)),$(error ONLY must be lint, unit or e2e))
-ifeq ($(filter unit e2e,$(ONLY)),)
-	@$(MAKE) --no-print-directory lint
-else
-	@$(MAKE) --no-print-directory --jobs 2 $(filter lint,$(ONLY)) $(VENV)/bytecode.stamp
-# The end-to-end tests often wait for a cluster, and the unit tests use the processors during that time.
-	$(AS_ROOT) tools/side-by-side '$(if $(filter unit,$(ONLY)),$(UNIT_TESTS))' '$(if $(filter e2e,$(ONLY)),$(E2E_TESTS))'
-endif
+# Each kind of test has its own pytest run, so that a worker imports only the tests that it may run.
+selected = $(if $(filter $(1),$(ONLY)),$(filter $(2),$(TESTS)))
+UNIT        := $(call selected,unit,tests/unit%)
+INTEGRATION := $(call selected,integration,tests/integration% tests/contract%)
+E2E         := $(call selected,e2e,tests/e2e%)
+NEEDS_ROOT  := $(INTEGRATION)$(E2E)
+UNKNOWN     := $(filter-out $(KINDS),$(ONLY)) $(filter-out tests/unit% tests/integration% tests/contract% tests/e2e%,$(TESTS))
 
-## Measure the coverage of the unit and contract tests, and write a report to build/coverage/html.
+# The tests start kubectl, helm and podman thousands of times. Without GOGC, these programs spend half of each
+# start collecting garbage.
+AS_ROOT := tools/as-root GOGC=1000
+# A single sudo surrounds all runs, so that Ctrl-C reaches each of them. This prefix returns to the calling user.
+AS_USER := $(if $(SUDO),$(if $(NEEDS_ROOT),setpriv --reuid $(shell id -u) --regid $(shell id -g) --init-groups --reset-env))
+PYTEST  := $(BIN)/pytest -m "not extended" $(FLAGS)
+
+# The linters and the unit tests only compute. The other tests often wait for a program, so they get two workers
+# per processor.
+RUN_LINT        := $(if $(filter lint,$(ONLY)),'$(AS_USER) $(MAKE) --no-print-directory lint')
+RUN_UNIT        := $(if $(UNIT),'$(AS_USER) $(PYTEST) -n $(JOBS) --dist worksteal $(UNIT)')
+RUN_INTEGRATION := $(if $(INTEGRATION),'$(PYTEST) -n $$((2 * $(JOBS))) --dist worksteal $(INTEGRATION)')
+RUN_E2E         := $(if $(E2E),'$(PYTEST) -n $$((2 * $(JOBS))) --dist loadgroup --no-loadscope-reorder $(E2E)')
+RUNS_OF_TEST    := $(strip $(RUN_LINT) $(RUN_UNIT) $(RUN_INTEGRATION) $(RUN_E2E))
+
+## Run the linters and the unit, integration, contract and end-to-end tests.
+## ONLY=unit needs no sudo. ONLY=integration includes the contract tests. ONLY=e2e runs the end-to-end tests.
+## TESTS="PATH ..." selects files or folders. FLAGS are passed to pytest.
+test: $(VENV)/test.stamp $(if $(NEEDS_ROOT),$(VENV)/bytecode.stamp)
+	$(if $(strip $(UNKNOWN)),$(error Cannot run $(strip $(UNKNOWN)). ONLY takes $(KINDS), and TESTS takes paths such as tests/unit/api))
+	$(if $(RUNS_OF_TEST),,$(error ONLY and TESTS have no test in common))
+	$(if $(NEEDS_ROOT),$(AS_ROOT)) tools/side-by-side $(RUNS_OF_TEST)
+
+## Measure the coverage of the unit, integration and contract tests, and write a report to build/coverage/html.
 coverage: $(VENV)/test.stamp
 	mkdir -p build/coverage
-	$(AS_ROOT) $(UNIT_TESTS) -p pytest_cov --cov --cov-report term --cov-report html
+	$(AS_ROOT) $(PYTEST) -n $$((2 * $(JOBS))) --dist worksteal $(UNIT) $(INTEGRATION) \
+		-p pytest_cov --cov --cov-report term --cov-report html
 
 ## Run the long suite SUITE, or all of them with SUITE=all. Without SUITE, list the suites.
 system-test: $(VENV)/test.stamp
@@ -161,15 +174,17 @@ $(VENV)/run.stamp: pyproject.toml requirements/build.txt requirements/runtime.tx
 	$(BIN)/pip install --quiet --no-deps --no-build-isolation --editable .
 	touch $@
 
-$(VENV)/test.stamp: requirements/test.txt tools/install-packages $(VENV)/run.stamp
+$(VENV)/test.stamp: requirements/test.txt tools/downloads.py tools/install-packages $(VENV)/run.stamp
 	tools/install-packages $(TEST_PACKAGES)
 	$(PIP_INSTALL) --no-compile -r requirements/test.txt
+	$(BIN)/python -m tools.downloads
 	touch $@
 
 # Compile the modules that the tests import. Otherwise, each pytest worker would compile all of them.
 # Errors are ignored here, because the test run reports them.
 $(VENV)/bytecode.stamp: $(VENV)/test.stamp
-	$(AS_ROOT) $(PYTEST) --collect-only >/dev/null || true
+	$(AS_ROOT) tools/side-by-side '$(AS_USER) $(BIN)/pytest --collect-only tests/unit' \
+		'$(BIN)/pytest --collect-only tests/integration tests/contract tests/e2e' >/dev/null || true
 	touch $@
 
 $(BUILD_VENV)/stamp: $(BUILD_LOCKS)

@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: ${{ inputs.timeout-minutes }}
     container:
       image: debian:${{ inputs.debian }}
-      # The tests create network namespaces, cgroups and containers.
+      # The tests create mount, PID and network namespaces, cgroups and containers.
       options: --privileged --cgroupns=host --init
       # podman's overlay storage does not work on top of the container's own overlay file system.
       volumes: [/tmp, /var/cache/edgekube-tests, /var/lib/containers]
@@ -44,7 +44,12 @@ jobs:
       - name: Run make
         env:
           TARGET: ${{ inputs.target }}
-        run: echo "$TARGET" | xargs make
+        # `make test` runs as an ordinary user, so that a unit test that needs root fails.
+        run: |
+          case $TARGET in
+          test | "test "*) echo "$TARGET" | xargs tools/as-new-user make ;;
+          *) echo "$TARGET" | xargs make ;;
+          esac
       - name: Keep the logs of failed tests
         if: failure()
         uses: actions/upload-artifact@v4
