@@ -3,16 +3,19 @@
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.edge.pod_rollouts import (
     UPDATE_ANNOTATION,
     UPDATE_READY,
     MaintenanceWindow,
+    is_replaced_by,
     update_condition,
     update_of,
 )
 from edgekube.api.helpers.pod_references import pod_secret_names
 from edgekube.api.types import core_v1, meta_v1
+from tests.support.rollout_states import pod, successor
 
 
 def annotated(text, message=""):
@@ -67,3 +70,12 @@ def test_condition_counts_only_for_the_update_that_it_names():
 
 def test_node_may_read_the_pull_secrets_of_an_update():
     assert pod_secret_names(annotated('{"id": "a", "images": [], "pullSecrets": ["login"]}')) == {"login"}
+
+
+@pytest.mark.parametrize("field", ["name", "uid", "namespace"])
+def test_successor_replaces_exactly_one_pod(field):
+    old = pod("a")
+    assert is_replaced_by(old, successor("a"))
+    assert not is_replaced_by(
+        replace(old, metadata=replace(old.metadata, **{field: "other"})), successor("a")
+    )

@@ -10,6 +10,7 @@ from edgekube.api.errors import BadRequest, Invalid
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.client.base import ApiRequest
 from tests.support.pods import build_pod
+from tests.support.rollout_states import in_place
 
 DIGEST = "sha256:" + "a" * 64
 
@@ -67,3 +68,7 @@ async def test_invalid_pushed_image_is_refused_with_the_name_of_the_field(api_tr
     with pytest.raises((Invalid, BadRequest), match=error):
         await create(valid | change)
     await create(valid)
+
+
+def test_pod_on_trial_still_uses_the_image_to_which_it_may_return():
+    assert pushed_image_names(in_place("a", "Trial")) == set(map(pushed_image_name, ("app:old", "app:new")))

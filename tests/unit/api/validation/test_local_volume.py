@@ -15,6 +15,8 @@ PRIMARY = {"node": "n1", "path": "/data/pv1_a_b", "role": "Primary"}
     ("change", "error"),
     [
         ({"epoch": 0}, "spec.epoch.*greater than or equal to 1"),
+        ({"copies": 0}, "spec.copies.*greater than or equal to 1"),
+        ({"placements": [PRIMARY | {"path": "data/pv1_a_b"}]}, "must be an absolute path"),
         ({"placements": [PRIMARY | {"path": "/etc"}]}, "path.*starts with pv1_"),
         ({"placements": [PRIMARY, PRIMARY | {"node": "n2"}]}, "only one primary"),
         ({"placements": [PRIMARY, PRIMARY | {"role": "Deleted"}]}, "only one placement"),

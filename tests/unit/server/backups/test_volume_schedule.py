@@ -1,12 +1,17 @@
 """Tests when the server requests, records and verifies the backups of a volume."""
 
+from unittest.mock import AsyncMock, Mock
+
 import msgspec
 import pytest
 
 from edgekube.api.edge.backups import BackupConfiguration, Destination
 from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.errors import Conflict
+from edgekube.api.resource import Key
 from edgekube.lib.clock import parse_time
-from edgekube.server.backups.volume_schedule import Step, plan
+from edgekube.server.backups.volume_schedule import Step, VolumeSchedule, plan
+from tests.support.memory_backups import MemoryDestination, digest, volume
 
 YESTERDAY = "2026-03-03T03:01:00Z"
 LAST_MONTH = "2026-02-03T03:01:00Z"
@@ -28,6 +33,13 @@ SUCCEEDED = {"backup": {"request": "new", "state": "Succeeded"}}
         (EPHEMERAL | REQUESTED, SUCCEEDED, {}, Step.CONCLUDE),
         ({}, {"state": "Missing"}, DUE, 60),
         ({"source": {"type": "Backup"}}, {}, DUE, 60),
+        ({"handover": "move"}, {}, DUE, 60),
+        ({"request": {"id": "r", "action": "Restore"}}, {}, {"verifiedAt": LAST_MONTH}, 60),
+        ({"epoch": 2}, {}, DUE, 60),
+        ({}, {"state": "Missing"}, {"time": ""}, Step.MARK_DUE),
+        ({}, {}, DUE | {"verifiedAt": LAST_MONTH}, Step.MAINTAIN),
+        ({"backupRequest": "newer"}, SUCCEEDED, DUE, 60),
+        (REQUESTED, {"backup": {"request": "new", "state": "Running"}}, DUE, 60),
         (REQUESTED, SUCCEEDED, DUE, Step.CONCLUDE),
         (REQUESTED, SUCCEEDED | {"node": "standby"}, DUE, 60),
         (REQUESTED, SUCCEEDED, {"request": "new"}, 60),
@@ -37,7 +49,7 @@ SUCCEEDED = {"backup": {"request": "new", "state": "Succeeded"}}
     ],
 )
 def test_next_step_one_minute_before_the_schedule(spec, report, backup, expected):
-    volume = {
+    tree = {
         "metadata": {"name": "pvc-1"},
         "spec": {"placements": [{"node": "pi1", "path": "/data", "role": "Primary"}]} | spec,
         "status": {
@@ -47,4 +59,88 @@ def test_next_step_one_minute_before_the_schedule(spec, report, backup, expected
     }
     configuration = BackupConfiguration(destination=Destination(url="/backups"))
     now = parse_time("2026-03-04T02:59:00Z")
-    assert plan(msgspec.convert(volume, LocalVolume), configuration, now=now) == expected
+    assert plan(msgspec.convert(tree, LocalVolume), configuration, now=now) == expected
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    return MemoryDestination(monkeypatch)
+
+
+async def reconcile(disk, current, *, error=None, on_first_backup=lambda: None):
+    """Take one step, and return its patches. Each patch fails with `error`."""
+    writer = Mock(patch=AsyncMock(side_effect=error))
+    schedule = VolumeSchedule(
+        {Key("", "pv"): current},
+        writer,
+        settings=disk.settings,
+        destination=disk.connection,
+        on_first_backup=on_first_backup,
+    )
+    await schedule.reconcile(Key("", "pv"))
+    return [call.args[1] for call in writer.patch.mock_calls]
+
+
+@pytest.mark.parametrize(
+    ("state", "snapshot", "error", "counts"),
+    [
+        ("Succeeded", b"good", "earlier damage", True),
+        ("Failed", b"good", "could not take", False),
+        ("Succeeded", b"absent", "does not exist", False),
+    ],
+)
+async def test_backup_stays_due_unless_it_has_succeeded_and_exists(disk, state, snapshot, error, counts):
+    disk.add("volumes/pv/snapshots", b"good")
+    report = {"backup": {"request": "now", "state": state, "id": digest(snapshot)}}
+    current = volume(report=report, backup=DUE | {"damage": "earlier damage", "verifiedAt": LAST_MONTH})
+    (patch,) = await reconcile(disk, current, on_first_backup=(back_up_server := Mock()))
+    status = patch["status"]["backup"]
+    assert (status["request"], status["dueSince"]) == ("now", None if counts else YESTERDAY)
+    assert ("time" in status) == back_up_server.called == counts
+    assert error in status["error"]
+    assert status.get("verifiedAt", LAST_MONTH) == LAST_MONTH
+
+
+async def test_backups_are_pruned_only_after_the_gateways_were_closed_for_an_unchanged_volume(disk):
+    await disk.add_backup(b"good")
+    current = volume(
+        backupRequest="", backup=DUE | {"verifiedAt": "2001-01-01T00:00:00Z", "error": "backup failed"}
+    )
+    with pytest.raises(Conflict):
+        await reconcile(disk, current, error=Conflict("changed"))
+    assert not disk.log
+    start, end = await reconcile(disk, current)
+    assert disk.log
+    assert start == {
+        "metadata": {"resourceVersion": current.metadata.resource_version},
+        "status": {"backup": {"isInMaintenance": True}},
+    }
+    assert end["status"]["backup"].items() >= {
+        ("isInMaintenance", None),
+        ("damage", None),
+        ("error", "backup failed"),
+    }
+
+
+async def test_verification_that_cannot_run_is_reported(disk):
+    disk.files.clear()
+    _, end = await reconcile(disk, volume(backup={"isInMaintenance": True}))
+    assert "could not verify" in end["status"]["backup"]["error"]
+
+
+async def test_due_backup_is_marked_and_then_requested_for_an_unchanged_volume(disk):
+    (marked,) = await reconcile(disk, volume(backupRequest=""))
+    current = volume(backupRequest="", backup=marked["status"]["backup"])
+    (patch,) = await reconcile(disk, current)
+    assert patch["spec"]["backupRequest"]
+    assert patch["metadata"] == {"resourceVersion": current.metadata.resource_version}
+
+
+async def test_status_does_not_show_the_backups_of_a_former_destination(disk):
+    (patch,) = await reconcile(disk, volume(backup={"destination": "/old"}))
+    assert patch["status"]["backup"].items() >= {("id", None), ("time", None), ("verifiedAt", None)}
+    disk.settings.encoded = lambda: ""
+    assert await reconcile(disk, volume()) == [
+        {"spec": {"backupRequest": None}},
+        {"status": {"backup": None}},
+    ]

@@ -1,14 +1,22 @@
 """Tests the deletion of unused PushedImages."""
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
 from edgekube.api.edge.pushed_images import PushedImage, PushedImageSpec, PushedImageStatus, pushed_image_name
+from edgekube.api.errors import StatusError
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import batch_v1 as batch
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.resource import Key
 from edgekube.api.types import meta_v1
 from edgekube.lib.clock import format_time
-from edgekube.server.controllers.pushed_image_gc import names_used_by, plan
+from edgekube.server.controllers import pushed_image_gc
+from edgekube.server.controllers.pushed_image_gc import plan
+from tests.support.controllers.offline_context import offline_context, record_writes
 
 DAY = 86400
 NOW = 100 * DAY
@@ -34,9 +42,10 @@ def test_image_is_deleted_after_a_week_without_use_unless_it_is_the_newest_of_it
         pushed("app:pushed-again", pushed_days=2, unused_days=8),
         pushed("app:used-again", pushed_days=30, unused_days=8),
         pushed("app:newest", pushed_days=1),
+        pushed("app:always-used", pushed_days=30),
         pushed("tool:newest", pushed_days=30, unused_days=30),
     ]
-    changes = plan(images, {pushed_image_name("app:used-again")}, now=NOW)
+    changes = plan(images, set(map(pushed_image_name, ("app:used-again", "app:always-used"))), now=NOW)
     assert [each.spec.image for each in changes.deletions] == ["app:expired"]
     assert {each.spec.image: each.status.unused_since for each in changes.updates} == {
         "app:used-again": "",
@@ -44,13 +53,50 @@ def test_image_is_deleted_after_a_week_without_use_unless_it_is_the_newest_of_it
     }
 
 
+def context_with(objects):
+    images = [pushed("app:1", pushed_days=30, unused_days=8), pushed("app:2", pushed_days=1)]
+    return offline_context({PUSHED_IMAGES: images, **objects}, clock=lambda: NOW)
+
+
+@pytest.mark.parametrize(("namespace", "is_deleted"), [("default", False), ("other", True)])
 @pytest.mark.parametrize(
     ("resource", "fields"),
     [
-        (apps.REPLICA_SETS, {"spec": {"replicas": 0, "selector": {}, "template": TEMPLATE}}),
+        (core.PODS, TEMPLATE),
+        *(
+            (resource, {"spec": {"selector": {}, "template": TEMPLATE}})
+            for resource in (
+                core.REPLICATION_CONTROLLERS,
+                apps.DEPLOYMENTS,
+                apps.REPLICA_SETS,
+                apps.DAEMON_SETS,
+                apps.STATEFUL_SETS,
+                batch.JOBS,
+            )
+        ),
         (apps.CONTROLLER_REVISIONS, {"data": {"spec": {"template": TEMPLATE}}}),
+        (apps.CONTROLLER_REVISIONS, {"data": {"volumes": [{"image": {"reference": "app:1"}}]}}),
         (batch.CRON_JOBS, {"spec": {"schedule": "@yearly", "jobTemplate": {"spec": {"template": TEMPLATE}}}}),
     ],
 )
-def test_workloads_and_revisions_without_pods_keep_their_images(resource, fields):
-    assert names_used_by(resource, msgspec.convert(fields, resource.type)) == {pushed_image_name("app:1")}
+async def test_pods_workloads_and_revisions_keep_their_images(
+    monkeypatch, resource, fields, namespace, is_deleted
+):
+    writer = record_writes(monkeypatch, pushed_image_gc)
+    user = msgspec.convert({"metadata": {"name": "app", "namespace": namespace}, **fields}, resource.type)
+    collector = pushed_image_gc.PushedImageCollector(context_with({resource: [user]}))
+    await collector.reconcile("third")
+    await collector.reconcile("default")
+    assert writer.delete.called is is_deleted
+
+
+async def test_nothing_is_deleted_while_a_user_of_an_image_may_be_unknown(monkeypatch):
+    writer = record_writes(monkeypatch, pushed_image_gc)
+    context = context_with({})
+    jobs = context.informers.of(batch.CRON_JOBS)
+    jobs.quarantined = frozenset({Key("default", "app")})
+    with pytest.raises(StatusError):
+        await pushed_image_gc.PushedImageCollector(context).reconcile("default")
+    writer.delete.assert_not_called()
+    monkeypatch.setattr(pushed_image_gc, "Controller", Mock())
+    pushed_image_gc.build(context).wait_for.assert_any_call(jobs)

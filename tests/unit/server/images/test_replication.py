@@ -1,7 +1,20 @@
 """Tests how a server records its copy of a pushed image."""
 
-from edgekube.api.edge.pushed_images import ImageCopy
+import contextlib
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+
+from edgekube.api.edge.pushed_images import ImageCopy, PushedImageStatus
+from edgekube.api.errors import InsufficientStorage, ServiceUnavailable
+from edgekube.api.resource import Key
+from edgekube.lib.problems import Problems
+from edgekube.server.images import replication
 from edgekube.server.images.replication import plan_copies
+from edgekube.server.images.storage import ImageStorage
+from tests.support.disk_operations import record_disk_operations
+from tests.support.stored_images import StoredImage
 
 
 def test_copies_have_one_entry_for_each_current_server():
@@ -16,3 +29,58 @@ def test_changed_error_is_recorded_only_for_a_new_push():
     assert plan_copies(stored, again, others=[]) == stored
     new_push = ImageCopy(server="a", observed_generation=2, error="6 MB free")
     assert plan_copies(stored, new_push, others=[]) == (new_push,)
+
+
+@pytest.fixture
+def storage(tmp_path):
+    with contextlib.closing(ImageStorage(tmp_path)) as storage:
+        yield storage
+
+
+@pytest.mark.parametrize("error", [None, OSError("disk error")])
+async def test_missing_image_is_reported_and_fetched_until_the_copy_is_complete(
+    storage, tmp_path, monkeypatch, error
+):
+    monkeypatch.setattr(replication, "PROBLEM_AFTER_SECONDS", 0)
+    image = StoredImage(tmp_path)
+    image.files["layer"].unlink()
+    digest = image.digests["index"]
+    key = Key("shop", "app")
+    copies = tuple(ImageCopy(server=name, digest=digest) for name in "ab")
+    images = {key: replace(image.pushed(), status=PushedImageStatus(copies=copies))}
+    writer = Mock(update=AsyncMock(side_effect=lambda pushed, **_: images.update({key: pushed})))
+    copier = Mock(copy=AsyncMock(side_effect=error), others=Mock(names=lambda: ["b"]))
+    problems = Problems()
+    reconciler = replication.CopyReconciler(
+        images, writer, server="a", storage=storage, copier=copier, problems=problems
+    )
+    assert await reconciler.reconcile(key) > 0
+    assert (images[key].status.copies[0].digest, len(problems.current)) == ("", 1)
+    copier.copy.side_effect = lambda *_, **_options: StoredImage(tmp_path)
+    assert await reconciler.reconcile(key) is None
+    assert (images[key].status.copies[0].digest, len(problems.current)) == (digest, 0)
+
+
+async def test_copy_from_another_server_needs_space_and_is_protected_and_synced(
+    storage, tmp_path, monkeypatch
+):
+    image = StoredImage(tmp_path / "other")
+    parts = {image.digests[part]: file.read_bytes() for part, file in image.files.items()}
+    others = Mock(call=AsyncMock(side_effect=lambda *_, argument, returns: parts[argument.digest]))
+    reply = Mock(
+        ok=False, headers={"Location": "/upload"}, content=Mock(read=AsyncMock(return_value=b"refused"))
+    )
+    copier = replication.ImageCopier(
+        Mock(request=lambda *_, **_options: contextlib.nullcontext(reply)), storage, others=others
+    )
+    operations = record_disk_operations(monkeypatch)
+    for free, error in ((0, InsufficientStorage), (1000, ServiceUnavailable)):
+        monkeypatch.setattr("shutil.disk_usage", Mock(return_value=Mock(total=1000, free=free)))
+        with pytest.raises(error):
+            await copier.copy("b", "shop", digest=image.digests["index"])
+    reply.ok = True
+    await copier.copy("b", "shop", digest=image.digests["index"])
+    assert "syncfs" in operations
+    StoredImage(tmp_path)  # The real registry would have written these files.
+    storage.collect_garbage({})
+    assert storage.is_complete("shop", image.digests["index"])

@@ -1,13 +1,20 @@
 """Tests the garbage collection and the checks of a registry's directory."""
 
+import errno
 import os
 import time
+from unittest.mock import Mock
 
 import pytest
 
+from edgekube.api.errors import InsufficientStorage
 from edgekube.lib.filesystem.beneath import PathEscapes
-from edgekube.server.images.storage import ImageStorage
+from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.oci.manifests import INDEX_TYPE
+from edgekube.server.images.service import needed_digests
+from edgekube.server.images.storage import ImageStorage, MissingContent, references_of
 from tests.support.pushed_images import store_layer
+from tests.support.stored_images import PARTS, StoredImage
 
 THREE_HOURS = 3 * 3600
 
@@ -63,3 +70,77 @@ def test_garbage_collection_does_not_follow_links_out_of_the_registry(tmp_path):
     with pytest.raises(PathEscapes):
         ImageStorage(tmp_path / "registry").collect_garbage({})
     assert (tmp_path / "tls/ca.key").exists()
+
+
+def test_current_and_previous_pushes_keep_all_their_parts(tmp_path):
+    current, previous, unused = images = [StoredImage(tmp_path, seed) for seed in "123"]
+    storage = ImageStorage(tmp_path)
+    storage.collect_garbage(needed_digests([current.pushed(previous_digests=(previous.digests["index"],))]))
+    assert [storage.is_complete("shop", each.digests["index"]) for each in images] == [True, True, False]
+    assert not unused.files["layer"].exists()
+
+
+@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("damage", ["deleted", "truncated", "unlinked"])
+def test_image_is_complete_only_with_all_its_parts(tmp_path, part, damage):
+    image = StoredImage(tmp_path)
+    storage = ImageStorage(tmp_path)
+    assert storage.is_complete("shop", image.digests["index"])
+    (image.links if damage == "unlinked" else image.files)[part].unlink()
+    if damage == "truncated":
+        image.files[part].touch()
+    assert not storage.is_complete("shop", image.digests["index"])
+
+
+async def test_changed_layer_is_not_served_and_its_loss_starts_a_repair(tmp_path):
+    digest, blob, _ = store_layer(tmp_path, "a", b"layer")
+    storage = ImageStorage(tmp_path)
+    assert storage.read("a", digest, offset=1, limit=2) == b"ay"
+    blob.write_bytes(b"damaged")
+    with pytest.raises(MissingContent):
+        await storage.run(lambda: storage.read("a", digest, offset=0, limit=9))
+    storage.close()
+    assert storage.content_lost.is_set()
+
+
+def test_manifest_is_verified_at_every_read(tmp_path):
+    digest, blob, _ = store_layer(tmp_path, "a", b"{}")
+    storage = ImageStorage(tmp_path)
+    assert storage.read_json("a", digest) == b"{}"
+    before = blob.stat()
+    blob.write_bytes(b"[]")
+    os.utime(blob, ns=(before.st_atime_ns, before.st_mtime_ns))
+    with pytest.raises(MissingContent, match="damaged"):
+        storage.read_json("a", digest)
+
+
+def test_push_replaces_an_unreadable_layer_but_a_temporary_error_deletes_nothing(tmp_path):
+    digest, blob, _ = store_layer(tmp_path, "a", b"layer")
+    storage = ImageStorage(tmp_path)
+    storage.open_blob = Mock(side_effect=[OSError(errno.EMFILE, "busy"), OSError(errno.EIO, "bad")])
+    with pytest.raises(OSError, match="busy"):
+        storage.protect("a", digest)
+    assert blob.exists()
+    storage.protect("a", digest)
+    assert not blob.exists()
+
+
+def test_images_leave_room_for_the_store(tmp_path, monkeypatch):
+    monkeypatch.setattr("shutil.disk_usage", lambda _path: Mock(total=1000, free=100))
+    ImageStorage(tmp_path).require_space(40)
+    with pytest.raises(InsufficientStorage):
+        ImageStorage(tmp_path).require_space(41)
+
+
+@pytest.mark.parametrize(
+    ("media_type", "count", "padding", "message"),
+    [("text/plain", 1, 0, "media type"), (INDEX_TYPE, 33, 0, "entries"), (INDEX_TYPE, 1, 1 << 20, "larger")],
+)
+def test_size_of_an_index_is_limited(media_type, count, padding, message):
+    def index(count):
+        entry = b'{"mediaType": "", "size": 1, "digest": "sha256:%s"}' % (b"0" * 64)
+        return b'{"manifests": [%s]}' % b",".join([entry] * count)
+
+    assert len(references_of(INDEX_TYPE, index(32))) == 32
+    with pytest.raises(MalformedData, match=message):
+        references_of(media_type, index(count) + b" " * padding)

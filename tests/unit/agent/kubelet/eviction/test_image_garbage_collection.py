@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from hypothesis import given
@@ -9,6 +10,7 @@ from hypothesis import strategies as st
 
 from edgekube.agent.kubelet.containers.garbage_collection import removable_containers
 from edgekube.agent.kubelet.eviction.image_garbage_collection import (
+    ImageGc,
     ImageRecord,
     bytes_to_free,
     expired_images,
@@ -17,11 +19,14 @@ from edgekube.agent.kubelet.eviction.image_garbage_collection import (
 )
 from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.api.types import core_v1
+from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.config.kubelet import ImageGcSettings
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.protocol.base import STDOUT
 from tests.support.kubelet.kubelet_harness import USAGE
 from tests.support.kubelet.streams import Pipe, serve
+from tests.support.pods import build_pod
+from tests.support.tables import cases
 
 GI = 1 << 30
 SETTINGS = ImageGcSettings()
@@ -267,3 +272,58 @@ async def test_image_gc_removes_nothing_until_the_pods_are_loaded(harness):
     harness.cache.pods.synced.set()
     await asyncio.sleep(1000)
     assert "example.org/one:1" not in names(harness)
+
+
+PINNED_BY_DIGEST = "example.org/a@sha256:" + "0" * 64
+
+
+@cases(
+    "users, free_percent, removed",
+    {
+        "disk has room": ({}, 50, ""),
+        "one image is enough": ({}, 15, "a"),
+        "disk is full": ({}, 5, "ab"),
+        "container whose tag has moved": (
+            {"containers": Mock(all=lambda: [Mock(image_id="sha256:a")])},
+            15,
+            "b",
+        ),
+        "imported": ({"imported": Mock(ids={"name": "a"})}, 15, "b"),
+        "digest": ({"pods": lambda: [build_pod("p", container={"image": PINNED_BY_DIGEST})]}, 15, "b"),
+        "init container": (
+            {"pods": lambda: [build_pod("p", {"initContainers": [{"name": "i", "image": "a"}]})]},
+            15,
+            "b",
+        ),
+        "image volume": (
+            {"pods": lambda: [build_pod("p", {"volumes": [{"name": "v", "image": {"reference": "a"}}]})]},
+            15,
+            "b",
+        ),
+    },
+)
+async def test_image_gc_removes_only_as_many_unused_images_as_necessary(users, free_percent, removed):
+    stored = [
+        ImageInfo(id="a", names=(), digests=(PINNED_BY_DIGEST,), size=10 * GI),
+        ImageInfo(id="b", names=(), size=10 * GI),
+    ]
+    images = AsyncMock(list=AsyncMock(return_value=stored))
+    pulled = MagicMock(at=lambda _id: 0, keep=AsyncMock(), __contains__=lambda *_: True)
+    usage = replace(USAGE, disk_capacity=100 * GI, disk_available=free_percent * GI)
+    no_users = {
+        "imported": Mock(ids={}),
+        "pushed": Mock(references=set),
+        "containers": Mock(all=list),
+        "pods": list,
+    }
+    await ImageGc(
+        settings=SETTINGS,
+        board=Mock(stats=lambda **_: usage),
+        images=images,
+        pulled=pulled,
+        events=Mock(),
+        errors=ObjectErrors(),
+        clock=lambda: 1000,
+        **no_users | users,
+    ).collect()
+    assert {call.args[0] for call in images.remove.mock_calls} == set(removed)

@@ -241,7 +241,6 @@ async def test_overlapping_trial_never_leaves_the_node_without_a_running_version
     assert node.machine.running() == {last}
 
 
-@pytest.mark.extended
 async def test_full_disk_delays_the_trial_but_not_going_back(node, monkeypatch):
     def fail(_file, _value):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -267,4 +266,18 @@ async def test_switch_begins_again_if_its_record_is_lost(node):
     node.start()
     await node.reach("new", SWITCHED, "Trial")
     await node.reach("new", SWITCHED, "Committed")
+    assert never_both(node)
+
+
+async def test_pods_on_the_host_network_never_overlap(node):
+    await begin(node, spec={"hostNetwork": True}, overlap=True)
+    await node.runs_only(NEW)
+    assert never_both(node)
+
+
+async def test_second_successor_waits_while_the_first_one_is_on_trial(node):
+    await begin(node)
+    await node.runs_only(NEW)
+    node.put(replacing(app_pod("twin", "example.org/twin")))
+    await node.until(lambda: "Another pod is replacing" in node.condition("twin", SWITCHED)[2])
     assert never_both(node)

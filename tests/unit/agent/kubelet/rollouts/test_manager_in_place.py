@@ -63,7 +63,6 @@ async def test_previous_image_keeps_running_until_the_new_one_is_on_the_node(nod
     await node.reach("db", SWITCHED, "Committed")
 
 
-@pytest.mark.extended
 async def test_second_update_during_a_trial_goes_back_to_the_last_proven_image(node):
     node.settings = {"image_gc": ImageGcSettings(min_age=0, max_age=1)}
     await node.run_pod(database(OLD))

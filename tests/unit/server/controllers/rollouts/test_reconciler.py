@@ -4,7 +4,10 @@ import asyncio
 
 import pytest
 
-from tests.support.rollouts import CRASHING, GOOD, MISTYPED, OLD, Fleet, start_fleet
+from edgekube.api.edge.staged_rollouts import abort_patch
+from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.resource import key_of
+from tests.support.rollouts import CRASHING, GOOD, KINDS, MISTYPED, OLD, Fleet, start_fleet, until
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
 __all__ = ["api_config", "cluster"]
@@ -33,10 +36,11 @@ async def test_bad_versions_are_rolled_back_and_a_good_one_is_rolled_out(cluster
     await fleet.settle({GOOD: 2})
 
 
-async def test_pod_on_a_metered_node_keeps_running_until_its_new_image_is_there(cluster):
-    fleet = Fleet(cluster, "DaemonSet")
+@pytest.mark.parametrize("kind", KINDS)
+async def test_pod_on_a_metered_node_keeps_running_until_its_new_image_is_there(cluster, kind):
+    fleet = Fleet(cluster, kind)
     await fleet.add_boards(1)
-    await fleet.deploy(policy="")
+    await fleet.deploy(policy="", **{"strategy": {"type": "Recreate"}} if kind == "Deployment" else {})
     await fleet.boards["pi000"].annotate({"edgekube.io/connection": "metered"})
     before = fleet.containers()
     await fleet.update(image=MISTYPED)
@@ -46,3 +50,20 @@ async def test_pod_on_a_metered_node_keeps_running_until_its_new_image_is_there(
     assert "manifest unknown" in event.message
     await fleet.update(image=GOOD)
     await fleet.settle({GOOD: 1})
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_stable_revision_outlives_its_pods_and_replaces_a_deleted_pod_after_a_rollback(cluster, kind):
+    fleet = await start_fleet(cluster, kind, boards=1, revisionHistoryLimit=0)
+    await fleet.update(image=GOOD)
+    await until(lambda: fleet.node("pi000").reason == "Soaking")
+    await fleet.control(abort_patch(fleet.rollout))
+    await until(lambda: fleet.node("pi000").state == "Pending", 60)
+    await fleet.settle({OLD: 1})
+
+    (deleted,) = cluster.pods("app")
+    await cluster.client.delete(PODS, key_of(deleted))
+    created = await until(
+        lambda: [pod for pod in cluster.pods("app") if pod.metadata.uid != deleted.metadata.uid], 60
+    )
+    assert [(pod.spec.containers[0].image, pod.metadata.generation) for pod in created] == [(OLD, 1)]

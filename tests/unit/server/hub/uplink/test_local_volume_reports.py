@@ -1,14 +1,19 @@
 """Test how LocalVolumes reach nodes, and how the reports of nodes reach their status."""
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
 from edgekube.api.edge.local_volumes import LocalVolume, StandbyCopy
+from edgekube.api.errors import Conflict
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.lib.clock import parse_time
 from edgekube.protocol.wire import LocalVolumeReport
+from edgekube.server.hub.uplink import local_volume_reports
 from edgekube.server.hub.uplink.local_volume_reports import MAX_EPOCH, plan_status
+from tests.support.controllers.offline_context import offline_context, record_writes
 from tests.support.waiting import until
 
 NOW = parse_time("2026-01-31T12:00:00Z")
@@ -27,7 +32,16 @@ def report(*, uid="u1", role="Primary", sent_at=NOW, **fields):
 
 @pytest.mark.parametrize(
     ("node", "fields"),
-    [("n2", {}), ("n3", {}), ("n1", {"uid": "u0"}), ("n1", {"epoch": 1}), ("n1", {"epoch": 1 << 62})],
+    [
+        ("n2", {}),
+        ("n3", {}),
+        ("n1", {"uid": "u0"}),
+        ("n1", {"epoch": 1}),
+        ("n1", {"usedBytes": -1}),
+        ("n1", {"usedBytes": 1 << 61}),
+        ("n1", {"sent_at": float("nan")}),
+        ("n1", {"epoch": 1 << 62}),
+    ],
 )
 def test_report_that_does_not_match_the_spec_is_ignored(node, fields):
     assert plan_status(VOLUME, node, report=report(**fields), now=NOW) == VOLUME
@@ -79,3 +93,51 @@ def test_volume_can_be_recovered_after_a_stolen_primary_has_raised_its_epoch_to_
     volume = msgspec.structs.replace(VOLUME, spec=msgspec.structs.replace(VOLUME.spec, epoch=epoch))
     assert plan_status(volume, "n1", report=report(epoch=epoch), now=NOW).status.nodes
     assert not plan_status(volume, "n1", report=report(epoch=epoch + 1), now=NOW).status.nodes
+
+
+def test_primary_can_report_only_past_copies_of_this_epoch_on_its_standbys():
+    copies = [{"node": name, "time": "2099-01-01T00:00:00Z"} for name in ("n2", "n3")]
+    volume = plan_status(VOLUME, "n1", report=report(standbys=copies), now=NOW)
+    assert volume.status.nodes[0].standbys == (StandbyCopy(node="n3", time="2026-01-31T12:00:00Z"),)
+    assert plan_status(volume, "n1", report=report(epoch=3), now=NOW).status.nodes[0].standbys == ()
+
+
+@pytest.mark.parametrize(("node", "role", "is_stored"), [("n1", "Primary", True), ("n3", "Standby", False)])
+def test_only_the_primary_can_report_a_backup(node, role, is_stored):
+    sent = report(role=role, backup={"request": "now", "state": "Succeeded"})
+    assert bool(plan_status(VOLUME, node, report=sent, now=NOW).status.nodes[0].backup) is is_stored
+
+
+def report_writer(confirm):
+    informers = offline_context({LOCAL_VOLUMES: [VOLUME]}).informers
+    return local_volume_reports.LocalVolumeReportWriter(
+        None, informers, mark_written=confirm, clock=lambda: NOW
+    )
+
+
+async def test_report_is_confirmed_only_after_it_was_stored(monkeypatch):
+    update = record_writes(monkeypatch, local_volume_reports).update
+    writer = report_writer(confirm := Mock())
+    writer.enqueue("n1", (1, 1), report())
+    update.side_effect = Conflict("changed")
+    with pytest.raises(Conflict):
+        await writer.reconcile(("n1", "pv1"))
+    update.side_effect = lambda *_, **_options: writer.enqueue("n1", (1, 2), report(state="Missing"))
+    await writer.reconcile(("n1", "pv1"))
+    confirm.assert_not_called()
+    update.side_effect = None
+    await writer.reconcile(("n1", "pv1"))
+    assert (update.call_args.args[0].status.nodes[0].state, confirm.call_count) == ("Missing", 1)
+
+
+@pytest.mark.parametrize(
+    ("others", "length", "is_stored"), [(499, 100, True), (500, 100, False), (0, 40_000, False)]
+)
+async def test_number_and_size_of_the_reports_of_a_node_are_limited(monkeypatch, others, length, is_stored):
+    update = record_writes(monkeypatch, local_volume_reports).update
+    writer = report_writer(Mock())
+    for number in range(others):
+        writer.enqueue("n1", (1, number), msgspec.structs.replace(report(), name=str(number)))
+    writer.enqueue("n1", (1, others), report(message="x" * length))
+    await writer.reconcile(("n1", "pv1"))
+    assert update.called is is_stored

@@ -1,8 +1,14 @@
-"""Test the set in which both nodes look up every file of a volume."""
+"""Test how both nodes determine the files whose contents rsync must compare."""
+
+import shutil
+from unittest.mock import Mock
 
 import pytest
 
+from edgekube.agent.kubelet.local_volumes.standby import scan
+from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError
 from edgekube.agent.kubelet.local_volumes.standby.scan import HashSet
+from tests.support.kubelet.standby import overwrite
 
 
 @pytest.mark.attack("pod", "chooses file names that make a standby's lookups take quadratic time")
@@ -14,3 +20,36 @@ def test_chosen_hashes_are_spread_over_the_buckets():
     assert all(value in hashes for value in values)
     assert b"a" * 8 not in hashes
     assert max(map(len, hashes._buckets.values())) < 100 * 8
+
+
+def test_write_that_keeps_size_and_time_invalidates_only_that_file_in_the_copy(tmp_path):
+    volume = tmp_path / "volume"
+    volume.mkdir()
+    for name in ("same", "changed", "linked"):
+        (volume / name).write_text("old")
+    copy = shutil.copytree(volume, tmp_path / "copy")
+    (tmp_path / "second-name").hardlink_to(copy / "linked")
+    base, _ = scan.scan(volume, None)
+    for name in ("changed", "linked"):
+        overwrite(volume / name, b"new")
+    scan.invalidate(copy, scan.scan(volume, base)[1])
+    looks_current = {
+        file.name: file.stat().st_mtime_ns == (volume / file.name).stat().st_mtime_ns
+        for file in copy.iterdir()
+    }
+    assert looks_current == {"same": True, "changed": False}
+
+
+def test_scan_completes_pending_writes_so_that_later_ones_are_noticed(tmp_path, monkeypatch):
+    monkeypatch.setattr(scan, "settle", Mock(wraps=scan.settle))
+    (tmp_path / "mapped").touch()
+    scan.scan(tmp_path, None)
+    assert scan.settle.call_args.args[0].found.name == "mapped"
+
+
+def test_number_of_files_is_limited(tmp_path, monkeypatch):
+    monkeypatch.setattr(scan, "MAX_FILES", 1)
+    scan.scan(tmp_path, None)
+    (tmp_path / "file").touch()
+    with pytest.raises(CopyError, match="more than 1 files"):
+        scan.scan(tmp_path, None)

@@ -1,0 +1,199 @@
+"""Builds a rollout from the revision "old" to the revision "new" in any state, without a cluster."""
+
+import msgspec
+
+from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.pod_rollouts import InPlaceUpdate, MaintenanceWindow, PodUpdate, Replacement, encode
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
+from edgekube.api.kinds.edgekube_rollouts_v1 import (
+    NodeProgress,
+    RolloutPolicySpec,
+    StagedRollout,
+    StagedRolloutSpec,
+    StagedRolloutStatus,
+    Wave,
+)
+from edgekube.api.types import apps_v1, core_v1
+from edgekube.server.controllers.controller_revisions import REVISION_LABEL
+from edgekube.server.controllers.rollouts.health import observe_health
+from edgekube.server.controllers.rollouts.observed import ObservedRollout
+from edgekube.server.controllers.rollouts.workload import Workload
+from tests.support.pods import build_pod
+
+TIME = "2026-01-01T00:00:00Z"
+WINDOW = MaintenanceWindow(hours="02:00-03:00")
+CANARY = (Wave(name="canary", nodes=1),)
+TIMES = {"ready_timeout_seconds": 90, "min_ready_seconds": 10}
+OFFLINE = {"ready": False}
+NO_TRIALS = {"new_spec": {"schedulingGates": [{"name": "wait"}]}}
+"""A change for which pods must be recreated."""
+
+
+def node(name, *, ready=True, taints=(), **metadata):
+    status = {
+        "conditions": [{"type": "Ready", "status": "True" if ready else "Unknown"}],
+    }
+    tree = {"metadata": {"name": name, **metadata}, "spec": {"taints": taints}, "status": status}
+    return msgspec.convert(tree, core_v1.Node)
+
+
+def pod(
+    name,
+    revision="old",
+    *,
+    ready=True,
+    waiting="",
+    restarts=0,
+    conditions=(),
+    spec=None,
+    status=None,
+    **metadata,
+):
+    """Return a pod whose node is the first letter of `name`. With a `waiting` reason, it is Pending."""
+    if ready and not waiting:
+        conditions = [*conditions, {"type": "Ready", "status": "True", "lastTransitionTime": TIME}]
+    container = {
+        "name": "main",
+        "restartCount": restarts,
+        "image": "",
+        "imageID": "",
+        "ready": ready,
+        "state": {"waiting": {"reason": waiting}} if waiting else {},
+    }
+    defaults = {
+        "phase": "Pending" if waiting else "Running",
+        "conditions": conditions,
+        "containerStatuses": [container],
+    }
+    return build_pod(
+        name,
+        {"nodeName": name[0], **(spec or {})},
+        container={"image": f"app:{revision}"},
+        status=defaults | (status or {}),
+        namespace="default",
+        uid=name,
+        labels={REVISION_LABEL: revision},
+        **metadata,
+    )
+
+
+def answer(kind, reason, update_id):
+    status = str(reason in {"Downloaded", "Committed"})
+    return (
+        [{"type": kind, "status": status, "reason": reason, "message": f"Update {update_id}: Text."}]
+        if reason
+        else []
+    )
+
+
+def announced(name, reason="Downloaded", *, update_id="new-0", window=None, annotations=None, **fields):
+    """Return a pod with a request to download images, to which its node has responded with `reason`."""
+    update = encode(PodUpdate(id=update_id, images=("app:new",), window=window))
+    annotations = {pod_rollouts.UPDATE_ANNOTATION: update, **(annotations or {})}
+    return pod(
+        name,
+        annotations=annotations,
+        conditions=answer(pod_rollouts.UPDATE_READY, reason, update_id),
+        **fields,
+    )
+
+
+def successor(predecessor, reason="Trial", *, name="", update_id="new-0", **fields):
+    """Return the new pod of a trial whose state is `reason`."""
+    replacement = encode(Replacement(name=predecessor, uid=predecessor, id=update_id, **TIMES))
+    if reason == "RolledBack":
+        fields["status"] = {"phase": "Failed", "reason": reason}
+    return pod(
+        name or f"{predecessor}-next",
+        "new",
+        annotations={pod_rollouts.REPLACES_ANNOTATION: replacement},
+        conditions=answer(pod_rollouts.SWITCHED, reason, update_id),
+        **fields,
+    )
+
+
+def in_place(name, reason, *, answered_id="new-0"):
+    """Return a pod whose new image is in a trial with the state `reason`."""
+    update = encode(InPlaceUpdate(id="new-0", previous_images={"main": "app:old"}, **TIMES))
+    return pod(
+        name,
+        spec={"containers": [{"name": "main", "image": "app:new"}]},
+        annotations={pod_rollouts.IN_PLACE_ANNOTATION: update},
+        conditions=answer(pod_rollouts.SWITCHED, reason, answered_id),
+    )
+
+
+def owner(kind="Deployment", *, policy="careful", **spec):
+    metadata = {
+        "name": "app",
+        "namespace": "default",
+        "uid": "app",
+        "annotations": {POLICY_ANNOTATION: policy},
+    }
+    template = {"metadata": {}, "spec": {"containers": [{"name": "main", "image": "app:new"}]}}
+    tree = {"metadata": metadata, "spec": {"selector": {}, "template": template, **spec}}
+    return msgspec.convert(tree, getattr(apps_v1, kind))
+
+
+def workload(pods, *, new_spec=None, new_annotations=None, **fields):
+    """Return a workload. `new_spec` and `new_annotations` are the changes in "new" apart from the image."""
+
+    def new_pod(revision, _node=""):
+        spec, annotations = (new_spec, new_annotations) if revision == "new" else ({}, {})
+        return pod("created", revision, spec={"nodeName": "", **(spec or {})}, annotations=annotations or {})
+
+    defaults = {
+        "owner": owner(),
+        "revision": "new",
+        "revisions": {"older": 1, "old": 2, "new": 3},
+        "max_unavailable": 1,
+    }
+    return Workload(
+        generation=1,
+        pods=pods,
+        revision_of=lambda each: each.metadata.labels[REVISION_LABEL],
+        template_of=lambda revision: core_v1.PodTemplateSpec(spec=new_pod(revision).spec),
+        new_pod=new_pod,
+        **defaults | fields,
+    )
+
+
+def stored(name, state, **fields):
+    """Return the fields of a stored status that has an entry for one node."""
+    return {"nodes": (NodeProgress(name=name, state=state, **fields),)}
+
+
+def observe(pods, *, nodes=None, policy=(), spec=(), status=(), age=0, interruptions=0, refusal="", **fields):
+    """Return a rollout on the nodes a, b and c whose pods have been in their states for `age` seconds.
+
+    By default, it is in progress and has a single wave. A `policy` of None does not exist.
+    """
+    described = workload(pods, **fields)
+    found = {name: node(name, **(nodes or {}).get(name, {})) for name in "abc"}
+    rules = None if policy is None else RolloutPolicySpec(**{"soak_seconds": 60, **TIMES, **dict(policy)})
+    running = workload([msgspec.structs.replace(each, status=core_v1.PodStatus()) for each in pods])
+    earlier = observe_health({}, running, nodes=found, soak_seconds=60, now=0)
+    health = observe_health(earlier, described, nodes=found, soak_seconds=60, now=0)
+    defaults = {
+        "phase": "Progressing",
+        "revision": "new",
+        "stable_revision": "old",
+        "previous_revision": "old",
+    }
+    return ObservedRollout(
+        workload=described,
+        rollout=StagedRollout(
+            spec=StagedRolloutSpec(**dict(spec)), status=StagedRolloutStatus(**defaults | dict(status))
+        ),
+        policy=rules,
+        nodes=found,
+        health={uid: each._replace(interruptions=interruptions) for uid, each in health.items()},
+        now=age,
+        timestamp=TIME,
+        refusal=refusal,
+    )
+
+
+def actions(planned):
+    """Return the name of each step's action, by the name of its pod."""
+    return {step.replica.pod.metadata.name: step.action.name for step in planned.steps}

@@ -1,0 +1,52 @@
+"""Tests how restic is started, and what its exit means. The process is simulated."""
+
+import asyncio
+import re
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import pytest
+
+from edgekube.agent.kubelet.local_volumes.backups import restic
+from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
+from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
+
+
+async def run(monkeypatch, code, errors=b""):
+    process = Mock(
+        pid=0,
+        stderr=Mock(read=AsyncMock(side_effect=[errors, b""])),
+        wait=AsyncMock(return_value=code),
+        communicate=AsyncMock(),
+    )
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", AsyncMock(return_value=process))
+    return await restic.Restic(MagicMock(entry=lambda: "sandbox"), Relay(None), password="secret").run(
+        "backup"
+    )
+
+
+@pytest.mark.parametrize(
+    ("code", "errors", "message"), [(1, b"bad", "failed: bad"), (3, b"", "failed"), (-9, b"", "killed")]
+)
+async def test_failure_is_never_taken_for_a_backup(monkeypatch, code, errors, message):
+    with pytest.raises(BackupError, match=message):
+        await run(monkeypatch, code, errors)
+
+
+@pytest.mark.parametrize(("code", "expected"), [(0, ""), (3, "x" * 500)], ids=["complete", "incomplete"])
+async def test_incomplete_snapshot_is_reported_with_a_short_message(monkeypatch, code, expected):
+    assert await run(monkeypatch, code, b"x" * 9999) == expected
+
+
+async def test_restic_is_confined_and_is_killed_before_a_pod(monkeypatch, tmp_path):
+    monkeypatch.setattr(restic, "Path", {"/proc/0/oom_score_adj": tmp_path / "score"}.get)
+    await run(monkeypatch, 0)
+    start = asyncio.create_subprocess_exec
+    command = " ".join(start.call_args.args)
+    assert start.call_args.kwargs["preexec_fn"] == "sandbox"
+    assert all(
+        each in command
+        for each in ("--no-new-privs", "--pdeathsig=KILL", "--bounding-set=-all,", "--inh-caps=-all")
+    )
+    assert not re.search("secret|sys_chroot|sys_admin|dac_read_search", command)
+    assert (tmp_path / "score").read_text() == "1000"
+    start.return_value.kill.assert_called_once()

@@ -1,0 +1,183 @@
+"""Tests that only complete and consistent data is backed up or restored. restic is simulated."""
+
+import asyncio
+import contextlib
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from edgekube.agent.kubelet.local_volumes.backups import service, transfer
+from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
+from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
+from edgekube.agent.kubelet.local_volumes.backups.restic import ResticFailed
+from edgekube.agent.kubelet.volumes.base import VolumeError
+from edgekube.api.edge.local_volumes import VolumeSource
+from edgekube.lib.filesystem.beneath import Found
+from tests.support.kubelet.standby import Handle, running
+from tests.support.tables import cases
+
+REPOSITORY = Mock(access=Mock(backup="parent"), clock_offset=0)
+
+
+class Node(Handle):
+    """A volume with a restic and a freezer. `runs` describes what happens during each run of restic."""
+
+    def __init__(self, folder, monkeypatch):
+        super().__init__(folder)
+        self.directory.mkdir()
+        self.file = self.directory / "rows"
+        self.pods = {"1": "/pod1", "2": "/pod2"}
+        self.relay = Relay(None)
+        self.relay.commit = AsyncMock(return_value="snapshot")
+        self.runs = []
+        self.obstacle = ""
+        self.frozen_now = ()
+        self.frozen_in_runs = []
+        self.needs_parent = False
+        self.reports = asyncio.Queue()
+        self.report_backup = self.reports.put_nowait
+        self.open_repository = AsyncMock(return_value=REPOSITORY)
+        self.service = service.BackupService(
+            self.open_repository, freezer=self, budget_obstacle=lambda: self.obstacle
+        )
+        self.open_restic = Mock(return_value=contextlib.nullcontext(self))
+        monkeypatch.setattr(transfer, "open_restic", self.open_restic)
+        monkeypatch.setattr(service, "BUDGET_POLL_SECONDS", 0.005)
+
+    async def back_up(self, *runs):
+        self.runs = list(runs)
+        async with running(self.service.follow_requests(self)), asyncio.timeout(60):
+            while (report := await self.reports.get()).state == "Running":
+                pass
+        return report
+
+    @contextlib.asynccontextmanager
+    async def frozen(self, cgroups, *, limit_seconds):
+        assert limit_seconds <= 30
+        assert self.relay.snapshot_requested.is_set(), "the pods must keep running while restic starts"
+        assert not self.relay.snapshot_released.is_set()
+        self.frozen_now = tuple(cgroups)
+        yield
+        self.frozen_now = ()
+
+    def uncache_snapshots(self):
+        self.needs_parent = True
+
+    async def run(self, *_arguments):
+        event = self.runs.pop(0)
+        if self.needs_parent and event != "ignores its parent":
+            self.relay.snapshot_requested.set()
+            await self.relay.snapshot_released.wait()
+        self.frozen_in_runs.append(self.frozen_now)
+        if event == "fails":
+            raise ResticFailed("restic failed")
+        if event == "write":
+            self.file.write_text("x" * len(self.frozen_in_runs))
+        if event == "spends the budget":
+            self.obstacle = "spent"
+            await asyncio.Event().wait()
+        return "unreadable" if event == "skips a file" else ""
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    return Node(tmp_path, monkeypatch)
+
+
+@cases(
+    "runs, frozen",
+    {
+        "no change": (["quiet"], [()]),
+        "change": (["write", "quiet"], [(), ("/pod1", "/pod2")]),
+        "damaged parent": (["fails", "quiet"], [(), ()]),
+    },
+)
+async def test_pass_with_a_change_is_repeated_while_all_pods_are_frozen(node, runs, frozen):
+    report = await node.back_up(*runs)
+    assert (report.state, report.id, node.frozen_in_runs) == ("Succeeded", "snapshot", frozen)
+    node.open_restic.assert_called_once_with(REPOSITORY, node.directory, is_writable=False)
+
+
+@cases(
+    "runs, message",
+    {
+        "restic fails": (["fails", "fails"], "restic failed"),
+        "unreadable file": (["skips a file"], "cannot read all files"),
+        "unreadable file in the freeze": (["write", "skips a file"], "cannot read all files"),
+        "change in the freeze": (["write", "write"], "changed while its pods were frozen"),
+        "second pass ends before the freeze": (["write", "ignores its parent"], "did not use the result"),
+    },
+)
+async def test_incomplete_or_inconsistent_snapshot_is_not_uploaded(node, runs, message):
+    report = await node.back_up(*runs)
+    assert (report.state, node.relay.commit.called) == ("Failed", False)
+    assert message in report.message
+
+
+@pytest.mark.parametrize("runs", [0, 1])
+async def test_volume_that_has_lost_its_data_is_not_backed_up(node, runs):
+    async def verify():
+        if len(node.frozen_in_runs) == runs:
+            raise VolumeError("missing")
+
+    node.verify = verify
+    assert ((await node.back_up("quiet")).message, node.relay.commit.called) == ("missing", False)
+
+
+async def test_second_pass_reads_recently_written_files_again_and_follows_no_link(node, monkeypatch):
+    (node.directory / "link").symlink_to("/etc")
+    monkeypatch.setattr("os.utime", utime := Mock())
+    await node.back_up("write", "quiet")
+    assert [(call.args[0], call.kwargs["follow_symlinks"]) for call in utime.mock_calls] == [("rows", False)]
+
+
+async def test_spent_budget_stops_a_backup_and_postpones_the_next_one(node):
+    for _ in range(2):
+        report = await node.back_up("spends the budget")
+        assert (report.state, report.message, node.open_restic.call_count) == ("Waiting", "spent", 1)
+    node.obstacle = ""
+    assert (await node.back_up("quiet")).state == "Succeeded"
+
+
+async def test_hanging_backup_fails_at_its_time_limit(node, monkeypatch):
+    monkeypatch.setattr(service, "BACKUP_LIMIT_HOURS", 0)
+    node.verify = asyncio.Event().wait
+    assert "did not finish within" in (await node.back_up()).message
+
+
+@pytest.mark.parametrize("event", ["fails", "skips a file"])
+async def test_incomplete_restore_is_not_used(node, tmp_path, event):
+    node.runs = [event, "quiet"]
+    with pytest.raises(BackupError, match="cannot restore"):
+        await node.service.restore(node, tmp_path)
+    assert await node.service.restore(node, tmp_path) == tmp_path / "data"
+
+
+@pytest.mark.parametrize(("source", "opened"), [("", "data"), ("other", "other")])
+async def test_restore_reads_the_backups_of_the_volume_that_its_source_names(node, tmp_path, source, opened):
+    node.runs = ["quiet"]
+    node.update(source=VolumeSource(type="Backup", volume=source))
+    await node.service.restore(node, tmp_path)
+    node.open_repository.assert_called_once_with(opened, purpose="open-for-restore")
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+async def test_restored_root_must_be_a_real_directory(node, tmp_path, is_link):
+    node.runs = ["quiet"]
+    host = node.directory.rename(tmp_path / "host")
+    if is_link:
+        node.directory.symlink_to(host)
+    with pytest.raises(BackupError, match="does not contain the directory"):
+        await node.service.restore(node, tmp_path)
+
+
+async def test_device_files_are_removed_from_restored_data(node, tmp_path, monkeypatch):
+    def walk(root):
+        # Only root can create a real device file.
+        for name, device in (("file", 0), ("device", 259)):
+            (root / name).touch()
+            yield Found(None, root / name, Mock(st_rdev=device))
+
+    monkeypatch.setattr(transfer, "walk_beneath", walk)
+    node.runs = ["quiet"]
+    assert [each.name for each in (await node.service.restore(node, tmp_path)).iterdir()] == ["file"]

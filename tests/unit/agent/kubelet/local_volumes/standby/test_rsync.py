@@ -1,0 +1,52 @@
+"""Tests how both ends of rsync are started. The extended tests show the effects with the real program."""
+
+import asyncio
+import re
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from edgekube.agent.kubelet.local_volumes.standby import rsync
+from edgekube.agent.kubelet.local_volumes.standby.protocol import Exited
+from tests.support.kubelet.copy_channel import ScriptedChannel
+
+ISOLATED = {"--pdeathsig=KILL", "unshare", "--net", "--pid", "--kill-child", "--inh-caps=-all"}
+
+
+@pytest.fixture
+def start(monkeypatch):
+    ended = Mock(read=AsyncMock(return_value=b""), wait_closed=AsyncMock())
+    process = Mock(
+        stdin=ended, stdout=ended, stderr=ended, wait=AsyncMock(return_value=0), communicate=AsyncMock()
+    )
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", start := AsyncMock(return_value=process))
+    return start
+
+
+def words(start):
+    return set(" ".join(start.call_args.args).split())
+
+
+@pytest.mark.parametrize(("local", "remote", "code"), [(0, 0, 0), (23, 0, 23), (0, 11, 11)])
+async def test_pass_succeeds_only_if_both_ends_succeed(start, tmp_path, local, remote, code):
+    start.return_value.wait.return_value = local
+    assert (await rsync.send(ScriptedChannel(Exited(remote, "")), tmp_path)).code == code
+    start.return_value.communicate.assert_awaited_once()
+
+
+@pytest.mark.parametrize("is_sparse", [False, True])
+async def test_sender_can_only_read_the_volume_and_makes_an_exact_copy(start, tmp_path, is_sparse):
+    await rsync.send(ScriptedChannel(Exited(0, "")), tmp_path, create_sparse=is_sparse)
+    assert words(start) >= ISOLATED | {"ro,nodev,nosymfollow", "--bounding-set=-all,+dac_read_search"}
+    assert words(start) >= {"--delete-during", "--modify-window=-1", "--numeric-ids", "--no-devices"}
+    assert words(start) & {"--sparse", "--inplace"} == {"--sparse" if is_sparse else "--inplace"}
+
+
+async def test_receiver_can_only_write_ordinary_files_into_the_copy(start, tmp_path):
+    await rsync.receive(ScriptedChannel(Exited(0, "")), tmp_path / "partial")
+    assert words(start) >= ISOLATED
+    (capabilities,) = (each for each in words(start) if each.startswith("--bounding-set=-all,"))
+    assert not re.search("mknod|sys_admin|dac_read_search", capabilities)
+    config = (tmp_path / "rsyncd.conf").read_text()
+    assert all(rule in config for rule in ("use chroot = yes", "write only = yes", "refuse options = * !"))
+    assert not re.search("!(devices|keep-dirlinks|temp-dir|usermap)", config)

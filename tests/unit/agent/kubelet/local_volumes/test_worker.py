@@ -1,0 +1,200 @@
+"""Tests a volume's worker when its spec changes or its disk fails in the middle of a step."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+
+from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures
+from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
+from edgekube.agent.kubelet.local_volumes.manager import LocalVolumes
+from edgekube.agent.kubelet.local_volumes.worker import VolumeWorker
+from edgekube.agent.kubelet.volumes.base import VolumeError
+from edgekube.api.edge.local_volumes import (
+    LocalVolume,
+    LocalVolumeSpec,
+    StandbyCopy,
+    VolumePlacement,
+    VolumeSource,
+    VolumeTransition,
+)
+from edgekube.api.types import meta_v1
+from edgekube.client.control.object_cache import ObjectCache
+from tests.support.disk_operations import record_disk_operations
+from tests.support.tasks import running
+
+pytestmark = pytest.mark.looptime
+
+RESTORE = {"epoch": 3, "source": VolumeSource(type="Backup")}
+
+
+class Node:
+    """A node whose disk holds the data of epoch 2. Its pods stop while `may_stop` is set."""
+
+    def __init__(self, folder, role="Primary", **spec):
+        placement = VolumePlacement(node="a", path=str(folder / "ssd/pv"), role=role)
+        self.volume = LocalVolume(
+            metadata=meta_v1.ObjectMeta(name="pv"),
+            spec=LocalVolumeSpec(placements=(placement,), **{"epoch": 2} | spec),
+        )
+        self.may_stop = asyncio.Event()
+        self.may_stop.set()
+        self.users = Mock(stop=lambda _volume: self.may_stop.wait())
+        self.handle = NodeVolume(self.volume, placement, users=self.users, send=Mock())
+        self.file = self.handle.directory / "rows"
+        self.file.parent.mkdir(parents=True)
+        self.file.touch()
+        self.handle.disk.adopt(2)
+        self.restore = AsyncMock(side_effect=lambda _handle, scratch: scratch)
+        self.worker = VolumeWorker(
+            self.handle,
+            users=self.users,
+            features=VolumeFeatures(sources={"Backup": self.restore}),
+            has_synchronized=lambda: True,
+            is_handed_over=False,
+        )
+
+    def changed(self, **spec):
+        return replace(self.volume, spec=replace(self.volume.spec, **spec))
+
+
+@pytest.fixture(autouse=True)
+def inline_disk(monkeypatch):
+    async def run_inline(_self, _key, work, **_options):
+        await asyncio.sleep(0)
+        return work()
+
+    # Virtual time does not wait for threads.
+    monkeypatch.setattr("edgekube.lib.aio.DaemonThreads.run", run_inline)
+    record_disk_operations(monkeypatch)
+
+
+@pytest.mark.parametrize("change", ["epoch", "role", "uid", "removal", "handover"])
+async def test_no_container_starts_from_the_moment_at_which_the_spec_changes(tmp_path, change):
+    node = Node(tmp_path)
+    changes = {
+        "epoch": node.changed(epoch=3),
+        "role": node.changed(placements=(replace(node.handle.placement, role="Standby"),)),
+        "uid": replace(node.volume, metadata=meta_v1.ObjectMeta(name="pv", uid="other")),
+        "removal": None,
+        "handover": node.changed(handover="move"),
+    }
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+        assert not node.worker.refusal()
+        node.worker.update(changes[change])
+        assert node.worker.refusal()
+
+
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+@pytest.mark.parametrize("spec", [{"role": "Deleted"}, {"role": "Retired"}, RESTORE])
+async def test_data_is_removed_only_after_the_pods_have_stopped_and_if_that_is_still_required(
+    tmp_path, spec, is_withdrawn
+):
+    node = Node(tmp_path, **spec)
+    node.may_stop.clear()
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+        assert node.file.exists()
+        if is_withdrawn:
+            node.worker.update(node.changed(epoch=4))
+        node.may_stop.set()
+        await asyncio.sleep(1)
+    assert node.file.exists() is is_withdrawn
+
+
+async def test_restore_that_is_withdrawn_as_it_finishes_is_not_installed(tmp_path):
+    def withdraw(_handle, scratch):
+        node.worker.update(node.changed(source=None))
+        return scratch
+
+    node = Node(tmp_path, **RESTORE)
+    node.restore.side_effect = withdraw
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    node.restore.assert_called_once()
+    assert node.file.exists()
+
+
+async def test_interrupted_stop_does_not_confirm_a_handover(tmp_path):
+    node = Node(tmp_path, handover="first")
+    node.may_stop.clear()
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+        node.worker.update(node.changed(handover="second"))
+        await asyncio.sleep(1)
+        assert node.handle.status.handover == ""
+        node.may_stop.set()
+        await asyncio.sleep(1)
+        assert node.handle.status.handover == "second"
+
+
+@pytest.mark.parametrize(("role", "stops"), [("Primary", False), ("Retired", True)])
+async def test_former_primary_stops_its_pods_although_its_disk_has_failed(tmp_path, role, stops):
+    node = Node(tmp_path, role)
+    node.users.stop = AsyncMock()
+    await node.handle.verify()
+    node.handle.disk.inspect = Mock(side_effect=OSError("I/O error"))
+    with pytest.raises(VolumeError, match="missing"):
+        await node.handle.verify()
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    assert node.users.stop.called is stops
+
+
+async def test_full_disk_stops_no_pod_but_the_new_epoch_is_not_confirmed(tmp_path):
+    node = Node(tmp_path, epoch=3, source=VolumeSource(type="Existing"))
+    node.handle.disk.adopt = Mock(side_effect=OSError("full"))
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+        assert (node.worker.refusal(), node.handle.status.state) == ("", "Pending")
+        del node.handle.disk.adopt
+        await node.worker.check()
+        assert node.handle.status.state == "Ready"
+
+
+async def test_standby_reports_an_epoch_that_the_server_does_not_know(tmp_path):
+    node = Node(tmp_path, "Standby", epoch=1)
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    assert node.handle.status.epoch == 2
+
+
+@pytest.mark.parametrize(("is_complete", "state"), [(True, "Ready"), (False, "Pending")])
+async def test_standby_is_ready_only_with_a_complete_copy(tmp_path, is_complete, state):
+    handle = Node(tmp_path, "Standby").handle
+    handle.report_copy(is_complete=is_complete)
+    assert handle.status.state == state
+
+
+@pytest.mark.parametrize(
+    ("handover", "copied", "holders"), [("2", "2", {"b"}), ("2", "1", set()), ("", "", set())]
+)
+async def test_only_a_copy_of_the_current_handover_is_final(tmp_path, handover, copied, holders):
+    move = VolumeTransition(action="Move", from_node="a", to_node="b")
+    handle = Node(tmp_path, handover=handover, transition=move).handle
+    handle.report_standbys((StandbyCopy(node="b", handover=copied),))
+    assert handle.final_copy_holders == holders
+
+
+async def test_container_may_use_only_the_directory_that_a_worker_has_checked(tmp_path):
+    node = Node(tmp_path)
+    cache = ObjectCache()
+    directory = node.handle.directory
+    volumes = LocalVolumes(
+        Mock(node_name="a", run_dir=tmp_path),
+        cache,
+        users=node.users,
+        features=VolumeFeatures(),
+        send=Mock(),
+        is_in_sync=lambda: True,
+        boot_id="1",
+    )
+    cache.set(node.volume)
+    assert "not yet available" in volumes.refusal(node.volume, directory)
+    async with running(volumes.run()):
+        await volumes.check(node.volume)
+        assert volumes.refusal(node.volume, directory) == ""
+        assert "not yet available" in volumes.refusal(node.volume, tmp_path)
+        assert "being deleted" in volumes.refusal(node.changed(placements=()), directory)

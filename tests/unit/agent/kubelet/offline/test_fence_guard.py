@@ -1,0 +1,40 @@
+"""Tests which processes the fencing guard kills, and when it lets the watchdog reboot the node."""
+
+import signal
+from unittest.mock import Mock, call
+
+import pytest
+
+from edgekube.agent.kubelet.offline import fence_guard
+
+
+@pytest.fixture(autouse=True)
+def system(monkeypatch):
+    monkeypatch.setattr(fence_guard, "os", Mock())
+    monkeypatch.setattr(fence_guard, "fcntl", Mock())
+    return fence_guard.os
+
+
+@pytest.mark.parametrize(("states", "is_stuck"), [("SS", False), ("DS", True), ("DR", False)])
+def test_all_containers_of_the_pod_and_nothing_else_are_killed(tmp_path, system, states, is_stuck):
+    cgroups = ("/pod1/first", "/pod1/second", "/pod1/conmon", "/pod12/other")
+    for pid, (cgroup, state) in enumerate(zip(cgroups, states + "RR", strict=True), 100):
+        (tmp_path / str(pid)).mkdir()
+        (tmp_path / f"{pid}/cgroup").write_text(f"0::{cgroup}")
+        (tmp_path / f"{pid}/stat").write_text(f"{pid} (forged) D) {state} 1")
+    assert fence_guard.kill_pod("1", tmp_path) is is_stuck
+    assert sorted(system.kill.mock_calls) == [call(100, signal.SIGKILL), call(101, signal.SIGKILL)]
+
+
+@pytest.mark.parametrize(("is_stuck", "last_keepalive"), [(False, 61.5), (True, 2)])
+def test_pods_are_killed_for_a_minute_from_their_deadline(tmp_path, monkeypatch, is_stuck, last_keepalive):
+    times = [0]
+    events = {"first": [], "second": [], "keepalive": []}
+    monkeypatch.setattr(fence_guard, "time", Mock(monotonic=lambda: sum(times), sleep=times.append))
+    monkeypatch.setattr(fence_guard, "kill_pod", lambda uid: events[uid].append(sum(times)) or is_stuck)
+    monkeypatch.setattr(fence_guard, "feed_watchdog", lambda: events["keepalive"].append(sum(times)))
+    for uid, deadline in {"first": "2.5", "damaged": "", "second": "2.5"}.items():
+        (tmp_path / uid).write_text(deadline)
+    fence_guard.guard(tmp_path)
+    assert events["first"] == events["second"] == [2.5 + second for second in range(60)]
+    assert events["keepalive"][-1] == last_keepalive

@@ -1,0 +1,98 @@
+"""Tests that a fenced pod runs only while it has a lease and a guard process. Time is virtual.
+
+The lease lasts 100 seconds. The guard kills the pod after 80, and its 25 seconds of grace begin after 55.
+"""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from edgekube.agent.kubelet.offline.fencing import FenceDependencies, PodFence
+from edgekube.client.control.object_errors import ObjectErrors
+from edgekube.protocol.base import Disconnected
+from tests.support.controllers.local_volumes import pod
+from tests.support.tasks import running
+
+pytestmark = pytest.mark.looptime
+
+
+class Node:
+    """A node with one fenced pod. `stopped` has the grace period while the pod must not run."""
+
+    def __init__(self, folder, *, is_running=False, **spec):
+        self.stopped = {}
+        self.worker = Mock(
+            pod=pod(lease=100, terminationGracePeriodSeconds=600, **spec),
+            running=is_running,
+            finished=False,
+            state=Mock(final=None),
+            suspensions=self.stopped,
+            suspend=lambda grace, holder: self.stopped.update({holder: grace}),
+            resume=lambda holder: self.stopped.pop(holder, None),
+        )
+        self.renew = AsyncMock(return_value=["db"])
+        self.start_guard = AsyncMock()
+        self.fence = PodFence(
+            FenceDependencies(self.renew, self.start_guard),
+            folder=folder,
+            containers=Mock(),
+            events=Mock(),
+            errors=ObjectErrors(),
+        )
+        self.fence.add(self.worker)
+
+
+@pytest.mark.parametrize("fault", ["offline", "not granted", "no guard", "no file"])
+async def test_pod_starts_only_with_a_lease_that_the_guard_enforces(tmp_path, monkeypatch, fault):
+    node = Node(tmp_path)
+    assert node.stopped
+    async with running(node.fence.run()):
+        with monkeypatch.context() as patch:
+            faults = {
+                "offline": (node.renew, "side_effect", Disconnected("offline")),
+                "not granted": (node.renew, "return_value", ["other"]),
+                "no guard": (node.start_guard, "side_effect", OSError()),
+                "no file": (
+                    "edgekube.agent.kubelet.offline.fencing.write_unsynced",
+                    Mock(side_effect=OSError()),
+                ),
+            }
+            patch.setattr(*faults[fault])
+            await asyncio.sleep(5)
+        assert node.stopped
+        for _ in range(40):
+            await asyncio.sleep(3)
+            assert not node.stopped
+
+
+async def test_lease_counts_from_the_request_and_leaves_time_to_stop_the_pod(tmp_path):
+    async def respond_late():
+        node.renew.side_effect = Disconnected("offline")
+        return await asyncio.sleep(30, ["db"])
+
+    start = asyncio.get_running_loop().time()
+    node = Node(tmp_path)
+    node.renew.side_effect = respond_late
+    async with running(node.fence.run()):
+        await asyncio.sleep(54)
+        assert (node.stopped, float((tmp_path / "db").read_text())) == ({}, pytest.approx(start + 80))
+        await asyncio.sleep(2)
+        assert node.stopped == {"fence": 25}
+        assert (tmp_path / "db").exists()
+
+
+@pytest.mark.parametrize(("remaining", "is_stopped"), [(26, False), (24, True), (None, False)])
+async def test_restart_of_the_agent_neither_extends_a_lease_nor_stops_a_pod(tmp_path, remaining, is_stopped):
+    if remaining:
+        (tmp_path / "db").write_text(str(asyncio.get_running_loop().time() + remaining))
+    assert bool(Node(tmp_path, is_running=True).stopped) is is_stopped
+
+
+@pytest.mark.parametrize(
+    ("policy", "is_running", "fails"),
+    [("Never", True, True), ("OnFailure", True, True), ("Always", True, False), ("Never", False, False)],
+)
+async def test_interrupted_job_does_not_count_as_finished(tmp_path, policy, is_running, fails):
+    (tmp_path / "db").write_text("0")
+    assert Node(tmp_path, is_running=is_running, restartPolicy=policy).worker.terminate.called is fails

@@ -1,0 +1,76 @@
+"""Tests what counts as evidence in a trial, and to which images a node goes back."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from edgekube.agent.kubelet.common.container_labels import ATTEMPT, CONTAINER_NAME, IMAGE
+from edgekube.agent.kubelet.rollouts.plan import SwitchRecord, Trial
+from edgekube.agent.kubelet.rollouts.switch import first_in_place_record, has_started
+from edgekube.agent.kubelet.rollouts.trial import TrialMeter
+from edgekube.host.runtime.base import ContainerInfo, ContainerPhase
+from tests.support.pods import build_pod
+from tests.support.tables import cases
+
+POD = build_pod("app", container={"image": "new"})
+
+
+def container(attempt=0, *, image="new", phase="RUNNING"):
+    labels = {CONTAINER_NAME: "main", IMAGE: image, ATTEMPT: str(attempt)}
+    return ContainerInfo(
+        id=str(attempt),
+        name="",
+        image=image,
+        image_id=f"id-{image}",
+        phase=ContainerPhase[phase],
+        labels=labels,
+    )
+
+
+def measure(meter, now, *, ready=True, suspensions=(), sidecars=(), **fields):
+    info = container(**fields)
+    main, *others = (
+        SimpleNamespace(container_id=f"podman://{each}", state=SimpleNamespace(running=True))
+        for each in (info.id, *sidecars)
+    )
+    status = SimpleNamespace(container_statuses=[main], init_container_statuses=others)
+    worker = SimpleNamespace(ready=ready, suspensions=suspensions, state=SimpleNamespace(status=status))
+    return meter.measure(worker, POD, infos=[info], now=now)
+
+
+@cases(
+    "event, during, afterward",
+    {
+        "stays ready": ({}, Trial(5, 5), Trial(9, 9)),
+        "probe fails": ({"ready": False}, Trial(5, None), Trial(9, 0)),
+        "status is outdated": ({"phase": "EXITED"}, Trial(5, None), Trial(9, 0)),
+        "sidecar has stopped": ({"sidecars": ["gone"]}, Trial(5, None), Trial(9, 0)),
+        "restarts unnoticed": ({"attempt": 1}, Trial(5, 0), Trial(9, 0)),
+        "suspended": ({"suspensions": {"switch"}}, Trial(), Trial(0, 0)),
+        "old version runs": ({"image": "old"}, Trial(), Trial(0, 0)),
+    },
+)
+def test_only_uninterrupted_readiness_of_the_new_version_counts(event, during, afterward):
+    meter = TrialMeter()
+    measure(meter, 0)
+    assert (measure(meter, 5, **event), measure(meter, 9)) == (during, afterward)
+
+
+def test_restarts_of_the_old_version_do_not_count():
+    meter = TrialMeter()
+    measure(meter, 0, attempt=7, image="old", phase="EXITED")
+    assert measure(meter, 1, attempt=9).restarts == 1
+
+
+@pytest.mark.parametrize(
+    ("phase", "image"), [("Committed", "second"), ("Trial", "first"), ("RolledBack", "first")]
+)
+def test_node_goes_back_to_the_last_image_that_has_passed_a_trial(phase, image):
+    earlier = SwitchRecord(
+        id="1", phase=phase, previous_images={"main": "first"}, image_ids={"first": "id-first"}
+    )
+    infos = [container(1, image="second"), container(0, image="ancient")]
+    record = first_in_place_record(POD, "2", infos=infos, earlier=earlier)
+    assert (record.previous_images, record.image_ids[image]) == ({"main": image}, f"id-{image}")
+    assert not has_started(POD, record, infos=infos)
+    assert has_started(POD, record, infos=[*infos, container(2)])

@@ -1,0 +1,208 @@
+"""Tests that a node can only add to its own requested backup, and read only what it must restore."""
+
+import asyncio
+import json
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from edgekube.api.edge.backups import gateway_path
+from edgekube.api.errors import BadRequest, Conflict, Expired, Forbidden, NotFound, TooManyRequests
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.user import User
+from edgekube.client.control.object_cache import ObjectCache
+from edgekube.server.backups import gateway
+from edgekube.server.backups.settings import BackupError
+from tests.support.memory_backups import MemoryDestination, digest, volume
+from tests.support.tables import cases
+from tests.support.tasks import running
+
+NAME = digest(b"content")
+PACK = f"data/{NAME}"
+RESTORE = {"type": "Backup", "volume": "pv"}
+ENDED = volume(backup={"request": "now"})
+
+
+class Server:
+    """A gateway. The store has the volume `live`, and the cache can be behind it."""
+
+    def __init__(self, monkeypatch):
+        self.disk = MemoryDestination(monkeypatch)
+        self.live = volume()
+        self.cache = ObjectCache([self.live])
+        self.cache.synced.set()
+        self.gateway = gateway.BackupGateway(self.disk.connection, volumes=self.cache, reader=self)
+        monkeypatch.setattr(gateway, "send_stream", AsyncMock())
+        monkeypatch.setattr(gateway, "renew_allowance", lambda _raw: None)
+
+    async def get_live(self, _key):
+        return self.live
+
+    async def send(self, method, path, *, user="system:node:a", name="pv", size=7, during=None):
+        """Send a request with the body "content". The coroutine function `during` runs before its end."""
+        chunks = [b"tent", b""]
+
+        async def read():
+            if during:
+                await during()
+            return chunks.pop(0)
+
+        raw = SimpleNamespace(
+            method=method, headers={}, content_length=size, content=SimpleNamespace(readany=read)
+        )
+        request = Request(
+            method=method, path=gateway_path(name) + path, user=User(user, ("system:nodes",)), body=b"con"
+        )
+        return await self.gateway.serve(raw, request)
+
+
+@pytest.fixture
+def server(monkeypatch):
+    return Server(monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [("POST", "open-for-backup"), ("GET", "config"), ("POST", PACK), ("DELETE", f"locks/{NAME}")],
+    ids=["open", "read", "write", "unlock"],
+)
+@cases(
+    "user, live, error",
+    {
+        "standby": ("system:node:b", volume(), Forbidden),
+        "not a node": ("a", volume(), Forbidden),
+        "former primary": ("system:node:a", volume(primary="c"), Forbidden),
+        "being deleted": ("system:node:a", volume(placements=[]), Forbidden),
+        "deleted": ("system:node:a", None, Forbidden),
+        "never requested": ("system:node:a", volume(backupRequest="", backup={"request": "old"}), Expired),
+        "ended": ("system:node:a", ENDED, Expired),
+        "being pruned": ("system:node:a", volume(backup={"isInMaintenance": True}), Conflict),
+    },
+)
+async def test_only_the_primary_has_access_and_only_during_a_backup(server, method, path, user, live, error):
+    server.live = live
+    with pytest.raises(error):
+        await server.send(method, path, user=user)
+    assert not server.disk.log
+    server.live = volume()
+    assert (await server.send(method, path)).status == 200
+
+
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [
+        *(("DELETE", f"{folder}/NAME") for folder in ("data", "index", "snapshots", "keys", "locks/../data")),
+        ("DELETE", "config"),
+        ("DELETE", "locks"),
+        ("POST", "config"),
+        ("POST", "keys/NAME"),
+        ("PUT", "locks/NAME"),
+        ("POST", "data/NAME/../../config"),
+        ("GET", "../../server/config"),
+        ("GET", "config/../../other/config"),
+    ],
+)
+async def test_node_can_delete_only_locks_and_cannot_leave_its_repository(server, method, path):
+    with pytest.raises(Forbidden, match="append-only"):
+        await server.send(method, path.replace("NAME", NAME))
+    await server.send("DELETE", f"locks/{NAME}")
+    assert server.disk.log == ["DELETE volumes/pv/locks"]
+
+
+@pytest.mark.parametrize("folder", ["data", "index", "snapshots"])
+async def test_file_of_an_earlier_backup_cannot_be_replaced(server, folder):
+    await server.send("POST", f"{folder}/{NAME}")
+    assert server.disk.files[f"volumes/pv/{folder}/{NAME}"] == b"content"
+    if folder != "index":  # The server can write an index even during a backup.
+        server.live = volume(backupRequest="next")
+    with pytest.raises(Forbidden, match="already exists"):
+        await server.send("POST", f"{folder}/{NAME}")
+
+
+@cases(
+    "path, options, message",
+    {
+        "wrong digest": (f"data/{'0' * 64}", {}, "SHA-256"),
+        "no length": (PACK, {"size": None}, "Content-Length"),
+        "too large": (PACK, {"size": (128 << 20) + 1}, "Content-Length"),
+        "invalid volume": (PACK, {"name": "pv_"}, "name of a volume"),
+    },
+)
+async def test_invalid_upload_is_not_stored(server, path, options, message):
+    with pytest.raises(BadRequest, match=message):
+        await server.send("POST", path, **options)
+    assert not await server.disk.names("volumes")
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("stalls", [False, True])
+async def test_upload_cannot_outlast_its_backup(server, stalls):
+    async def end_backup():
+        server.live = ENDED
+        if stalls:
+            server.cache.set(ENDED)
+            await asyncio.Event().wait()
+
+    with pytest.raises(Expired):
+        await server.send("POST", PACK, during=end_backup)
+    assert not await server.disk.names("volumes")
+
+
+@pytest.mark.looptime
+async def test_open_requests_are_limited(server, monkeypatch):
+    monkeypatch.setattr(gateway, "BUSY_REQUESTS", 8)
+    async with running(*(server.send("POST", PACK, during=asyncio.Event().wait) for _ in range(8))):
+        await asyncio.sleep(1)
+        with pytest.raises(TooManyRequests):
+            await server.send("GET", "config")
+        server.live = volume(primary="c")
+        with pytest.raises(Conflict, match="busy"):
+            await server.send("POST", "open-for-backup", user="system:node:c")
+    await server.send("POST", "open-for-backup", user="system:node:c")
+
+
+@pytest.mark.parametrize(("method", "path"), [("POST", "open-for-restore"), ("GET", "config")])
+@cases(
+    "primary, source",
+    {
+        "no restore": ("c", None),
+        "another kind of source": ("c", RESTORE | {"type": "Standby"}),
+        "its own backups": ("c", {"type": "Backup"}),
+        "restore on another node": ("d", RESTORE),
+    },
+)
+async def test_other_node_can_read_only_while_it_must_restore_these_backups(
+    server, method, path, primary, source
+):
+    await server.disk.add_backup(b"good")
+    server.cache.set(volume("clone", primary=primary, source=source))
+    with pytest.raises(Forbidden):
+        await server.send(method, path, user="system:node:c")
+    server.cache.set(volume("clone", primary="c", source=RESTORE))
+    await server.send(method, path, user="system:node:c")
+    with pytest.raises(Forbidden, match="only the primary"):
+        await server.send("POST", PACK, user="system:node:c")
+
+
+async def test_restore_gets_exactly_the_recorded_backup_that_was_requested(server):
+    async def open_for(backup, name="pv"):
+        server.cache.set(volume(name, source=RESTORE | {"backup": backup}))
+        return json.loads((await server.send("POST", "open-for-restore")).body)["backup"]
+
+    first, second = [await server.disk.add_backup(content) for content in (b"1", b"2")]
+    with pytest.raises(NotFound):
+        await open_for(server.disk.add("volumes/pv/snapshots", b"forged"))
+    server.disk.files[f"volumes/pv/index/{NAME}"] = b"half"
+    assert [await open_for(""), await open_for(first[:8])] == [second, first]
+    assert "rebuild-index --read-all-packs" in server.disk.log
+    with pytest.raises(BadRequest, match="one backup"):
+        await open_for(second, "clone")
+
+
+async def test_backup_does_not_fill_the_mount_point_of_an_unmounted_disk(server):
+    await server.send("POST", "open-for-backup")
+    server.disk.files.clear()
+    with pytest.raises(BackupError, match="its disk is mounted"):
+        await server.send("POST", "open-for-backup")
+    assert server.disk.log.count("init") == 1

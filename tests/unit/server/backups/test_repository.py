@@ -1,0 +1,140 @@
+"""Tests that recording, verifying and pruning never destroy a good backup. restic is simulated."""
+
+import pytest
+
+from edgekube.api.edge.backups import Backup
+from edgekube.api.errors import BadRequest
+from edgekube.server.backups.destination import Repositories
+from edgekube.server.backups.records import select_record
+from edgekube.server.backups.settings import BackupError
+from tests.support.memory_backups import KEY, ONLY_THE_LAST, MemoryDestination
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    return MemoryDestination(monkeypatch)
+
+
+@pytest.fixture
+def repository(disk):
+    return disk.repositories.of("pv")
+
+
+async def test_password_opens_only_one_repository_and_restic_never_uses_the_master_key(disk):
+    passwords = [disk.repositories.of(name).password for name in ("", "server", "pv")]
+    assert len({*passwords, KEY, Repositories(disk, "another key").server.password}) == 5
+    await disk.repositories.server.check_key()
+    assert disk.restic.call_args.kwargs["env"]["RESTIC_PASSWORD"] == passwords[0]
+
+
+async def test_errors_of_restic_are_limited_and_hide_the_password_of_rclone(disk, repository):
+    disk.errors["cat"] = f"cannot open {disk.local_url}"
+    with pytest.raises(BackupError, match=r"cannot open /backups$"):
+        await repository.check_key()
+    assert disk.restic.call_args.kwargs["max_output_bytes"] <= 1 << 20
+
+
+async def test_backup_is_recorded_once_and_only_after_its_snapshot_is_on_the_disk(disk, repository):
+    with pytest.raises(BackupError, match="does not exist"):
+        await repository.add_record(Backup(id="0" * 64, time=""), request="1")
+    snapshots = [disk.add("volumes/pv/snapshots", content) for content in (b"good", b"forged", b"next")]
+    for snapshot, request in zip(snapshots, "112", strict=True):
+        await repository.add_record(Backup(id=snapshot, time=""), request=request)
+    assert [(each.number, each.snapshot) for each in await repository.records()] == [
+        (1, snapshots[0]),
+        (2, snapshots[2]),
+    ]
+    assert disk.log == ["sync", "POST records/volumes/pv", "sync"] * 2
+
+
+async def test_ambiguous_id_selects_no_backup(disk, repository):
+    for snapshot in ("ab" * 32, "ac" * 32):
+        disk.files[f"volumes/pv/snapshots/{snapshot}"] = b""
+        await repository.add_record(Backup(id=snapshot, time=""), request=snapshot)
+    assert select_record(await repository.records(), "ab", owner="pv").number == 1
+    with pytest.raises(BadRequest, match="several backups"):
+        select_record(await repository.records(), "a", owner="pv")
+
+
+async def test_retention_reads_all_data_first_and_never_repacks(disk, repository):
+    await disk.add_backup(b"expired")
+    good = await disk.add_backup(b"good")
+    disk.add("volumes/pv/snapshots", b"forged")
+    disk.add("volumes/pv/locks", b"stale")
+    assert await repository.maintain(ONLY_THE_LAST) == ""
+    assert (
+        await repository.names("snapshots")
+        == {each.snapshot for each in await repository.records()}
+        == {good}
+    )
+    assert disk.log == [
+        "check --read-data --no-lock",
+        "DELETE records/volumes/pv",
+        *["DELETE volumes/pv/snapshots"] * 2,
+        "DELETE volumes/pv/locks",
+        "prune --max-repack-size=0",
+        "sync",
+    ]
+
+
+@pytest.mark.parametrize("damage", ["is missing", "bad pack", "bad index"])
+async def test_nothing_is_deleted_while_a_backup_is_damaged(disk, repository, damage):
+    await disk.add_backup(b"expired")
+    newest = f"volumes/pv/snapshots/{await disk.add_backup(b'newest')}"
+    del disk.files[newest]
+    if damage != "is missing":
+        disk.files[newest] = b"damaged"
+        disk.errors["check"] = damage
+    before = dict(disk.files)
+    assert damage in await repository.maintain(ONLY_THE_LAST)
+    assert disk.files == before
+    assert ("rebuild-index --read-all-packs" in disk.log) == (damage == "bad index")
+
+
+async def test_intact_snapshots_survive_the_loss_of_all_records(disk, repository):
+    intact = disk.add("volumes/pv/snapshots", b"good")
+    disk.files[f"volumes/pv/snapshots/{'0' * 64}"] = b"half"
+    await repository.maintain(ONLY_THE_LAST)
+    assert await repository.names("snapshots") == {intact}
+
+
+async def test_retention_keeps_the_snapshot_and_the_lock_of_another_server(disk):
+    server = disk.repositories.server
+    await disk.add_backup(b"expired", "")
+    kept = {await disk.add_backup(b"good", ""), disk.add("server/snapshots", b"about to be recorded")}
+    lock = disk.add("server/locks", b"in use")
+    await server.maintain(ONLY_THE_LAST)
+    assert (await server.names("snapshots"), await server.names("locks")) == (kept, {lock})
+
+
+@pytest.mark.parametrize(
+    ("folder", "commands"), [("snapshots", []), ("data", []), ("index", ["init", "key add", "sync"])]
+)
+async def test_keys_are_replaced_only_in_a_repository_without_data(disk, repository, folder, commands):
+    disk.add("volumes/pv/keys", b"key")
+    disk.add(f"volumes/pv/{folder}", b"content")
+    await repository.prepare_backup()
+    assert (disk.log[-3:], bool(await repository.names("keys"))) == (commands, not commands)
+
+
+@pytest.mark.parametrize(
+    ("folder", "log"),
+    [
+        ("index", ["rebuild-index --read-all-packs", "sync"]),
+        ("locks", ["DELETE volumes/pv/locks", "rebuild-index"]),
+    ],
+)
+async def test_remains_of_an_interrupted_backup_do_not_block_the_next_one(disk, repository, folder, log):
+    disk.add("volumes/pv/data", b"pack")
+    disk.add("volumes/pv/index", b"intact")
+    disk.files[f"volumes/pv/{folder}/{'0' * 64}"] = b"half"
+    await repository.prepare_backup()
+    assert disk.log == log
+
+
+async def test_deletion_removes_the_records_last_and_affects_one_volume(disk, repository):
+    await disk.add_backup(b"other", "pv2")
+    others = dict(disk.files)
+    await disk.add_backup(b"good")
+    await repository.delete()
+    assert (disk.files, disk.log[-1]) == (others, "DELETE records/volumes/pv")

@@ -1,0 +1,63 @@
+"""Tests that the server's own backups stay current, and that their failures are reported."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from edgekube.lib.problems import Problems
+from edgekube.server.backups.records import Record
+from edgekube.server.backups.server_schedule import ServerSchedule, last_complete_backup
+from tests.support.memory_backups import MemoryDestination
+from tests.support.tasks import running
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    return MemoryDestination(monkeypatch)
+
+
+def schedule_for(disk, problems):
+    snapshots = Mock(take=AsyncMock(return_value=b"snapshot"), export_key=lambda: b"key")
+    return ServerSchedule(disk.settings, disk.connection, snapshots=snapshots, problems=problems)
+
+
+@pytest.mark.parametrize(("number", "time", "expected"), [(1, 19, 20), (1, 21, None), (2, 21, 20)])
+def test_backup_of_the_server_must_include_every_volume_that_has_a_backup(number, time, expected):
+    rows = [("", 1, 10), ("", 2, 20), ("old", 1, 5), ("pv", number, time)]
+    records = [
+        Record(volume=name, number=count, time=at, request="", snapshot="") for name, count, at in rows
+    ]
+    assert last_complete_backup(records) == expected
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("command", ["backup", "check"])
+async def test_failure_is_reported_until_the_work_has_been_repeated(disk, command):
+    earlier = await disk.add_backup(b"earlier", "")
+    problems = Problems()
+    schedule = schedule_for(disk, problems)
+    disk.errors[command] = "disk error"
+    schedule.request_backup()
+    async with running(schedule.run()):
+        await asyncio.sleep(1)
+        assert ["disk error" in each.message for each in problems.current] == [True]
+        assert not await disk.names("server-verified")
+        disk.errors.clear()
+        if command == "check":
+            schedule.retry()
+        await asyncio.sleep(120)
+        assert not problems.current
+    (record,) = await disk.repositories.records()
+    assert (record.number, record.snapshot != earlier) == (2, True)
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("age", "number"), [(60, 1), (90_000, 2)])
+async def test_backup_is_taken_when_it_is_due(disk, monkeypatch, age, number):
+    await disk.add_backup(b"earlier", "")
+    now = (await disk.repositories.records())[0].time + age
+    monkeypatch.setattr("time.time", lambda: now)
+    async with running(schedule_for(disk, Problems()).run()):
+        await asyncio.sleep(1)
+    assert (await disk.repositories.records())[-1].number == number

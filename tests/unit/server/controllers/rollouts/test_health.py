@@ -1,0 +1,51 @@
+"""Tests how the server measures the time for which a pod has been ready."""
+
+from edgekube.server.controllers.rollouts.health import observe_health
+from tests.support.rollout_states import node, pod, workload
+from tests.support.tables import cases
+
+READY = pod("a")
+UNREADY = pod("a", ready=False)
+FAILED = pod("a", status={"phase": "Failed"})
+
+
+def measure(history, *, offline_at=None):
+    health = {}
+    for now, each in history.items():
+        nodes = {"a": node("a", ready=now != offline_at)}
+        health = observe_health(health, workload([each]), nodes=nodes, soak_seconds=60, now=now)
+    return health.get("a")
+
+
+@cases(
+    "history, since, interruptions",
+    {
+        "stays ready": ({0: READY, 5: READY}, 0, 0),
+        "stays unready while it restarts": ({0: UNREADY, 5: pod("a", ready=False, restarts=1)}, 0, 0),
+        "becomes ready": ({0: UNREADY, 5: READY}, 5, 0),
+        "restarts unnoticed": ({0: READY, 5: pod("a", restarts=1)}, 5, 1),
+        "sidecar restarts": (
+            {
+                0: READY,
+                5: pod("a", status={"initContainerStatuses": pod("a", restarts=1).status.container_statuses}),
+            },
+            5,
+            1,
+        ),
+        "flaps": ({0: READY, 1: UNREADY, 2: READY, 61: UNREADY}, 61, 2),
+        "has soaked in between": ({0: READY, 1: UNREADY, 2: READY, 62: UNREADY}, 62, 1),
+        "gets another revision": ({0: READY, 5: pod("a", "new")}, 5, 0),
+    },
+)
+def test_soak_starts_again_after_each_interruption(history, since, interruptions):
+    health = measure(history)
+    assert (health.since, health.interruptions) == (since, interruptions)
+
+
+def test_time_on_an_offline_node_does_not_count():
+    assert measure({0: READY, 5: READY, 99: READY}, offline_at=5).since == 99
+
+
+def test_terminated_pod_counts_only_if_it_was_seen_running():
+    assert measure({0: FAILED}) is None
+    assert measure({0: READY, 1: FAILED}) is not None

@@ -1,0 +1,403 @@
+"""Tests which nodes a staged rollout may update, and when it continues, stops or rolls back."""
+
+import pytest
+
+from edgekube.api.kinds.edgekube_rollouts_v1 import Wave, WaveStatus
+from edgekube.server.controllers.rollouts.plan import plan
+from tests.support.rollout_states import (
+    CANARY,
+    NO_TRIALS,
+    OFFLINE,
+    TIME,
+    WINDOW,
+    actions,
+    announced,
+    in_place,
+    observe,
+    owner,
+    pod,
+    stored,
+    successor,
+)
+from tests.support.tables import cases
+
+ORDERED = {"owner": owner("StatefulSet")}
+PARALLEL = {"owner": owner("StatefulSet", podManagementPolicy="Parallel")}
+DAEMONS = {"owner": owner("DaemonSet"), "daemon_nodes": dict.fromkeys("ab", True)}
+TOLERANT = {"policy": {"max_failures": 1}}
+OWED = {"status": {"replacements": {"a": "a"}}}
+ROLLED_BACK = {"phase": "RolledBack", "withdrawn_revision": "new"}
+CANARY_PASSED = stored("a", "Updated", wave="canary", soaked=True) | {
+    "waves": (WaveStatus(name="canary", phase="Complete"),)
+}
+STALE_STATUS = {
+    "ready": False,
+    "conditions": [{"type": "Ready", "status": "False", "reason": "NodeNotReady"}],
+}
+
+
+def planned(pods, **state):
+    return plan(observe(pods, **state))
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3])
+@cases(
+    "state, action",
+    {
+        "successor": ({}, "SWITCH"),
+        "in place": (ORDERED, "SWITCH_IN_PLACE"),
+        "recreated": (NO_TRIALS, "RECREATE"),
+    },
+)
+def test_at_most_max_unavailable_pods_are_replaced_at_once(state, action, limit):
+    result = planned([announced(name) for name in "abc"], max_unavailable=limit, **state)
+    assert actions(result) == dict.fromkeys("cba"[:limit], action)
+    assert [node.reason for node in result.status.nodes].count("MaxUnavailable") == 3 - limit
+
+
+@cases(
+    "others, state, counts",
+    {
+        "old and ready": ([pod("a")], {}, False),
+        "on trial": ([pod("a"), successor("a")], {}, True),
+        "waiting for its trial": ([pod("a"), successor("a", "")], {}, True),
+        "returning from its trial": ([pod("a"), successor("a", deletion_timestamp=TIME)], {}, True),
+        "back from a failed trial": ([pod("a"), successor("a", "RolledBack")], TOLERANT, False),
+        "new and starting": ([pod("a", "new", ready=False)], {"age": 89}, True),
+        "new and given up": ([pod("a", "new", ready=False)], {"age": 90} | TOLERANT, False),
+        "new and briefly ready": ([pod("a", "new")], {"age": 9}, True),
+        "new and available": ([pod("a", "new")], {"age": 10}, False),
+        "minReadySeconds of the workload": (
+            [pod("a", "new")],
+            {"age": 10, "owner": owner(minReadySeconds=11)},
+            True,
+        ),
+        "old and broken": ([pod("a", ready=False)], {}, False),
+        "old and broken in a StatefulSet": ([pod("a", ready=False)], PARALLEL, True),
+        "missing from a StatefulSet": ([], {"missing": 1} | PARALLEL, True),
+        "terminating in a StatefulSet": (
+            [pod("a", deletion_timestamp=TIME)],
+            {"missing": 1} | PARALLEL,
+            True,
+        ),
+        "missing next to an offline pod": (
+            [pod("a")],
+            {"missing": 1, "nodes": {"a": OFFLINE}} | PARALLEL,
+            True,
+        ),
+        "deleted for the update": ([], {"missing": 1} | OWED, True),
+        "deleted and scaled away": ([], OWED, False),
+        "deleted daemon": ([], DAEMONS | OWED, True),
+        "daemon that was created again": ([pod("a2", "new")], {"age": 10} | DAEMONS | OWED, False),
+    },
+)
+def test_other_pod_counts_against_max_unavailable(others, state, counts):
+    result = planned([*others, announced("b")], **state)
+    assert ("b" not in actions(result)) is counts
+    assert (result.status.nodes[-1].reason == "MaxUnavailable") is counts
+
+
+def test_downloads_and_broken_pods_do_not_wait_for_max_unavailable():
+    pods = [pod("a"), successor("a"), announced("b", ready=False), pod("c")]
+    assert actions(planned(pods)) == {"b": "SWITCH", "c": "DOWNLOAD"}
+
+
+@pytest.mark.parametrize(("age", "expected"), [(9, {}), (10, {"b": "SWITCH"})])
+def test_rollback_also_obeys_max_unavailable(age, expected):
+    pods = [pod("a"), announced("b", revision="new", update_id="old-0")]
+    assert actions(planned(pods, status=ROLLED_BACK, age=age)) == expected
+
+
+@cases(
+    "state, nodes, expected",
+    {
+        "all online": (ORDERED | NO_TRIALS, {}, "RECREATE"),
+        "other pod offline": (ORDERED | NO_TRIALS, {"a": OFFLINE}, None),
+        "parallel": (PARALLEL | NO_TRIALS, {"a": OFFLINE}, "RECREATE"),
+        "in place": (ORDERED, {"a": OFFLINE}, "SWITCH_IN_PLACE"),
+    },
+)
+def test_statefulset_pod_is_deleted_only_if_it_would_be_created_again(state, nodes, expected):
+    assert (
+        actions(planned([pod("a"), announced("b")], nodes=nodes, max_unavailable=2, **state)).get("b")
+        == expected
+    )
+
+
+@cases(
+    "state, updated",
+    {
+        "first wave": ({}, "a"),
+        "second wave": ({"status": CANARY_PASSED}, "ab"),
+        "first wave still soaks": ({"status": {"waves": (WaveStatus(name="canary", phase="Soaking"),)}}, "a"),
+        "waves of an earlier revision": ({"status": CANARY_PASSED | {"revision": "older"}}, "a"),
+        "retry after a rollback": ({"status": CANARY_PASSED | ROLLED_BACK, "spec": {"attempt": 1}}, "a"),
+        "rolled back": ({"status": CANARY_PASSED | ROLLED_BACK}, ""),
+        "aborted": ({"spec": {"aborted_revision": "new"}}, ""),
+        "another revision was aborted": ({"spec": {"aborted_revision": "older"}}, "a"),
+        "paused": ({"spec": {"paused": True}}, ""),
+        "workload is paused": ({"suspension": "Paused."}, ""),
+        "policy is missing": ({"policy": None}, ""),
+        "pinned": ({"spec": {"pins": {"a": "old"}}}, "b"),
+        "pinned to an unknown revision": ({"spec": {"pins": {"a": "typo"}}}, "b"),
+        "pinned to the new revision": ({"spec": {"pins": {"c": "new"}}}, "ac"),
+        "offline": ({"nodes": {"a": OFFLINE}}, "b"),
+        "tainted": (DAEMONS | {"daemon_nodes": {"a": False, "b": True}}, "b"),
+        "policy was added with the change": (
+            {"status": {"revision": "", "stable_revision": "", "phase": ""}},
+            "a",
+        ),
+    },
+)
+def test_new_revision_reaches_only_the_open_waves(state, updated):
+    policy = {"waves": (*CANARY, Wave(name="early", nodes=1))}
+    result = planned([pod(name) for name in "abc"], **{"policy": policy} | state)
+    assert actions(result) == dict.fromkeys(updated, "DOWNLOAD")
+    assert {name for name, revision in result.revisions.items() if revision != "old"} == set(updated)
+
+
+@cases(
+    "pods, status, keeps_place",
+    {
+        "not started": ([pod("a")], stored("a", "Downloading"), False),
+        "updated": ([pod("a", "new")], {}, True),
+        "on trial": ([pod("a"), successor("a")], {}, True),
+        "trial of another update": ([pod("a"), successor("a", update_id="older-0")], {}, False),
+        "evicted while switching": ([], stored("a", "Switching"), True),
+        "evicted while canceling": ([], stored("a", "Switching", reason="Canceling"), False),
+        "evicted after the update": ([], stored("a", "Updated", revision="new"), True),
+        "still lost": ([], stored("a", "Offline", reason="OfflineAfterSwitch"), True),
+        "being recreated": ([], stored("a", "Waiting") | OWED["status"], True),
+        "failed": ([pod("a")], stored("a", "Failed"), True),
+    },
+)
+def test_offline_canary_is_replaced_only_if_the_revision_cannot_have_disconnected_it(
+    pods, status, keeps_place
+):
+    policy = {"waves": CANARY, "max_failures": 1}
+    result = planned([*pods, pod("b")], nodes={"a": OFFLINE}, policy=policy, status=status, missing=1)
+    assert result.revisions["b"] == ("old" if keeps_place else "new")
+    assert result.status.waves[0].phase != "Complete"
+
+
+@cases(
+    "pods, state, phase",
+    {
+        "soaked": ([pod("a", "new")], {}, "Complete"),
+        "one second early": ([pod("a", "new")], {"age": 59}, "Progressing"),
+        "minReadySeconds is longer": (
+            [pod("a", "new")],
+            {"policy": {"min_ready_seconds": 61}},
+            "Progressing",
+        ),
+        "not updated": ([pod("a")], {}, "Progressing"),
+        "not ready": ([pod("a", "new", ready=False)], {}, "Progressing"),
+        "second pod is not ready": ([pod("a", "new"), pod("a2", "new", ready=False)], {}, "Progressing"),
+        "second pod is not updated": ([pod("a", "new"), pod("a2")], {}, "Progressing"),
+        "second node is not updated": ([pod("a", "new"), pod("b")], {}, "Progressing"),
+        "second node has no pod": ([pod("a", "new")], DAEMONS, "Progressing"),
+        "another trial is open": ([pod("a", "new"), successor("a", update_id="older-0")], {}, "Progressing"),
+        "offline": ([pod("a", "new")], {"nodes": {"a": OFFLINE}}, "Blocked"),
+        "no pods": ([], {}, "Blocked"),
+        "only a pinned node": ([pod("a", "new")], {"spec": {"pins": {"a": "new"}}}, "Blocked"),
+        "paused": ([pod("a", "new")], {"spec": {"paused": True}}, "Paused"),
+        "policy is missing": ([pod("a", "new")], {"policy": None, "age": 999}, "Blocked"),
+        "pods are rejected": ([pod("a", "new")], {"refusal": "denied"}, "Blocked"),
+        "soak of an earlier revision": (
+            [pod("a")],
+            {"status": CANARY_PASSED | {"revision": "older"}},
+            "Progressing",
+        ),
+        "only node is unstable": ([pod("a", "new")], {"interruptions": 3} | TOLERANT, "RolledBack"),
+        "already rolled back": ([pod("a", "new")], {"status": ROLLED_BACK | CANARY_PASSED}, "RolledBack"),
+    },
+)
+def test_revision_becomes_stable_only_after_a_soak(pods, state, phase):
+    status = planned(pods, **{"age": 60} | state).status
+    assert (status.phase, status.stable_revision) == (phase, "new" if phase == "Complete" else "old")
+
+
+def test_every_pod_of_a_node_must_soak():
+    observed = observe([pod("a", "new"), pod("a2", "new")], age=60)
+    assert plan(observed).status.phase == "Complete"
+    observed.health["a2"] = observed.health["a2"]._replace(since=1)
+    assert plan(observed).status.phase == "Progressing"
+
+
+def test_finished_wave_is_stored_before_the_next_one_starts():
+    result = planned([pod("a", "new"), pod("b")], policy={"waves": CANARY}, age=60)
+    assert [wave.phase for wave in result.status.waves] == ["Complete", "Updating"]
+    assert (result.status.phase, result.status.stable_revision, result.steps) == ("Progressing", "old", [])
+
+
+def test_later_wave_does_not_finish_if_its_only_evidence_is_a_failure():
+    status = CANARY_PASSED | stored("b", "Failed")
+    assert (
+        planned([pod("b")], policy={"waves": CANARY, "max_failures": 1}, status=status).status.phase
+        == "RolledBack"
+    )
+
+
+@cases(
+    "pods, state, reason",
+    {
+        "failed trial": ([pod("a"), successor("a", "RolledBack")], {}, "RolledBack"),
+        "failed trial in place": ([in_place("a", "RolledBack")], {}, "RolledBack"),
+        "failed trial of an earlier attempt": (
+            [pod("a"), successor("a", "RolledBack")],
+            {"spec": {"attempt": 1}},
+            "",
+        ),
+        "failed download": ([announced("a", "DownloadFailed")], {}, "DownloadFailed"),
+        "failed download of another update": (
+            [announced("a", "DownloadFailed", update_id="older-0")],
+            {},
+            "",
+        ),
+        "deferred download": ([announced("a", "DownloadDeferred")], {}, ""),
+        "never ready": ([pod("a", "new", ready=False)], {"age": 90}, "NotReady"),
+        "not ready yet": ([pod("a", "new", ready=False)], {"age": 89}, ""),
+        "ready for long": ([pod("a", "new")], {"age": 90}, ""),
+        "old pod is not ready": ([pod("a", ready=False)], {"age": 90}, ""),
+        "status is from an outage": ([pod("a", "new", **STALE_STATUS)], {"age": 90}, ""),
+        "three interruptions": ([pod("a", "new")], {"interruptions": 3}, "Unstable"),
+        "two interruptions": ([pod("a", "new")], {"interruptions": 2}, ""),
+        "evicted": ([pod("a", "new", status={"phase": "Failed", "reason": "Evicted"})], {}, "PodFailed"),
+        "old pod was evicted": ([pod("a", status={"phase": "Failed", "reason": "Evicted"})], {}, ""),
+        "node shutdown": ([pod("a", "new", status={"phase": "Failed", "reason": "NodeShutdown"})], {}, ""),
+        "recorded": ([pod("a")], {"status": stored("a", "Failed", reason="Earlier")}, "Earlier"),
+        "retried": (
+            [pod("a")],
+            {"status": stored("a", "Failed", reason="Earlier"), "spec": {"attempt": 1}},
+            "",
+        ),
+        "pinned": ([announced("a", "DownloadFailed")], {"spec": {"pins": {"a": "new"}}}, ""),
+    },
+)
+def test_failure_of_the_new_revision_rolls_all_nodes_back(pods, state, reason):
+    result = planned([*pods, pod("b")], **state)
+    status = result.status
+    assert "".join(node.reason for node in status.nodes if node.state == "Failed") == reason
+    expected = ("TooManyFailures", "new", "old") if reason else ("", "", "new")
+    assert (status.reason, status.withdrawn_revision, result.revisions["b"]) == expected
+
+
+@pytest.mark.parametrize(
+    ("budget", "phase"),
+    [(1, "RolledBack"), (2, "Progressing"), ("66%", "RolledBack"), ("67%", "Progressing")],
+)
+def test_failure_budget_is_rounded_down_and_failed_nodes_keep_the_old_revision(budget, phase):
+    pods = [announced("a", "DownloadFailed"), announced("b", "DownloadFailed"), pod("c")]
+    result = planned(pods, policy={"max_failures": budget})
+    assert (result.status.phase, result.revisions["a"]) == (phase, "old")
+
+
+def test_failed_node_keeps_its_revision_after_the_rollout_is_complete():
+    status = stored("a", "Failed") | {"phase": "Complete", "stable_revision": "new"}
+    result = planned([pod("a"), pod("b", "new")], status=status, spec={"aborted_revision": "new"}, **TOLERANT)
+    assert (result.status.phase, result.revisions) == ("Complete", {"a": "old", "b": "new"})
+
+
+@cases(
+    "revision, state, goal",
+    {
+        "update": ("old", {}, ("new", WINDOW)),
+        "rollback": ("new", {"status": ROLLED_BACK}, ("old", None)),
+        "rollback during a pause": ("new", {"status": ROLLED_BACK, "spec": {"paused": True}}, ("old", None)),
+        "tolerated failure": ("new", {"status": stored("a", "Failed")}, ("old", None)),
+        "undo": ("new", {"revision": "old"}, ("old", None)),
+        "catching up during a rollback": ("older", {"status": ROLLED_BACK}, ("old", WINDOW)),
+        "update from a withdrawn revision": (
+            "older",
+            {"status": {"withdrawn_revision": "older"}},
+            ("new", WINDOW),
+        ),
+    },
+)
+def test_only_a_return_from_a_bad_revision_ignores_the_window(revision, state, goal):
+    (step,) = planned(
+        [pod("a", revision)], policy={"maintenance_window": WINDOW, "max_failures": 1}, **state
+    ).steps
+    assert (step.goal.revision, step.goal.window) == goal
+
+
+@cases(
+    "first, state, expected",
+    {
+        "usable": (pod("a", "new"), {}, {"a2": "SWITCH"}),
+        "paused": (pod("a", "new"), {"spec": {"paused": True}}, {}),
+        "offline": (pod("a", "new"), {"nodes": {"a": OFFLINE}}, {}),
+        "status is from an outage": (pod("a", "new", **STALE_STATUS), {}, {}),
+    },
+)
+def test_partly_updated_node_neither_continues_nor_reverts_while_it_must_wait(first, state, expected):
+    assert actions(planned([first, announced("a2")], max_unavailable=2, **state)) == expected
+
+
+@cases(
+    "others, state, phase",
+    {
+        "no pod can start": ([], {}, "Complete"),
+        "one pod runs": ([pod("b")], {}, "Progressing"),
+        "one pod starts after a boot": ([pod("b", waiting="ContainerCreating")], {}, "Progressing"),
+        "one pod is being recreated": (
+            [],
+            {"status": {"revision": "old", "replacements": {"b": "b"}}},
+            "Progressing",
+        ),
+        "partition hides pods": ([], {"has_excluded_pods": True}, "Progressing"),
+    },
+)
+def test_waves_are_skipped_only_if_nothing_runs(others, state, phase):
+    result = planned([pod("a", waiting="ErrImagePull"), *others], **{"status": {"revision": "old"}} | state)
+    assert (result.status.phase, result.status.stable_revision) == (
+        phase,
+        "new" if phase == "Complete" else "old",
+    )
+
+
+@cases(
+    "pods, stable",
+    {
+        "majority": ([pod("a", "older"), pod("b"), pod("c")], "old"),
+        "ready pods first": ([pod("a"), pod("b", "new", ready=False), pod("c", "new", ready=False)], "old"),
+        "tie": ([pod("a"), pod("b", "new")], "old"),
+        "not in the history": ([pod("a", "older"), pod("b", "gone"), pod("c", "gone")], "older"),
+    },
+)
+def test_workload_without_a_stable_revision_gets_one_that_works(pods, stable):
+    assert planned(pods, status={"revision": "", "stable_revision": ""}).status.stable_revision == stable
+
+
+@cases(
+    "first, state, expected",
+    {
+        "recreated": (announced("a"), NO_TRIALS, {"a": "a"}),
+        "switched": (announced("a"), {}, {}),
+        "updated database": (pod("a", "new"), ORDERED, {"a": "a"}),
+    },
+)
+def test_node_of_a_pod_is_recorded_if_its_replacement_needs_the_new_revision(first, state, expected):
+    assert planned([first, pod("b")], policy={"waves": CANARY}, **state).status.replacements == expected
+
+
+@pytest.mark.parametrize(
+    ("revision", "reason", "node", "is_recreated"),
+    [
+        ("new", "Unschedulable", "", True),
+        ("old", "Unschedulable", "", False),
+        ("new", "", "", False),
+        ("new", "Unschedulable", "a", False),
+    ],
+)
+def test_new_pod_that_fits_on_no_node_returns_to_the_stable_revision(revision, reason, node, is_recreated):
+    conditions = [{"type": "PodScheduled", "status": "False", "reason": reason}]
+    unplaced = pod("x", revision, waiting="-", spec={"nodeName": node}, conditions=conditions)
+    assert [step.goal.revision for step in planned([unplaced]).steps] == ["old"] * is_recreated
+
+
+@pytest.mark.parametrize(
+    ("ready", "age", "delay"), [(True, 1, 9), (True, 10, 50), (True, 60, None), (False, 1, 89)]
+)
+def test_rollout_is_planned_again_at_the_next_deadline(ready, age, delay):
+    assert planned([pod("a", "new", ready=ready)], age=age).requeue_after == delay

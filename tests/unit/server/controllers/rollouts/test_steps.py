@@ -1,0 +1,126 @@
+"""Tests when and how a rollout may replace one pod."""
+
+from edgekube.server.controllers.rollouts.steps import Goal, decide, node_message
+from edgekube.server.controllers.rollouts.workload import replicas_of
+from tests.support.rollout_states import (
+    TIME,
+    WINDOW,
+    announced,
+    in_place,
+    node,
+    owner,
+    pod,
+    successor,
+    workload,
+)
+from tests.support.tables import cases
+
+BACK = {"goal": {"revision": "old", "id": "old-0"}}
+FENCED = {"edgekube.io/when-offline": "stop"}
+CLAIM = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+TAINTED = {"host": {"taints": [{"key": "broken", "effect": "NoExecute"}]}}
+STATEFUL = {"owner": owner("StatefulSet")}
+
+
+def action(pods, *, goal=(), host=(), is_overdue=False, **fields):
+    described = workload(pods, **fields)
+    target = Goal(**{"revision": "new", "id": "new-0"} | dict(goal))
+    decision = decide(
+        described,
+        replicas_of(described)[-1],
+        goal=target,
+        node=node("a", **dict(host)),
+        is_overdue=is_overdue,
+    )
+    return decision and decision.action and decision.action.name
+
+
+@cases(
+    "old, state, expected",
+    {
+        "downloaded": (announced("a"), {}, "SWITCH"),
+        "not announced": (pod("a"), {}, "DOWNLOAD"),
+        "no response": (announced("a", ""), {}, None),
+        "downloading": (announced("a", "Downloading"), {}, None),
+        "failed": (announced("a", "DownloadFailed"), {}, None),
+        "deferred": (announced("a", "DownloadDeferred"), {}, None),
+        "outside the window": (announced("a", "OutsideWindow"), {}, None),
+        "another update": (announced("a", update_id="older-0"), {}, "CANCEL"),
+        "malformed update": (pod("a", annotations={"edgekube.io/update": "?"}), {}, "CANCEL"),
+        "window was added": (announced("a"), {"goal": {"window": WINDOW}}, "DOWNLOAD"),
+        "paused": (announced("a"), {"goal": {"may_start": False}}, None),
+        "already updated": (pod("a", "new"), {}, None),
+        "updated and still announced": (announced("a", revision="new"), {}, "CANCEL"),
+        "starting after a boot": (announced("a", waiting="ContainerCreating"), {}, None),
+        "starting for too long": (pod("a", waiting="ContainerCreating"), {"is_overdue": True}, "RECREATE"),
+        "cannot start": (pod("a", waiting="ImagePullBackOff"), {}, "RECREATE"),
+    },
+)
+def test_working_pod_is_replaced_only_after_its_node_has_the_images(old, state, expected):
+    assert action([old], **state) == expected
+
+
+@cases(
+    "successors, state, expected",
+    {
+        "passed": ([successor("a", "Committed")], {}, "COMMIT"),
+        "passed during a pause": ([successor("a", "Committed")], {"goal": {"may_start": False}}, "COMMIT"),
+        "no report": ([successor("a", "")], {}, None),
+        "running": ([successor("a")], {}, None),
+        "failed": ([successor("a", "RolledBack")], {}, None),
+        "failed and kept for its log": ([successor("a", "RolledBack")], BACK, None),
+        "passed after the rollback": ([successor("a", "Committed")], BACK, "CANCEL"),
+        "passed for another update": ([successor("a", "Committed", update_id="older-0")], {}, "CANCEL"),
+        "passed and terminated": ([successor("a", "Committed", status={"phase": "Failed"})], {}, "CANCEL"),
+        "passed and deleted": ([successor("a", "Committed", deletion_timestamp=TIME)], {}, None),
+        "passed on another node": ([successor("a", "Committed", name="b-next")], {}, "DOWNLOAD"),
+        "two successors": ([successor("a", "Committed"), successor("a", name="a-twin")], {}, "CANCEL"),
+    },
+)
+def test_old_pod_is_deleted_only_after_its_successor_has_passed_the_trial(successors, state, expected):
+    assert action([pod("a"), *successors], **state) == expected
+
+
+@cases(
+    "old, state, expected",
+    {
+        "passed": (in_place("a", "Committed"), {}, "COMMIT"),
+        "running": (in_place("a", "Trial"), {}, None),
+        "report of an earlier trial": (in_place("a", "Committed", answered_id="older-0"), {}, None),
+        "failed": (in_place("a", "RolledBack"), BACK, "CANCEL"),
+    },
+)
+def test_new_images_stay_only_after_they_have_passed_the_trial(old, state, expected):
+    assert action([old], **state) == expected
+
+
+@cases(
+    "old, state, expected",
+    {
+        "same node": ({}, {"new_spec": {"nodeName": "a"}}, "SWITCH"),
+        "another node": ({}, {"new_spec": {"nodeName": "b"}}, "RECREATE"),
+        "node selector": ({}, {"new_spec": {"nodeSelector": {"usb": "yes"}}}, "RECREATE"),
+        "taint": ({}, TAINTED, "RECREATE"),
+        "tolerated taint": ({}, TAINTED | {"new_spec": {"tolerations": [{"operator": "Exists"}]}}, "SWITCH"),
+        "resource claim": ({}, {"new_spec": {"resourceClaims": [{"name": "gpu"}]}}, "RECREATE"),
+        "extended resource": (
+            {"status": {"extendedResourceClaimStatus": {"resourceClaimName": "gpu", "requestMappings": []}}},
+            {},
+            "RECREATE",
+        ),
+        "scheduling gate": ({}, {"new_spec": {"schedulingGates": [{"name": "wait"}]}}, "RECREATE"),
+        "new volume": ({}, {"new_spec": CLAIM}, "RECREATE"),
+        "same volume": ({"spec": CLAIM}, {"new_spec": CLAIM}, "SWITCH"),
+        "old pod is fenced": ({"annotations": FENCED}, {}, "RECREATE"),
+        "new pod is fenced": ({}, {"new_annotations": FENCED}, "RECREATE"),
+        "only images change": ({}, STATEFUL, "SWITCH_IN_PLACE"),
+        "more than images change": ({}, STATEFUL | {"new_spec": CLAIM}, "RECREATE"),
+        "old template is unknown": ({"revision": "gone"}, STATEFUL, "RECREATE"),
+    },
+)
+def test_trial_is_used_only_if_the_new_pod_needs_no_scheduling(old, state, expected):
+    assert action([announced("a", **old)], **state) == expected
+
+
+def test_message_of_a_node_cannot_fill_the_status():
+    assert node_message("Update u1: " + "x" * 5000, "u1") == "x" * 300

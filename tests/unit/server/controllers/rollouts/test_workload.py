@@ -1,0 +1,123 @@
+"""Tests how the settings of each kind of workload limit a staged rollout, and which pods it creates."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from edgekube.server.controllers.daemonset import rollout as daemonset
+from edgekube.server.controllers.deployment import staged as deployment
+from edgekube.server.controllers.deployment.plan import new_replica_set
+from edgekube.server.controllers.rollouts.reconciler import Directions
+from edgekube.server.controllers.rollouts.workload import intended_node
+from edgekube.server.controllers.statefulset import rollout as statefulset
+from tests.support.rollout_states import TIME, node, observe, owner, pod, stored, successor
+from tests.support.tables import cases
+
+TEMPLATES = SimpleNamespace(
+    current="new",
+    numbers={},
+    name=str,
+    template=lambda revision: replace(
+        owner().spec.template, spec=pod("a", revision, spec={"nodeName": ""}).spec
+    ),
+)
+
+
+def rolling(**fields):
+    return {"type": "RollingUpdate", "rollingUpdate": fields}
+
+
+def describe(kind, strategy, *, pods=(), **spec):
+    described = owner(kind, replicas=4, strategy=strategy, updateStrategy=strategy, **spec)
+    if kind == "Deployment":
+        return deployment.describe(described, [new_replica_set(described, 4, 1)], pods=pods)
+    if kind == "StatefulSet":
+        return statefulset.describe(described, pods, templates=TEMPLATES)
+    nodes = [node("a"), node("b"), node("c", taints=[{"key": "x", "effect": "NoSchedule"}])]
+    return daemonset.describe(described, pods, templates=TEMPLATES, nodes=nodes)
+
+
+@pytest.mark.parametrize(
+    ("kind", "strategy", "limit", "surges"),
+    [
+        ("DaemonSet", rolling(maxUnavailable="50%"), 1, False),
+        ("DaemonSet", rolling(maxUnavailable=0, maxSurge=2), 2, True),
+        ("Deployment", rolling(maxUnavailable=2, maxSurge=0), 2, False),
+        ("Deployment", rolling(maxUnavailable=1, maxSurge=3), 1, True),
+        ("Deployment", {"type": "Recreate"}, 4, False),
+        ("StatefulSet", rolling(), 1, False),
+    ],
+)
+def test_strategy_limits_the_pods_that_switch_or_overlap(kind, strategy, limit, surges):
+    described = describe(kind, strategy)
+    assert (described.max_unavailable, described.surges, described.suspension) == (limit, surges, "")
+
+
+@pytest.mark.parametrize(
+    ("kind", "strategy", "spec", "reason"),
+    [
+        ("DaemonSet", {"type": "OnDelete"}, {}, "OnDelete"),
+        ("StatefulSet", {"type": "OnDelete"}, {}, "OnDelete"),
+        ("StatefulSet", rolling(partition=4), {}, "partition"),
+        ("Deployment", rolling(), {"paused": True}, "paused"),
+    ],
+)
+def test_workload_can_forbid_updates(kind, strategy, spec, reason):
+    assert reason in describe(kind, strategy, **spec).suspension
+
+
+def test_partition_protects_the_lower_ordinals():
+    pods = [pod("app-1"), pod("app-2"), pod("app-3", deletion_timestamp=TIME)]
+    described = describe("StatefulSet", rolling(partition=2), pods=pods)
+    assert (described.pods, described.missing, described.has_excluded_pods) == (pods[1:], 1, True)
+
+
+def test_daemon_on_a_tainted_node_gets_no_replacement():
+    assert describe("DaemonSet", rolling(), pods=[pod("c")]).daemon_nodes == {
+        "a": True,
+        "b": True,
+        "c": False,
+    }
+
+
+@pytest.mark.parametrize(("ordinal", "expected"), [(0, ("app:old", "")), (1, ("app:new", "a"))])
+def test_statefulset_pod_returns_with_the_revision_of_its_node(ordinal, expected):
+    directions = Directions(
+        rollout=observe([], status={"replacements": {"app-1": "a"}}).rollout, revisions={"a": "new"}
+    )
+    created = statefulset.staged_pod(
+        owner("StatefulSet"), ordinal, templates=TEMPLATES, directions=directions
+    )
+    assert (created.spec.containers[0].image, intended_node(created)) == expected
+
+
+@cases(
+    "pods, state, strategy, expected",
+    {
+        "successor is no replica": ([pod("a"), successor("a"), pod("b")], "Switching", "Recreate", []),
+        "scaled up": ([pod("a")], "Switching", "Recreate", [("app:old", "")]),
+        "recreated": ([pod("b")], "Switching", "Recreate", [("app:new", "a")]),
+        "still terminating": (
+            [pod("a", deletion_timestamp=TIME), pod("b")],
+            "Switching",
+            "RollingUpdate",
+            [],
+        ),
+        "may still run offline": ([pod("a", deletion_timestamp=TIME), pod("b")], "Offline", "Recreate", []),
+    },
+)
+def test_deployment_creates_a_new_pod_only_for_its_wave_and_after_the_old_one_has_stopped(
+    make, pods, state, strategy, expected
+):
+    sets = [make.replica_set(name, image=f"app:{name}") for name in ("old", "new")]
+    rollout = observe([], status=stored("a", state) | {"replacements": {"a": "a"}}).rollout
+    scaling = deployment.plan_scaling(
+        owner(replicas=2, strategy={"type": strategy}),
+        sets,
+        pods=pods,
+        directions=Directions(rollout=rollout, revisions={"a": "new"}),
+        now=0,
+    )
+    assert [(each.spec.containers[0].image, intended_node(each)) for each in scaling.create] == expected
+    assert not scaling.delete

@@ -1,0 +1,108 @@
+"""Tests what the LocalVolume controller reads from its caches, and the order of its writes."""
+
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from edgekube.api.errors import StatusError
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.resource import Key, key_of
+from edgekube.server.controllers.volumes.local_volumes import controller
+from tests.support.controllers.local_volumes import (
+    CLAIM,
+    node,
+    persistent_volume,
+    pod,
+    volume,
+)
+from tests.support.controllers.offline_context import offline_context, record_writes
+
+KEY = Key("", "pvc-1")
+OBJECTS = {
+    LOCAL_VOLUMES: [volume()],
+    PERSISTENT_VOLUMES: [persistent_volume()],
+    PERSISTENT_VOLUME_CLAIMS: [CLAIM],
+    NODES: [node("a"), node("b")],
+    PODS: [pod()],
+}
+
+
+@pytest.fixture(autouse=True)
+def writer(monkeypatch):
+    return record_writes(monkeypatch, controller)
+
+
+@pytest.fixture
+def plan(monkeypatch):
+    monkeypatch.setattr(controller, "plan", Mock(wraps=controller.plan))
+    return controller.plan
+
+
+def renamed(obj, name, **spec):
+    return replace(obj, metadata=replace(obj.metadata, name=name, uid=name), spec=replace(obj.spec, **spec))
+
+
+@pytest.mark.parametrize("resource", OBJECTS, ids=lambda resource: resource.kind)
+async def test_unreadable_object_does_not_count_as_deleted(writer, resource):
+    context = offline_context(OBJECTS | {resource: []})
+    informer = context.informers.of(resource)
+    informer.quarantined = frozenset(map(key_of, OBJECTS[resource]))
+    reconciler = controller.LocalVolumeReconciler(context)
+    with pytest.raises(StatusError):
+        await reconciler.reconcile(KEY)
+    assert not writer.mock_calls
+    informer.quarantined = frozenset()
+    await reconciler.reconcile(KEY)
+    assert writer.mock_calls
+
+
+@pytest.mark.parametrize(("uid", "pods"), [("1", [pod()]), ("2", [])])
+async def test_new_claim_with_the_same_name_does_not_control_the_volume(plan, uid, pods):
+    claim = replace(CLAIM, metadata=replace(CLAIM.metadata, uid=uid))
+    await controller.LocalVolumeReconciler(
+        offline_context(OBJECTS | {PERSISTENT_VOLUME_CLAIMS: [claim]})
+    ).reconcile(KEY)
+    assert plan.call_args.args[0].pods == pods
+
+
+@pytest.mark.parametrize(("namespace", "siblings"), [("shop", 1), ("other", 0)])
+async def test_claim_cannot_tie_a_volume_to_that_of_another_namespace(plan, namespace, siblings):
+    (first,) = pod().spec.volumes
+    second = replace(first, persistent_volume_claim=replace(first.persistent_volume_claim, claim_name="logs"))
+    reference = replace(persistent_volume().spec.claim_ref, namespace=namespace, name="logs", uid="logs")
+    objects = {
+        PODS: [renamed(pod(), "db", volumes=(first, second))],
+        PERSISTENT_VOLUME_CLAIMS: [CLAIM, renamed(CLAIM, "logs", volume_name="pvc-2")],
+        PERSISTENT_VOLUMES: [persistent_volume(), renamed(persistent_volume(), "pvc-2", claim_ref=reference)],
+        LOCAL_VOLUMES: [volume(), renamed(volume(), "pvc-2")],
+    }
+    await controller.LocalVolumeReconciler(offline_context(OBJECTS | objects)).reconcile(KEY)
+    assert len(plan.call_args.args[0].siblings) == siblings
+
+
+async def test_fencing_uses_the_lease_of_the_primary_and_the_time_since_its_pods_changed(plan):
+    tick = Mock()
+    context = offline_context(OBJECTS, tick=tick, pod_lease_age={"a": 7}.get)
+    reconciler = controller.LocalVolumeReconciler(context)
+    for now, name, seconds in ((0, "db", 0), (10, "db", 10), (20, "second", 0)):
+        tick.return_value = now
+        context.informers.of(PODS).set(renamed(pod(), name))
+        assert await reconciler.reconcile(KEY) == 5
+        (found,) = plan.call_args.args
+        assert (found.lease_age_seconds, found.same_pods_seconds) == (7, seconds)
+
+
+async def test_transition_ends_only_after_all_its_other_writes(writer):
+    move = {"id": "move", "action": "Move", "fromNode": "a", "toNode": "b"}
+    moved = volume(roles={"a": "Standby", "b": "Primary"}, transition=move)
+    await controller.LocalVolumeReconciler(offline_context(OBJECTS | {LOCAL_VOLUMES: [moved]})).reconcile(KEY)
+    assert [(name, options.get("subresource")) for name, _, options in writer.method_calls] == [
+        ("update", None),
+        ("patch", "status"),
+        ("delete", None),
+        ("update", "status"),
+        ("update", None),
+    ]
+    assert writer.update.call_args.args[0].spec.transition is None

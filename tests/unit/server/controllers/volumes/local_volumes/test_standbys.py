@@ -1,0 +1,91 @@
+"""Tests which nodes may receive a copy, and when a node may delete its data."""
+
+import pytest
+
+from edgekube.server.controllers.volumes.local_volumes.plan import plan, planned_status
+from edgekube.server.controllers.volumes.local_volumes.standbys import plan_standbys, target_refusal
+from edgekube.server.controllers.volumes.local_volumes.state import Plan
+from tests.support.controllers.local_volumes import (
+    OFFLINE,
+    WRITTEN_OFF,
+    pod,
+    roles_in,
+    state,
+    storage_class,
+    volume,
+)
+from tests.support.tables import cases
+
+SET_ASIDE = {"state": "SetAside"}
+TOPOLOGY = [{"matchLabelExpressions": [{"key": "site", "values": ["shop"]}]}]
+TOLERANT = pod(tolerations=[{"operator": "Exists"}])
+
+
+@cases(
+    "fields, reason",
+    {
+        "selector of the second pod": ({"pods": [pod(), pod(nodeSelector={"usb": "yes"})]}, "node selector"),
+        "taint for the second pod": (
+            {"pods": [TOLERANT, pod()], "b": {"taints": [{"key": "x", "effect": "NoSchedule"}]}},
+            "taint",
+        ),
+        "topology": ({"storage_class": storage_class(allowedTopologies=TOPOLOGY)}, "allowedTopologies"),
+        "relative path": ({"b": {"path": "ssd"}}, "storage directory"),
+        "parent directory": ({"b": {"path": "/ssd/../etc"}}, "storage directory"),
+        "control character": ({"b": {"path": "/s\nd"}}, "storage directory"),
+        "long path": ({"b": {"path": "/" + "x" * 512}}, "storage directory"),
+    },
+)
+def test_volume_goes_only_where_all_its_pods_may_run(fields, reason):
+    assert target_refusal(state(pods=[pod()]), "b") == ""
+    assert reason in target_refusal(state(**{"pods": [pod()]} | fields), "b")
+
+
+@cases(
+    "role, reports, fields, expected",
+    {
+        "only copies": ("Retired", {"c": SET_ASIDE}, {}, "Deleted"),
+        "data of a former primary": ("Retired", {"c": SET_ASIDE | {"setAsidePath": "/aside"}}, {}, "Retired"),
+        "data is not set aside yet": ("Retired", {"c": {"state": "Pending"}}, {}, "Retired"),
+        "report of an earlier epoch": ("Retired", {"c": SET_ASIDE | {"epoch": 4}}, {}, "Retired"),
+        "report of an earlier role": ("Standby", {"c": SET_ASIDE}, {}, "Retired"),
+        "offline": ("Retired", {"c": SET_ASIDE}, {"c": OFFLINE}, "Retired"),
+        "offline before it has deleted": ("Deleted", {}, {"c": OFFLINE}, "Retired"),
+        "standby has no copy": ("Retired", {"c": SET_ASIDE, "b": {"state": "Pending"}}, {}, "Retired"),
+        "standby is offline": ("Retired", {"c": SET_ASIDE}, {"b": OFFLINE}, "Retired"),
+        "no standby is left": (
+            "Retired",
+            {"c": SET_ASIDE},
+            {"b": WRITTEN_OFF, "c": {"unschedulable": True}},
+            "Retired",
+        ),
+    },
+)
+def test_surplus_node_deletes_only_data_that_exists_elsewhere(role, reports, fields, expected):
+    found = state(volume(roles={"c": role}, reports=reports), pods=[pod()], **fields)
+    assert roles_in(plan_standbys(found).spec)["c"] == expected
+
+
+@pytest.mark.parametrize(("report", "role"), [("Ready", "Retired"), ("Pending", "Standby")])
+def test_old_standby_is_released_only_after_all_others_are_complete(report, role):
+    current = volume(copies=3, roles={"c": "Standby", "d": "Standby"}, reports={"c": {"state": report}})
+    assert roles_in(plan_standbys(state(current, pods=[pod()])).spec)["d"] == role
+
+
+@cases(
+    "reports, roles",
+    {
+        "redundant": ({}, {"b": "Deleted"}),
+        "primary has lost the data": ({"a": {"state": "Missing"}}, {}),
+        "data of a former primary": ({"b": {"setAsidePath": "/aside"}}, {}),
+        "newer data": ({"b": {"epoch": 6}}, {}),
+        "no report": ({"b": {"epoch": 4}}, {}),
+    },
+)
+def test_retained_volume_loses_only_redundant_copies(reports, roles):
+    assert roles_in(plan(state(volume(roles={"c": "Retired"}, reports=reports))).spec) == roles
+
+
+def test_report_of_a_former_standby_is_not_kept_for_its_return():
+    found = state(volume(placements=volume().spec.placements[:1]))
+    assert [each.node for each in planned_status(found, Plan(spec=found.spec)).nodes] == ["a"]

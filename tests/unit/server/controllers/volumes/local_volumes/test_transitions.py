@@ -1,0 +1,94 @@
+"""Tests the evidence that each step of a move requires."""
+
+import pytest
+from msgspec.structs import replace
+
+from edgekube.api.edge.local_volumes import VolumeSource, VolumeTransition
+from edgekube.server.controllers.volumes.local_volumes.transitions import (
+    plan_transition,
+    stranded_pods,
+    switch,
+)
+from tests.support.controllers.local_volumes import (
+    OFFLINE,
+    WRITTEN_OFF,
+    persistent_volume,
+    pod,
+    roles_in,
+    state,
+    volume,
+)
+from tests.support.tables import cases
+
+MOVE = VolumeTransition(id="move", action="Move", from_node="a", from_epoch=4, to_node="b")
+FINAL = {"handover": "2", "copy": {"handover": "2"}}
+SWITCHED = {"roles": {"a": "Standby", "b": "Primary"}, "source": {"type": "Standby"}}
+
+
+def step(changes, **fields):
+    return plan_transition(state(volume(transition=MOVE, **changes), **fields), MOVE)
+
+
+@pytest.mark.parametrize(
+    ("copy", "handover"), [({}, "20"), ({"time": ""}, ""), ({"error": "failed"}, ""), ({"node": "c"}, "")]
+)
+def test_pods_stop_only_after_all_their_volumes_were_copied(copy, handover):
+    assert step({"copy": copy}, siblings=[volume()]).spec.handover == handover
+    assert step({}, siblings=[volume(copy=copy)]).spec.handover == handover
+
+
+@cases(
+    "changes, role",
+    {
+        "final copy": (FINAL, "Primary"),
+        "copy of running pods": ({"handover": "2"}, "Standby"),
+        "copy of an earlier handover": (FINAL | {"handover": "3"}, "Standby"),
+        "handover has not begun": ({}, "Standby"),
+    },
+)
+def test_target_takes_over_only_after_the_final_copy_of_all_volumes(changes, role):
+    assert roles_in(step(changes, siblings=[volume(**FINAL)]).spec)["b"] == role
+    assert roles_in(step(FINAL, siblings=[volume(**changes)]).spec)["b"] == role
+
+
+@cases(
+    "changes, fields, message",
+    {
+        "primary is offline": ({}, {"a": OFFLINE}, "node a became unavailable"),
+        "data is missing": ({"reports": {"a": {"state": "Missing"}}}, {}, "data is missing"),
+        "other volume moves elsewhere": (
+            {},
+            {"siblings": [volume(transition=replace(MOVE, to_node="c"))]},
+            "cannot move",
+        ),
+    },
+)
+def test_move_that_cannot_finish_lets_the_pods_run_again(changes, fields, message):
+    planned = step(FINAL | changes, **fields)
+    assert message in planned.result.message
+    assert planned.spec == volume().spec
+
+
+@pytest.mark.parametrize(
+    ("report", "is_committed"), [({}, True), ({"state": "Pending"}, False), ({"epoch": 4}, False)]
+)
+def test_pods_follow_only_after_the_target_has_confirmed_the_data(report, is_committed):
+    planned = step(SWITCHED | {"reports": {"b": report}}, pods=[pod()], persistent=persistent_volume())
+    assert (planned.spec.source is None, planned.persistent, planned.evict) == (is_committed, None, ())
+
+
+def test_committed_move_is_never_reverted():
+    assert step(SWITCHED | {"source": None}, b=OFFLINE).result.state == "Succeeded"
+
+
+def test_reverted_move_starts_another_epoch_with_exactly_the_earlier_data():
+    waiting = SWITCHED | {"reports": {"b": {"state": "Pending"}}}
+    spec = step(waiting, b=OFFLINE).spec
+    assert (spec.epoch, spec.source) == (20, VolumeSource(type="Existing", epoch=4))
+    assert step(waiting, a=OFFLINE, b=WRITTEN_OFF).result.state == "Running"
+    again = switch(state(replace(volume(), spec=spec)), MOVE, source=VolumeSource(type="Standby"))
+    assert again.transition.from_epoch == 4
+
+
+def test_only_pods_on_other_nodes_are_evicted():
+    assert stranded_pods(state(pods=[pod("a"), pod(""), pod("b"), pod("b", is_deleted=True)])) == [pod("b")]

@@ -1,0 +1,150 @@
+"""Tests which node takes a volume over, and which loss is reported."""
+
+import pytest
+
+from edgekube.api.edge.local_volumes import VolumeRequest
+from edgekube.server.controllers.volumes.local_volumes.triggers import (
+    follow_sibling,
+    plan_drain,
+    plan_failover,
+    plan_request,
+)
+from tests.support.controllers.local_volumes import (
+    OFFLINE,
+    TIME,
+    WRITTEN_OFF,
+    pod,
+    roles_in,
+    state,
+    volume,
+)
+from tests.support.tables import cases
+
+CORDONED = {"unschedulable": True}
+TWO_STANDBYS = {"roles": {"c": "Standby"}}
+NEWER_ON_C = {"a": {"standbys": [{"node": "b", "time": TIME}, {"node": "c", "time": "2026-01-01T00:05:00Z"}]}}
+MOVE = {"id": "move", "action": "Move", "fromNode": "a", "toNode": "b"}
+
+
+def target(planned):
+    return planned and planned.spec.transition and planned.spec.transition.to_node
+
+
+@cases(
+    "changes, fields, expected",
+    {
+        "complete copy": ({}, {}, "b"),
+        "incomplete copy": ({"reports": {"b": {"state": "Pending", "hasCopy": True}}}, {}, None),
+        "report of an earlier epoch": ({"reports": {"b": {"epoch": 4}}}, {}, None),
+        "retired": ({"roles": {"b": "Retired"}}, {}, None),
+        "offline": ({}, {"b": OFFLINE}, None),
+        "cordoned": ({}, {"b": CORDONED}, None),
+        "pod cannot run there": ({}, {"pods": [pod("", nodeSelector={"usb": "yes"})]}, None),
+        "one other volume is not there": ({}, {"siblings": [volume(), volume(roles={"b": "Retired"})]}, None),
+        "newest copy": (TWO_STANDBYS | {"reports": NEWER_ON_C}, {}, "c"),
+        "first standby is cordoned": (TWO_STANDBYS, {"b": CORDONED}, "c"),
+        "other volume has failed over": (
+            TWO_STANDBYS,
+            {"siblings": [volume(roles={"a": "Retired", "c": "Primary"})]},
+            "c",
+        ),
+    },
+)
+def test_fenced_volume_fails_over_only_to_a_complete_copy_that_its_pod_can_use(changes, fields, expected):
+    current = volume(fencing={"leaseSeconds": 30}, **changes)
+    planned = plan_failover(state(current, a=OFFLINE, lease_age_seconds=30, **{"pods": [pod("")]} | fields))
+    assert (target(planned), bool(planned.message)) == (expected, not expected)
+
+
+@pytest.mark.parametrize(("reported", "epoch"), [(5, 20), (30, 31)])
+def test_failover_starts_an_unused_epoch_and_retires_the_primary(reported, epoch):
+    spec = plan_failover(state(volume(reports={"a": {"epoch": reported}}), a=WRITTEN_OFF)).spec
+    assert (spec.epoch, roles_in(spec)) == (epoch, {"a": "Retired", "b": "Primary"})
+    assert (spec.source.type, spec.source.epoch, spec.transition.from_epoch) == ("Standby", 6, 5)
+
+
+@cases(
+    "copy, text",
+    {
+        "rounded up": ({"time": "2026-01-01T00:00:59Z"}, "Up to 10 minutes"),
+        "failed check": ({"isCurrent": True, "error": "failed"}, "Up to 10 minutes"),
+        "unknown": ({"time": ""}, "age of the copy is unknown"),
+        "writes while offline": ({}, "after a went offline is lost too"),
+    },
+)
+def test_reported_loss_is_not_smaller_than_the_real_one(copy, text):
+    planned = plan_request(
+        state(volume(copy=copy), a=WRITTEN_OFF), VolumeRequest(id="r", action="UseStandby")
+    )
+    assert text in planned.event.message
+
+
+@cases(
+    "handover, report, expected",
+    {
+        "confirmed": ("r", {"handover": "r"}, "b"),
+        "not requested": ("", {}, None),
+        "not confirmed": ("r", {}, None),
+        "confirmed for an earlier request": ("r", {"handover": "q"}, None),
+        "withdrawn since": ("", {"handover": "r"}, None),
+        "primary has the data": ("r", {"handover": "r", "state": "Ready"}, None),
+        "primary is preparing the data": ("r", {"handover": "r", "state": "Pending"}, None),
+    },
+)
+def test_standby_replaces_an_online_primary_only_after_a_loss_and_a_confirmed_stop(
+    handover, report, expected
+):
+    current = volume(handover=handover, reports={"a": {"state": "Missing"} | report})
+    assert target(plan_request(state(current), VolumeRequest(id="r", action="UseStandby"))) == expected
+
+
+@cases(
+    "role, report, named, expected",
+    {
+        "copy of an earlier epoch": ("Standby", {"state": "Pending", "hasCopy": True}, "", "b"),
+        "no copy": ("Standby", {"state": "Pending"}, "", None),
+        "no report": ("Standby", {"epoch": 4}, "b", None),
+        "node is deleting its data": ("Deleted", {}, "b", None),
+    },
+)
+def test_requested_promotion_needs_data(role, report, named, expected):
+    found = state(volume(roles={"b": role}, reports={"b": report}), a=WRITTEN_OFF)
+    assert target(plan_request(found, VolumeRequest(id="r", action="UseStandby", node=named))) == expected
+
+
+@pytest.mark.parametrize("action", ["Move", "Restore", "StartEmpty"])
+@pytest.mark.parametrize(("labels", "expected"), [({"usb": "yes"}, "c"), ({}, None)])
+def test_request_cannot_name_a_node_on_which_the_pod_may_not_run(action, labels, expected):
+    found = state(
+        a={} if action == "Move" else WRITTEN_OFF,
+        c={"labels": labels},
+        pods=[pod(nodeSelector={"usb": "yes"})],
+    )
+    assert target(plan_request(found, VolumeRequest(id="r", action=action, node="c"))) == expected
+
+
+@cases(
+    "fields, expected",
+    {
+        "evicted": ({}, "b"),
+        "one pod still runs": ({"pods": [pod(is_deleted=True), pod()]}, None),
+        "no pod": ({"pods": []}, None),
+        "not cordoned": ({"a": {}}, None),
+    },
+)
+def test_drain_moves_a_volume_only_after_all_its_pods_were_evicted(fields, expected):
+    assert target(plan_drain(state(**{"a": CORDONED, "pods": [pod(is_deleted=True)]} | fields))) == expected
+
+
+@cases(
+    "move, fields, expected",
+    {
+        "move": ({}, {}, "b"),
+        "restore": ({"action": "Restore"}, {}, None),
+        "from another node": ({"fromNode": "c"}, {}, None),
+        "primary is offline": ({}, {"a": OFFLINE}, None),
+        "target is refused": ({}, {"b": CORDONED}, None),
+    },
+)
+def test_volume_follows_only_a_move_that_it_could_make_itself(move, fields, expected):
+    assert target(follow_sibling(state(siblings=[volume(transition=MOVE | move)], **fields))) == expected
