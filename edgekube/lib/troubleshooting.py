@@ -13,6 +13,7 @@ INDEX = f"{FOLDER}README.md"
 SECTIONS: Mapping[str, tuple[str, ...]] = {
     "installation.md#a-command-needs-root": ("NotRoot",),
     "installation.md#a-required-program-is-missing": ("ProgramMissing",),
+    "installation.md#the-version-of-podman-is-untested": ("PodmanUntested",),
     "installation.md#the-memory-cgroup-is-off": (
         "MemoryCgroupMissing",
         "MemoryCgroupDisabled",

@@ -17,7 +17,7 @@ from functools import partial
 import psutil
 
 from edgekube.host.runtime.exec_sync import exec_in_session
-from edgekube.host.runtime.podman import open_runtime
+from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.spec import ContainerSpec
 from tests.benchmarks.sandboxed_cluster import load_summary, percentiles
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image

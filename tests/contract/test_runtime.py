@@ -28,7 +28,7 @@ from edgekube.host.runtime.base import (
     RuntimeUnavailable,
 )
 from edgekube.host.runtime.image_archive import write_archive
-from edgekube.host.runtime.podman import open_runtime
+from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 from edgekube.testing.runtime import FakeRuntime
 from tests.support import waiting

@@ -60,6 +60,7 @@ from edgekube.host.network.nftables.service_layout import ClusterCidrs
 from edgekube.host.network.nftables.service_rules import NftablesServiceRules
 from edgekube.host.network.node_address import AddressPreference
 from edgekube.host.runtime.base import ClusterServers, ContainerRuntime
+from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.host.runtime.registry.lan import Lan
@@ -292,16 +293,13 @@ def _runtime(
 
         return docker.open_runtime(url, state=paths.root / "docker"), docker.data_root(url)
     node = options.node
-    runtime = open_runtime(
-        url,
+    pulls = PullOptions(
         registries=node.private_registry,
         lan=lan,
         servers=servers,
         localhost_fallback=node.localhost_registry_fallback,
-        problems=problems,
-        is_idle=podman.is_idle,
     )
-    return runtime, paths.podman
+    return open_runtime(url, pulls=pulls, problems=problems, is_idle=podman.is_idle), paths.podman
 
 
 def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:

@@ -55,6 +55,7 @@ CHECKS = (
     Check("memory cgroup", cgroups.memory, Depth.CONDITIONS, MEMORY_CGROUP_MISSING, for_pods=True),
     Check("other cgroups", cgroups.cpu_and_pids, Depth.START, for_pods=True),
     Check("programs", programs.installed, Depth.START),
+    Check("podman version", programs.podman_version, Depth.START, for_pods=True),
     Check("kernel modules", kernel.features, Depth.START, for_pods=True),
     Check("clock", system.clock, Depth.CONDITIONS, CLOCK_UNSYNCHRONIZED),
     Check("page size", kernel.page_size, Depth.START, for_pods=True),

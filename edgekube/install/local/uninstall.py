@@ -15,6 +15,7 @@ from edgekube.config.node_options import KUBELET_DEFAULTS
 from edgekube.config.options import AgentOptions, UpOptions
 from edgekube.config.paths import NODE_RUN, RUN, AgentPaths, ServerPaths
 from edgekube.host.board.checks.inputs import REBOOT_NOTE
+from edgekube.host.runtime.podman.private_files.paths import remove_shared_caches
 from edgekube.host.service import health_socket, upgrade_status
 from edgekube.install import fixes, systemd, units
 from edgekube.install.install import plan_removal
@@ -32,14 +33,11 @@ DATA_ENTRIES = (SERVER, AGENT, "logs", PURGED, saved_options.FILE, COPIES, Path(
 Only these are deleted, because the directory can be a disk that also holds other files.
 """
 NAMESPACES = Path("/run/netns")
-PODMAN = Path("/var/lib/containers")
-SHORT_NAME_LOCK = Path("/var/cache/containers/short-name-aliases.conf.lock")
-"""podman creates this file when it looks up an image name that has no registry."""
 SHARED_FOLDERS = (
-    str(SHORT_NAME_LOCK.parent),
+    "/var/cache/containers",
     str(RUN),
     str(NAMESPACES),
-    str(PODMAN),
+    "/var/lib/containers",
     "/run/containers/networks",
     "/run/containers",
     "/run/cdi",
@@ -201,13 +199,7 @@ def _clear_node(settings: Settings) -> None:
         # The directory is bind-mounted onto itself, which Path.is_mount cannot detect.
         with contextlib.suppress(ProvisionError):
             output_of(("umount", NAMESPACES))
-    # Loading an image creates these empty directories, even if podman's storage is elsewhere.
-    for empty in ("storage/tmp", "storage"):
-        with contextlib.suppress(OSError):
-            (PODMAN / empty).rmdir()
-    if not (PODMAN / "storage").exists():
-        shutil.rmtree(PODMAN / "cache", ignore_errors=True)
-        SHORT_NAME_LOCK.unlink(missing_ok=True)
+    remove_shared_caches()
     for folder in SHARED_FOLDERS:
         with contextlib.suppress(OSError):
             Path(folder).rmdir()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.host.runtime.podman import open_runtime
+from edgekube.host.runtime.podman.runtime import open_runtime
 from tests.support.kubelet.kubelet_harness import KubeletHarness
 from tests.support.runtime.machine import PodmanMachine, make_image
 

@@ -11,7 +11,7 @@ from edgekube.host.runtime.base import (
     ContainerInfo,
     ContainerPhase,
 )
-from edgekube.host.runtime.podman import PodmanRuntime, open_runtime
+from edgekube.host.runtime.podman.runtime import PodmanRuntime, open_runtime
 from edgekube.host.runtime.spec import ContainerSpec
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image
 

@@ -10,7 +10,7 @@ import pytest
 
 from edgekube.host.runtime.base import ContainerRuntimeError
 from edgekube.host.runtime.image_archive import write_archive
-from edgekube.host.runtime.podman import open_runtime
+from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.lab.disk import Disk
 from edgekube.lib.problems import Problems
 from tests.support.runtime.machine import PodmanMachine

@@ -12,8 +12,9 @@ import pytest
 from podman.api.uds import UDSSocket
 
 from edgekube.host.runtime.base import RuntimeUnavailable
-from edgekube.host.runtime.podman import PodmanService, ServicePaths, open_runtime
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
+from edgekube.host.runtime.podman.runtime import open_runtime
+from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.lib.aio import race
 from tests.support.e2e.failing_pods import failing_pods, make_fail
 from tests.support.e2e.harness import IMAGE, running_cluster

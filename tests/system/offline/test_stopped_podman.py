@@ -9,7 +9,8 @@ from contextlib import aclosing
 import pytest
 
 from edgekube.host.runtime.base import ContainerPhase
-from edgekube.host.runtime.podman import PodmanService, open_runtime
+from edgekube.host.runtime.podman.runtime import open_runtime
+from edgekube.host.runtime.podman.service import PodmanService
 from edgekube.lib.aio import cancel_and_wait
 from tests.support.runtime.full_disk import disk, use_all_blocks, use_all_inodes, wait_for_reserve
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image

@@ -1,6 +1,8 @@
 """Check that the programs that edgekube depends on are installed."""
 
 import os
+import shutil
+import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -37,6 +39,8 @@ PROGRAMS = (
     Program(("nft",), "nftables", fatal=False),
 )
 SERVER_PROGRAMS = (Program(("mosquitto",), "mosquitto"),)
+TESTED_PODMAN_VERSIONS = ("4.3", "5.4")
+"""The versions of Debian 12 and 13, whose files `edgekube.host.runtime.podman.private_files` recognizes."""
 
 
 def installed(inputs: CheckInputs) -> Iterator[PreflightFailure]:
@@ -54,6 +58,23 @@ def installed(inputs: CheckInputs) -> Iterator[PreflightFailure]:
                 fatal=fatal,
                 reason="ProgramMissing",
             )
+
+
+def podman_version(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check that podman's version is tested. A podman that is missing or fails is reported elsewhere."""
+    # The programs in a copy of another machine's files must not run.
+    if str(inputs.files.root) != "/" or not (program := shutil.which("podman")):
+        return
+    try:
+        version = subprocess.check_output((program, "--version"), text=True, timeout=10).rpartition(" ")[2]  # noqa: S603
+    except subprocess.SubprocessError:
+        return
+    if ".".join(version.split(".")[:2]) not in TESTED_PODMAN_VERSIONS:
+        yield PreflightFailure(
+            f"edgekube is not tested with podman {version.strip()}",
+            f"install podman {' or '.join(TESTED_PODMAN_VERSIONS)}, or upgrade edgekube",
+            reason="PodmanUntested",
+        )
 
 
 def _is_installed(files: SystemFiles, program: Program) -> bool:

@@ -6,11 +6,6 @@ it first. Nothing may send periodic requests or keep a connection open, because 
 Container requests go from `containers` through `translate` to `client`. The `exec` and `images` subpackages
 implement the other two parts of the interface.
 
-The remaining modules fill gaps in podman, such as missed OOM kills and starts that are lost in a crash. The
-`storage` subpackage protects images against power cuts and damaged SD cards.
+The remaining modules fill gaps in podman, such as missed OOM kills. Only the `private_files` subpackage may
+use podman's own files for that, for example to protect images against power cuts and damaged SD cards.
 """
-
-from edgekube.host.runtime.podman.runtime import PodmanRuntime, open_runtime
-from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
-
-__all__ = ["PodmanRuntime", "PodmanService", "ServicePaths", "open_runtime"]

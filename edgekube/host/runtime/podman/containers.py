@@ -19,6 +19,7 @@ from edgekube.host.runtime.base import (
     ContainerRuntimeError,
     ContainerStats,
     InvalidContainerSpec,
+    ProcessUser,
     RuntimeHandlerNotFound,
     RuntimeUnavailable,
 )
@@ -27,36 +28,31 @@ from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.kubernetes_defaults import read_node_defaults
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.errors import to_runtime_error
-from edgekube.host.runtime.podman.events import EventLog, stream_events
 from edgekube.host.runtime.podman.exec.oci_exec import OciExecutor
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
-from edgekube.host.runtime.podman.oci_runtime import StartRecords
 from edgekube.host.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.host.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
-from edgekube.host.runtime.podman.process_users import ProcessUsers
-from edgekube.host.runtime.podman.processes import ContainerProcesses, has_lost_conmon
+from edgekube.host.runtime.podman.private_files.bundles import read_user
+from edgekube.host.runtime.podman.private_files.conmon import has_lost_conmon
+from edgekube.host.runtime.podman.private_files.event_log import ACTIONS, EventLog, PodmanEvent
+from edgekube.host.runtime.podman.private_files.oci_runtime import StartRecords
+from edgekube.host.runtime.podman.processes import ContainerProcesses
 from edgekube.host.runtime.podman.translate import (
     PHASES,
     cgroup_of,
     cgroup_path,
     create_body,
+    event_from_stream,
     info_from_inspect,
     info_from_list,
-    update_body,
+    oci_resources,
+    writable_folders,
 )
-from edgekube.host.runtime.podman.writable_layer import writable_folders, written_bytes
 from edgekube.host.runtime.spec import ContainerSpec, ResourceLimits
+from edgekube.lib.filesystem.disk_usage import disk_usage
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.tasks import gather
 
-ACTIONS = {
-    "create": "created",
-    "start": "started",
-    "died": "died",
-    "oom": "oom",
-    "remove": "removed",
-    "lost": "lost",
-}
 CHANGE_TIMEOUT_SECONDS = 60.0
 """The time that podman may take to change a container's state. It is long because SD cards are slow."""
 
@@ -100,7 +96,8 @@ class PodmanContainers:
         self._executor = executor
         self._podman = podman
         self._image_mounts = images
-        self._users = ProcessUsers(storage)
+        self._storage = storage
+        self._users: dict[str, ProcessUser | None] = {}
         self._cgroups = cgroups
         self._processes = ContainerProcesses(cgroups)
         self._ooms = ooms
@@ -246,9 +243,9 @@ class PodmanContainers:
         Podman 5 would replace the container's device rules with a list that lacks the CDI devices.
         """
         if self._executor is None:
-            await self._post(container, "update", body=update_body(limits))
+            await self._post(container, "update", body=oci_resources(limits))
         else:
-            await self._executor.update((await self._details(container))["Id"], update_body(limits))
+            await self._executor.update((await self._details(container))["Id"], oci_resources(limits))
 
     async def list(self) -> Sequence[ContainerInfo]:
         """Return the containers of all pods, using at most one list request to podman."""
@@ -275,7 +272,7 @@ class PodmanContainers:
     async def inspect(self, container: str) -> ContainerInfo:
         """Return the status of a container by ID or name."""
         item = await self._details(container)
-        info = self._users.with_user(info_from_inspect(item, oom_killed=False))
+        info = self._with_user(info_from_inspect(item))
         if info.phase is ContainerPhase.CREATED and self._starts.has(info.id):
             info = self._status_after_missed_start(info, self._cgroup(item))
         if info.phase is ContainerPhase.EXITED and await self._ooms.killed(info.id, info.exit_code):
@@ -284,16 +281,29 @@ class PodmanContainers:
 
     async def events(self) -> AsyncIterator[ContainerEvent]:
         """Yield podman's container events. An "oom" event comes before the "died" event that it caused."""
-        async for event in self._event_log.follow() if self._event_log else stream_events(self._podman):
-            action = ACTIONS.get(event.action)
-            if action is None:
-                continue
+        log = self._event_log
+        if log and not log.version():
+            # After a boot, the log exists only once the service has started.
+            await self._podman.send(ApiRequest("GET", "/_ping"))
+        async for event in log.follow() if log and log.version() else self._stream_events():
+            action = ACTIONS.get(event.action, "lost")
             labels = event.labels or {}
             if action == "died" and await self._ooms.killed(event.id, event.exit_code):
                 yield ContainerEvent(event.id, "oom", labels)
             if action == "removed":
                 self._forget(event.id)
             yield ContainerEvent(event.id, action, labels)
+
+    async def _stream_events(self) -> AsyncIterator[PodmanEvent]:
+        """Yield events from podman's API until the event log exists, and then raise RuntimeUnavailable."""
+        params = {"stream": "true", "filters": '{"type":["container"]}'}
+        # The events() method of podman-py is not used, because its blocked thread cannot be interrupted.
+        async for line in self._podman.lines(ApiRequest("GET", "/events", params)):
+            if (event := event_from_stream(msgspec.json.decode(line))).action in ACTIONS:
+                yield event
+            if self._event_log and self._event_log.version():
+                break
+        raise RuntimeUnavailable("podman's event stream has ended")
 
     async def stats(self) -> Sequence[ContainerStats]:
         """Read the resource usage of the running containers from their cgroup files."""
@@ -302,14 +312,18 @@ class PodmanContainers:
         return [u for i, path in found if path and (u := self._cgroups.stats(i, path)) is not None]
 
     async def writable_layer_sizes(self) -> Mapping[str, int]:
-        """Return the size in bytes of each container's writable layer and image-declared volumes."""
+        """Return the size in bytes of each container's writable layer and image-declared volumes.
+
+        Podman's own measurement omits those volumes, and is 0 for a tree that is deeper than the maximum path
+        length. A pod could use that to fill the disk and have all other pods evicted first.
+        """
         sizes = {}
         for info in await self.list():
             with contextlib.suppress(ContainerNotFound):
                 folders = self._writable_folders.get(info.id)
                 if folders is None:
                     folders = self._writable_folders[info.id] = writable_folders(await self._inspect(info.id))
-                sizes[info.id] = await asyncio.to_thread(written_bytes, folders)
+                sizes[info.id] = sum([(await asyncio.to_thread(disk_usage, each)).size for each in folders])
         return sizes
 
     async def remove_unused_volumes(self) -> None:
@@ -357,7 +371,7 @@ class PodmanContainers:
         return container_id
 
     async def _info(self, item: dict[str, Any]) -> ContainerInfo:
-        info = self._users.with_user(info_from_list(item, oom_killed=False))
+        info = self._with_user(info_from_list(item))
         if await self._may_be_stale(info):
             with contextlib.suppress(ContainerNotFound):
                 info = await self.inspect(info.id)
@@ -369,6 +383,11 @@ class PodmanContainers:
         if info.phase is ContainerPhase.EXITED and await self._was_oom_killed(info):
             info = replace(info, oom_killed=True)
         return info
+
+    def _with_user(self, info: ContainerInfo) -> ContainerInfo:
+        if self._storage and info.started_at and info.id not in self._users:
+            self._users[info.id] = read_user(self._storage, info.id)
+        return replace(info, user=self._users.get(info.id))
 
     async def _may_be_stale(self, info: ContainerInfo) -> bool:
         """Return whether podman's container list may have missed this container's start or exit."""
@@ -418,8 +437,9 @@ class PodmanContainers:
         details = await self._inspect(container)
         if details["State"]["Status"] == INITIALIZED and self._starts.has(details["Id"]):
             # The podman service died after starting the process but before recording the start. A second
-            # start records it and does not affect the process.
-            await self._post(details["Id"], "start")
+            # start records it and does not affect the process. It is refused if the process has just exited.
+            with contextlib.suppress(InvalidContainerSpec):
+                await self._post(details["Id"], "start")
             details = await self._inspect(container)
         if self._processes.has_exited_unnoticed(details):
             self._starts.record_exit(details["Id"], SIGKILLED)
@@ -459,5 +479,5 @@ class PodmanContainers:
         self._unstarted.pop(container, None)
         self._reported_oom.pop(container, None)
         self._writable_folders.pop(container, None)
-        self._users.forget(container)
+        self._users.pop(container, None)
         self._ooms.forget(container)

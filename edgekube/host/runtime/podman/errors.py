@@ -8,6 +8,7 @@ from edgekube.host.runtime.base import (
     StartInterrupted,
 )
 from edgekube.host.runtime.engine.connection import EngineApiError
+from edgekube.host.runtime.podman.private_files.seccomp import RESTRICTED_PROFILE_NAME, UNUSABLE
 
 
 def to_runtime_error(error: EngineApiError, container: str) -> ContainerRuntimeError:
@@ -19,6 +20,8 @@ def to_runtime_error(error: EngineApiError, container: str) -> ContainerRuntimeE
         return StartInterrupted(str(error))
     if "image not known" in text or "no such image" in text:
         return ImageNotFound(str(error))
+    if RESTRICTED_PROFILE_NAME in text:
+        return InvalidContainerSpec(UNUSABLE)
     if error.status in {400, 500} and "internal libpod" not in text:
         return InvalidContainerSpec(str(error))
     return ContainerRuntimeError(str(error))

@@ -2,14 +2,13 @@
 
 import asyncio
 import contextlib
-import errno
 import os
 import signal
 from collections.abc import Collection
-from pathlib import Path
 
 from edgekube.host.runtime.base import ContainerPhase
 from edgekube.host.runtime.cgroups import Cgroups
+from edgekube.host.runtime.podman.private_files.conmon import has_lost_conmon
 from edgekube.host.runtime.podman.translate import PHASES, cgroup_path, signal_number
 from edgekube.lib.json_types import JsonObject
 
@@ -86,19 +85,3 @@ class ContainerProcesses:
             return ()
         # cgroup v2 lists a process of another PID namespace as 0, which kill(2) takes for the caller's group.
         return [pid for pid in self._cgroups.processes(path) if pid]
-
-
-def has_lost_conmon(details: JsonObject) -> bool:
-    """Return whether a container's conmon has exited, by checking that its control FIFO has no reader.
-
-    The PID of conmon cannot be used for this, because another process may have reused it.
-
-    Args:
-        details: Podman's inspect response for the container.
-    """
-    fifo = Path(details["StaticDir"]) / "ctl"
-    try:
-        os.close(os.open(fifo, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
-    except OSError as error:
-        return error.errno == errno.ENXIO
-    return False

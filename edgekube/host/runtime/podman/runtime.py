@@ -1,26 +1,27 @@
 """Implements the container runtime interface with a podman service."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from edgekube.host.runtime.base import ClusterServers, ContainerManager, RuntimeInfo
+from edgekube.host.runtime.base import ContainerManager, RuntimeInfo
 from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.host.runtime.podman.client import PodmanClientPool
 from edgekube.host.runtime.podman.connection import PodmanSocket
+from edgekube.host.runtime.podman.container_records import RecordedContainers
 from edgekube.host.runtime.podman.containers import PodmanContainers
-from edgekube.host.runtime.podman.events import EventLog
 from edgekube.host.runtime.podman.exec.oci_exec import OciExecutor
 from edgekube.host.runtime.podman.exec.sessions import PodmanSessions
-from edgekube.host.runtime.podman.images.manager import PodmanImages, PullOptions
+from edgekube.host.runtime.podman.images.manager import PodmanImages
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
-from edgekube.host.runtime.podman.oci_runtime import StartRecords
+from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.oom import OomWatcher
+from edgekube.host.runtime.podman.private_files.event_log import EventLog
+from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
+from edgekube.host.runtime.podman.private_files.oci_runtime import StartRecords
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.podman.service import IDLE_SECONDS
-from edgekube.host.runtime.podman.storage.container_records import RecordedContainers
-from edgekube.host.runtime.podman.storage.keeper import ImageKeeper
-from edgekube.host.runtime.podman.storage.paths import StoragePaths
-from edgekube.host.runtime.registry.lan import Lan
 from edgekube.lib.problems import Problems
 
 
@@ -29,7 +30,6 @@ class PodmanRuntime:
 
     Args:
         socket: The path of podman's API socket.
-        state: A tmpfs directory in which OOM kills are recorded.
         timeout: The time to wait for each response, in seconds.
         pulls: The settings for pulling images.
         storage: Podman's root directory.
@@ -45,7 +45,6 @@ class PodmanRuntime:
         self,
         socket: Path,
         *,
-        state: Path | None = None,
         timeout: float = 30.0,
         pulls: PullOptions | None = None,
         storage: Path | None = None,
@@ -59,7 +58,7 @@ class PodmanRuntime:
         idle_seconds = IDLE_SECONDS if data else 0
         self._podman = PodmanClientPool(socket, timeout=timeout, idle_seconds=idle_seconds)
         self._cgroups = Cgroups()
-        self._ooms = OomWatcher(state or socket.parent / "oom", self._cgroups)
+        self._ooms = OomWatcher(socket.parent / "oom", self._cgroups)
         mounts = ImageMounts(self._podman, socket.parent / "image-files")
         starts = StartRecords(socket.parent)
         executor = OciExecutor(oci_runtime, storage) if oci_runtime and storage else None
@@ -90,9 +89,7 @@ class PodmanRuntime:
             self.containers = RecordedContainers(
                 containers, paths.container_records, keeper=self.keeper, problems=problems
             )
-        self.images = PodmanImages(
-            self._podman, mounts, pulls=pulls or PullOptions(), storage=storage, keeper=self.keeper
-        )
+        self.images = PodmanImages(self._podman, mounts, pulls=pulls or PullOptions(), keeper=self.keeper)
 
     async def maintain(self) -> None:
         """Save, verify and repair the images in the background, until canceled."""
@@ -122,47 +119,30 @@ class PodmanRuntime:
 def open_runtime(
     url: str,
     *,
-    registries: Path | None = None,
-    lan: Lan | None = None,
-    servers: ClusterServers | None = None,
-    localhost_fallback: str = "",
+    pulls: PullOptions | None = None,
     problems: Problems | None = None,
     is_idle: Callable[[], bool] = lambda: False,
 ) -> PodmanRuntime:
     """Open the podman runtime that a URL describes.
 
     Args:
-        url: `podman:///path/to/podman.sock`, with the optional query parameters `state`, `downloads`,
+        url: `podman:///path/to/podman.sock`, with the optional query parameters `downloads`,
             `storage` and `data` (directories), `timeout` (seconds), `insecure` (`host:port`) and
             `oci-runtime` (such as `crun`).
-        registries: The registries.yaml file, which configures mirrors and credentials.
-        lan: The nodes on the same LAN with which image layers are shared.
-        servers: The servers that store pushed images.
-        localhost_fallback: An IP address to try when a registry on localhost refuses the connection.
+        pulls: The settings for pulling images that the URL does not contain.
         problems: Receives the repairs of images, and the errors that prevent them.
         is_idle: Returns whether podman's service has exited normally because it had no clients.
     """
     parts = urlsplit(url)
     query = parse_qs(parts.query)
-    state = query.get("state")
-    downloads = query.get("downloads")
-    storage = query.get("storage")
-    data = query.get("data")
-    pulls = PullOptions(
-        insecure=tuple(query.get("insecure", ())),
-        downloads=Path(downloads[0]) if downloads else None,
-        registries=registries,
-        localhost_fallback=localhost_fallback,
-        lan=lan,
-        servers=servers,
-    )
+    folders = {name: Path(query[name][0]) for name in query.keys() & {"downloads", "storage", "data"}}
+    insecure = tuple(query.get("insecure", ()))
     return PodmanRuntime(
         Path(parts.path),
-        state=Path(state[0]) if state else None,
         timeout=float(query.get("timeout", ["30"])[0]),
-        pulls=pulls,
-        storage=Path(storage[0]) if storage else None,
-        data=Path(data[0]) if data else None,
+        pulls=replace(pulls or PullOptions(), insecure=insecure, downloads=folders.get("downloads")),
+        storage=folders.get("storage"),
+        data=folders.get("data"),
         problems=problems,
         oci_runtime=tuple(query.get("oci-runtime", ())),
         is_idle=is_idle,

@@ -24,13 +24,17 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from edgekube.host.runtime.base import RuntimeUnavailable
-from edgekube.host.runtime.podman.conmon import conmon_paths
 from edgekube.host.runtime.podman.connection import PodmanSocket
-from edgekube.host.runtime.podman.oci_runtime import oci_runtime_path, oci_runtime_program, write_oci_runtime
-from edgekube.host.runtime.podman.seccomp import write_default_profile
-from edgekube.host.runtime.podman.storage.image_store import ImageStore
-from edgekube.host.runtime.podman.storage.keeper import REPAIRED
-from edgekube.host.runtime.podman.storage.paths import StoragePaths
+from edgekube.host.runtime.podman.private_files.conmon import conmon_paths
+from edgekube.host.runtime.podman.private_files.image_store import ImageStore, skip_overlay_test
+from edgekube.host.runtime.podman.private_files.keeper import REPAIRED
+from edgekube.host.runtime.podman.private_files.oci_runtime import (
+    oci_runtime_path,
+    oci_runtime_program,
+    write_oci_runtime,
+)
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
+from edgekube.host.runtime.podman.private_files.seccomp import RESTRICTED_PROFILE_NAME, write_default_profile
 from edgekube.lib.aio import race
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.problems import Problem, Problems
@@ -62,8 +66,6 @@ seccomp_profile = {seccomp}
 [engine]
 cgroup_manager = "cgroupfs"
 events_logger = "file"
-# Otherwise two processes linger for five minutes after every exec.
-exit_command_delay = 5
 {monitors}
 [network]
 network_backend = "netavark"
@@ -112,20 +114,6 @@ protection from the OOM killer.
 """
 
 
-def configuration(conmon: Sequence[str], seccomp: Path) -> str:
-    """Return the contents of podman's containers.conf(5).
-
-    `conmon` lists the paths of the conmon program. If it is empty, podman uses its default. `seccomp` is
-    the file with the default seccomp profile.
-    """
-    return _CONFIGURATION.format(
-        files=_limit(resource.RLIMIT_NOFILE, OPEN_FILES),
-        processes=_limit(resource.RLIMIT_NPROC, PROCESSES),
-        seccomp=json.dumps(str(seccomp.absolute()), ensure_ascii=False),
-        monitors=f"conmon_path = {json.dumps(list(conmon))}" if conmon else "",
-    )
-
-
 @dataclass(frozen=True, slots=True)
 class ServicePaths:
     """The directories that podman uses.
@@ -144,12 +132,7 @@ class ServicePaths:
     @property
     def url(self) -> str:
         """The URL of podman's API socket, from which `open_runtime` creates a runtime client."""
-        folders = {
-            "state": self.run / "oom",
-            "downloads": self.data / "downloads",
-            "storage": self.storage,
-            "data": self.data,
-        }
+        folders = {"storage": self.storage, "data": self.data, "downloads": self.data / "downloads"}
         query = urlencode({name: str(path) for name, path in folders.items()}, safe="/")
         return f"podman://{self.socket}?{query}"
 
@@ -275,18 +258,24 @@ class PodmanService:
         """
         paths = self.paths
         settings = paths.run / "containers.conf"
-        seccomp = paths.run / "seccomp.json"
+        seccomp = paths.run / RESTRICTED_PROFILE_NAME
         write_default_profile(seccomp)
-        write_atomic(settings, configuration(self._write_scripts(), seccomp).encode(), mode=0o644)
-        # Without this cached result, podman tests overlay mounts and then deletes the link to the layers.
-        write_atomic(paths.run / "storage" / "overlay" / "overlay-true", b"")
+        conmon = self._write_scripts()
+        text = _CONFIGURATION.format(
+            files=_limit(resource.RLIMIT_NOFILE, OPEN_FILES),
+            processes=_limit(resource.RLIMIT_NPROC, PROCESSES),
+            seccomp=json.dumps(str(seccomp.absolute()), ensure_ascii=False),
+            monitors=f"conmon_path = {json.dumps(conmon)}" if conmon else "",
+        )
+        write_atomic(settings, text.encode(), mode=0o644)
+        skip_overlay_test(paths.run / "storage")
         return settings
 
     def _write_scripts(self) -> list[str]:
         """Write the wrapper scripts if they are missing or damaged, and return the paths of conmon."""
         paths = self.paths
         write_oci_runtime(oci_runtime_path(paths.data, self._oci_runtime), self._oci_runtime, run=paths.run)
-        return conmon_paths(paths.data, paths.run)
+        return conmon_paths(paths.data)
 
     async def _run_until_failure(self) -> None:
         """Run podman's API service now and for each later client."""

@@ -6,11 +6,13 @@ Create requests use the format of libpod's SpecGenerator. The functions in this 
 import posixpath
 import re
 import signal
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.host.runtime.kubernetes_defaults import TUN_MAJOR, TUN_MINOR, NodeDefaults
-from edgekube.host.runtime.podman.conmon import LEAVE_STDIN_OPEN
+from edgekube.host.runtime.podman.private_files.conmon import LEAVE_STDIN_OPEN
+from edgekube.host.runtime.podman.private_files.event_log import PodmanEvent
 from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonObject
@@ -92,7 +94,7 @@ def create_body(spec: ContainerSpec, defaults: NodeDefaults) -> JsonObject:
         # For an unknown user, podman would add an entry to /etc/passwd.
         "manage_password": False,
         "resource_limits": {
-            **_limits(spec.limits),
+            **oci_resources(spec.limits),
             **({"unified": dict(defaults.cgroup_files)} if defaults.cgroup_files else {}),
         },
         **_process(spec),
@@ -112,11 +114,6 @@ def create_body(spec: ContainerSpec, defaults: NodeDefaults) -> JsonObject:
     return body | {key: value for key, value in optional.items() if value}
 
 
-def update_body(limits: ResourceLimits) -> JsonObject:
-    """Return changed limits in the OCI LinuxResources format, which podman, crun and runc all accept."""
-    return _limits(limits)
-
-
 def signal_number(name: str) -> int:
     """Return the number of a signal such as "SIGTERM", "TERM", "15", "SIGRTMIN+3" or "SIGRTMAX-1".
 
@@ -132,7 +129,7 @@ def signal_number(name: str) -> int:
         raise ValueError(f"unknown signal {name}") from error
 
 
-def info_from_list(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
+def info_from_list(item: JsonObject) -> ContainerInfo:
     """Convert an item from GET /containers/json to a ContainerInfo."""
     return ContainerInfo(
         id=item["Id"],
@@ -146,11 +143,10 @@ def info_from_list(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
         started_at=seconds(item["StartedAt"]),
         finished_at=seconds(item["ExitedAt"]) if item["Exited"] else 0.0,
         exit_code=item["ExitCode"] if item["Exited"] else 0,
-        oom_killed=oom_killed,
     )
 
 
-def info_from_inspect(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
+def info_from_inspect(item: JsonObject) -> ContainerInfo:
     """Convert the response of GET /containers/{id}/json to a ContainerInfo."""
     state = item["State"]
     phase = PHASES.get(state["Status"], ContainerPhase.UNKNOWN)
@@ -168,7 +164,7 @@ def info_from_inspect(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
         started_at=float(int(seconds(state["StartedAt"]))),
         finished_at=float(int(seconds(state["FinishedAt"]))) if has_exited else 0.0,
         exit_code=state["ExitCode"] if has_exited else 0,
-        oom_killed=oom_killed or bool(state["OOMKilled"]),
+        oom_killed=bool(state["OOMKilled"]),
         error=state["Error"] or "",
     )
 
@@ -185,6 +181,13 @@ def cgroup_of(item: JsonObject) -> str:
     # cgroup.
     reported_path = str(item["State"].get("CgroupPath") or default_path)
     return default_path if reported_path.startswith(default_path) else reported_path
+
+
+def writable_folders(item: JsonObject) -> list[Path]:
+    """Return a container's writable layer and its image's volumes, given its inspect response."""
+    layer = (item["GraphDriver"].get("Data") or {}).get("UpperDir")
+    volumes = [mount["Source"] for mount in item["Mounts"] or () if mount["Type"] == "volume"]
+    return [Path(folder) for folder in (layer, *volumes) if folder]
 
 
 def image(item: JsonObject) -> ImageInfo:
@@ -264,7 +267,8 @@ def _security(security: ContainerSecurityContext, defaults: NodeDefaults) -> Jso
     return {key: value for key, value in desired.items() if value}
 
 
-def _limits(limits: ResourceLimits) -> JsonObject:
+def oci_resources(limits: ResourceLimits) -> JsonObject:
+    """Return limits in the OCI LinuxResources format, which podman, crun and runc all accept."""
     cpu = {"shares": limits.cpu_shares, "quota": limits.cpu_quota}
     if limits.cpu_quota is not None:
         cpu["period"] = limits.cpu_period
@@ -304,7 +308,12 @@ def _namespace(target: str) -> JsonObject | None:
     )
 
 
-def event_labels(attributes: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the container's labels from an event's attributes, without those that podman adds."""
-    added_by_podman: Sequence[str] = ("containerExitCode", "image", "name", "podId")
-    return {key: value for key, value in attributes.items() if key not in added_by_podman}
+def event_from_stream(item: JsonObject) -> PodmanEvent:
+    """Convert a line of GET /events. The labels exclude the attributes that podman adds."""
+    action = item.get("Action", "")
+    attributes = item["Actor"]["Attributes"]
+    # In other events, this attribute could be a label that the image's author has set.
+    code = int(attributes.get("containerExitCode") or 0) if action == "died" else 0
+    added_by_podman = ("containerExitCode", "image", "name", "podId")
+    labels = {key: value for key, value in attributes.items() if key not in added_by_podman}
+    return PodmanEvent(kind="container", action=action, id=item["Actor"]["ID"], labels=labels, exit_code=code)

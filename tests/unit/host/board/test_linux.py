@@ -210,3 +210,14 @@ def test_real_machine_facts_and_stats_agree_with_psutil():
     busy = psutil.cpu_times()
     spent = busy.user + busy.nice + busy.system + busy.irq + busy.softirq + busy.steal
     assert 0 < usage.cpu_ns / 1e9 <= spent + 1
+
+
+@pytest.mark.parametrize(
+    ("version", "is_tested"), [("4.3.1", True), ("5.4.2", True), ("4.9.3", False), ("5.40.0", False)]
+)
+def test_preflight_warns_about_an_untested_podman(monkeypatch, version, is_tested):
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setattr("subprocess.check_output", lambda *_, **__: f"podman version {version}\n")
+    failures = LinuxBoard(server=False).preflight_failures()
+    found = [(each.problem, each.fatal) for each in failures if each.reason == "PodmanUntested"]
+    assert found == ([] if is_tested else [(f"edgekube is not tested with podman {version}", False)])

@@ -14,17 +14,17 @@ import signal
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 import msgspec
 
 from edgekube.host.runtime.base import (
     EXEC_OUTPUT_BYTES,
-    ContainerNotFound,
     ContainerRuntimeError,
     ExecResult,
     RuntimeUnavailable,
 )
+from edgekube.host.runtime.podman.private_files.bundles import read_process
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.tasks import time_limit
 
@@ -40,10 +40,6 @@ WITH_OOM_SCORE = ("/bin/sh", "-c", 'echo "$0" 2>/dev/null >/proc/self/oom_score_
 
 Without it, the command would inherit the agent's protection from the OOM killer.
 """
-
-
-class _Configuration(msgspec.Struct):
-    process: dict[str, Any]
 
 
 class ProcessWatcher(asyncio.SubprocessProtocol):
@@ -92,7 +88,7 @@ class OciExecutor:
 
     def __init__(self, runtime: Sequence[str], storage: Path) -> None:
         self._runtime = tuple(runtime)
-        self._bundles = storage / "overlay-containers"
+        self._storage = storage
         self.is_crun = Path(runtime[-1]).name == "crun"
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
@@ -144,7 +140,7 @@ class OciExecutor:
             RuntimeUnavailable: The OCI runtime could not be started.
         """
         try:
-            process = self._process(container)
+            process = read_process(self._storage, container)
             process.update(args=command, terminal=tty)
             if tty and not any(entry.startswith("TERM=") for entry in process["env"]):
                 process["env"].append("TERM=xterm")
@@ -170,7 +166,7 @@ class OciExecutor:
                     start_new_session=True,
                     env={"PATH": os.environ.get("PATH", os.defpath)},
                 )
-        except (OSError, msgspec.DecodeError) as error:
+        except OSError as error:
             raise RuntimeUnavailable(f"cannot run a command in container {container}: {error}") from error
         return transport
 
@@ -201,13 +197,6 @@ class OciExecutor:
             raise ContainerRuntimeError(
                 f"cannot update the limits: {output.decode(errors='replace').strip()}"
             )
-
-    def _process(self, container: str) -> dict[str, Any]:
-        try:
-            text = (self._bundles / container / "userdata" / "config.json").read_bytes()
-        except FileNotFoundError as error:
-            raise ContainerNotFound(container) from error
-        return msgspec.json.decode(text, type=_Configuration).process
 
 
 def _kill_tree(root: int) -> None:

@@ -1,10 +1,6 @@
 """Implements exec, attach and log reopening for podman containers."""
 
 import asyncio
-import contextlib
-import errno
-import os
-import shutil
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -14,22 +10,19 @@ from edgekube.host.runtime.base import ContainerRuntimeError, ExecResult, Proces
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.engine.session import POLL_INTERVAL_SECONDS, RETRY_TIMEOUT_SECONDS, EngineSession
 from edgekube.host.runtime.exec_sync import exec_in_session
-from edgekube.host.runtime.podman.conmon import EXEC_EXITS, LEAVE_STDIN_OPEN
 from edgekube.host.runtime.podman.connection import PodmanSocket
 from edgekube.host.runtime.podman.errors import to_runtime_error
 from edgekube.host.runtime.podman.exec.oci_exec import OciExecutor
+from edgekube.host.runtime.podman.private_files.conmon import (
+    LEAVE_STDIN_OPEN,
+    REOPEN_LOG_MESSAGE,
+    send_control_message,
+)
 from edgekube.lib.net.http1 import ClientConnection
-
-REOPEN_LOG_MESSAGE = b"2 0 0\n"
-"""The control message that makes conmon reopen the log (see src/ctrl.c in conmon)."""
 
 
 class PodmanSession(EngineSession):
-    """An exec or attach session that works around two problems of podman.
-
-    It recovers the exit code after podman has discarded its record of the exec. It can also stay connected
-    after the client leaves, to keep the container's stdin open.
-    """
+    """An exec or attach session that can outlast its client, to keep the container's stdin open."""
 
     def __init__(
         self,
@@ -40,11 +33,9 @@ class PodmanSession(EngineSession):
         tty: bool,
         close_stdin: bool,
         keep_open: Callable[["PodmanSession"], None] | None = None,
-        exits: Path | None = None,
     ) -> None:
         super().__init__(podman, connection, target=target, tty=tty, close_stdin=close_stdin)
         self._keep_open = keep_open
-        self._exits = exits
 
     async def close(self) -> None:
         """Close the connection to podman, unless that would close the container's stdin.
@@ -60,27 +51,16 @@ class PodmanSession(EngineSession):
         """Close this session's connection to podman unconditionally."""
         self._ended = True
         self._writer.close()
-        if self._exits is not None:
-            shutil.rmtree(self._exits, ignore_errors=True)
 
     async def _fetch_exit_code(self) -> None:
         """Fetch the exit code of an exec session from podman, if it is still available.
 
-        Podman discards an exec session a few seconds after it ends.
+        Podman discards an exec session some time after it ends.
         """
         self._last_read = time.monotonic()
         if self._exit_code is not None:
             return
-        try:
-            response: dict[str, Any] = await self._engine.request("GET", f"{self._target}/json")
-        except EngineApiError as error:
-            if self._exits is not None:
-                with contextlib.suppress(OSError, ValueError):
-                    self._exit_code = int((self._exits / "exit").read_text())
-                    return
-            raise ContainerRuntimeError(
-                f"cannot read the process's exit code from podman: {error}"
-            ) from error
+        response: dict[str, Any] = await self._engine.request("GET", f"{self._target}/json")
         if not response["Running"] and response.get("Pid", 0) == 0 and (self._ended or response["CanRemove"]):
             self._exit_code = response["ExitCode"]
 
@@ -133,17 +113,10 @@ class PodmanSessions:
         try:
             response = await self._podman.request("POST", f"/containers/{container}/exec", body=body)
             target = f"/exec/{response['Id']}"
-            exits = self._podman.path.parent / EXEC_EXITS / response["Id"]
-            with contextlib.ExitStack() as undo:
-                exits.mkdir(parents=True)
-                undo.callback(shutil.rmtree, exits, ignore_errors=True)
-                connection = await self._podman.upgrade(f"{target}/start", body={"Detach": False, "Tty": tty})
-                undo.pop_all()
+            connection = await self._podman.upgrade(f"{target}/start", body={"Detach": False, "Tty": tty})
         except EngineApiError as error:
             raise to_runtime_error(error, container) from error
-        return PodmanSession(
-            self._podman, connection, target=target, tty=tty, close_stdin=not tty, exits=exits
-        )
+        return PodmanSession(self._podman, connection, target=target, tty=tty, close_stdin=not tty)
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
         """Run a command and wait for it to finish, bypassing podman if its OCI runtime is known."""
@@ -186,14 +159,12 @@ class PodmanSessions:
 
     async def reopen_log(self, container: str) -> None:
         """Make conmon reopen the log through its control FIFO, and wait until the new file exists."""
-        details = await self._details(container)
+        details = await self._inspect_running(container)
         log = Path(details["HostConfig"]["LogConfig"]["Path"])
         before = _inode(log)
         try:
-            _reopen_log(Path(details["StaticDir"]) / "ctl")
+            send_control_message(details, REOPEN_LOG_MESSAGE)
         except OSError as error:
-            if error.errno in {errno.ENXIO, errno.ENOENT}:
-                raise ContainerRuntimeError(f"container {container} is not running") from error
             raise ContainerRuntimeError(
                 f"container {container}: the log cannot be reopened: {error}"
             ) from error
@@ -206,17 +177,13 @@ class PodmanSessions:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def _inspect_running(self, container: str) -> dict[str, Any]:
-        details = await self._details(container)
-        if not details["State"]["Running"]:
-            raise ContainerRuntimeError(f"container {container} is not running")
-        return details
-
-    async def _details(self, container: str) -> dict[str, Any]:
         await self._podman.postpone_exit()
         try:
             response: dict[str, Any] = await self._podman.request("GET", f"/containers/{container}/json")
         except EngineApiError as error:
             raise to_runtime_error(error, container) from error
+        if not response["State"]["Running"]:
+            raise ContainerRuntimeError(f"container {container} is not running")
         return response
 
 
@@ -227,14 +194,6 @@ async def _drain(session: PodmanSession) -> None:
             pass
     finally:
         session.disconnect()
-
-
-def _reopen_log(fifo: Path) -> None:
-    descriptor = os.open(fifo, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    try:
-        os.write(descriptor, REOPEN_LOG_MESSAGE)
-    finally:
-        os.close(descriptor)
 
 
 def _inode(path: Path) -> int | None:

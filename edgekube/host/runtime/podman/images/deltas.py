@@ -16,15 +16,17 @@ import logging
 import shutil
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from edgekube.host.runtime.podman.storage.catalog import Catalog, read_catalog
-from edgekube.host.runtime.podman.storage.index import Index as StorageIndex
-from edgekube.host.runtime.podman.storage.layer_export import export_layer
-from edgekube.host.runtime.podman.storage.paths import StoragePaths
+from edgekube.host.runtime.podman.private_files.layer_export import (
+    LocalImage,
+    LocalLayer,
+    export_layer,
+    read_local_images,
+)
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.registry.blobs import BlobCache
 from edgekube.host.runtime.registry.client import RegistryConnectionError, RegistryRefusal
 from edgekube.host.runtime.registry.deltas import (
@@ -59,56 +61,6 @@ MAX_FAILED_REQUESTS = 2
 COPIES_DURING_PULL = 3
 """A rebuilt layer exists in the cache of the pull, in podman's temporary directory, and unpacked."""
 FALLBACK_ERRORS = (DeltaError, MalformedData, OSError, RegistryRefusal)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LocalLayer:
-    """A layer in podman's storage. `size` is that of the uncompressed tar file."""
-
-    diff_id: str
-    size: int
-    files: Path
-    tar_headers: Path
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LocalImage:
-    """A pushed image in podman's storage. `digest` is that of its index on the server."""
-
-    digest: str
-    platform: Platform
-    layers: tuple[LocalLayer, ...]
-
-
-def read_local_images(paths: StoragePaths, reference: ImageReference) -> list[LocalImage]:
-    """Return the pushed images from the same namespace as `reference`, with the most recent pull first."""
-    catalog = read_catalog(paths.catalog) or Catalog()
-    index = StorageIndex(
-        {key: layer.entry for key, layer in catalog.layers.items()},
-        {key: image.entry for key, image in catalog.images.items()},
-    )
-    prefix = f"{reference.repository.rpartition('/')[0]}/"
-    found: list[tuple[str, LocalImage]] = []
-    for image_id, entry in index.images.items():
-        names = [name for name in entry.get("names") or () if name.startswith(prefix)]
-        keys = index.layers_of(image_id)
-        if not names or not keys:
-            continue
-        layers = tuple(
-            LocalLayer(
-                diff_id=index.layers[key]["diff-digest"],
-                size=index.layers[key].get("diff-size", 0),
-                files=paths.layers / key / "diff",
-                tar_headers=paths.tar_headers(key),
-            )
-            for key in keys
-        )
-        configuration = decode_json((paths.metadata / image_id).read_bytes(), ImageConfiguration)
-        digest = names[0].rpartition(":")[2].replace("-", ":")
-        # The time in the image itself is that of its build, which reproducible builds set to 1970.
-        pulled_at = index.layers[keys[0]].get("created", "")
-        found.append((pulled_at, LocalImage(digest=digest, platform=configuration.platform, layers=layers)))
-    return [image for _, image in sorted(found, key=lambda pair: pair[0], reverse=True)]
 
 
 def select_manifest(index: Index, platforms: Collection[Platform]) -> Descriptor | None:

@@ -4,14 +4,12 @@ import asyncio
 import re
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from edgekube.host.runtime.base import (
-    ClusterServers,
     ContainerRuntimeError,
     ImageInfo,
     ImageNotFound,
@@ -22,9 +20,9 @@ from edgekube.host.runtime.base import (
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
-from edgekube.host.runtime.podman.storage.keeper import ImageKeeper
+from edgekube.host.runtime.podman.images.options import PullOptions
+from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.host.runtime.podman.translate import image as image_info
-from edgekube.host.runtime.registry.lan import Lan
 from edgekube.lib.oci.reference import local_names, parse_reference
 from edgekube.lib.oci.saved_images import read_decompressed, read_image_names
 
@@ -32,39 +30,15 @@ if TYPE_CHECKING:
     from edgekube.host.runtime.podman.images.pull import ImagePuller
 
 LOAD_TIMEOUT_SECONDS = 600.0
-IMAGE_INDEX = Path("overlay-images", "images.json")
-"""The file in podman's storage that lists all images and their names.
-
-Every change to an image replaces it.
-"""
 MAX_INSPECTED = 64
 IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{64}")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PullOptions:
-    """Settings for pulling images."""
-
-    insecure: Sequence[str] = ()
-    """Registries (`host[:port]`) whose TLS certificates are not verified."""
-    downloads: Path | None = None
-    """The folder for partially downloaded blobs."""
-    registries: Path | None = None
-    """The registries.yaml file, which configures mirrors and credentials."""
-    localhost_fallback: str = ""
-    """An IP address to try when a registry on localhost refuses the connection."""
-    lan: Lan | None = None
-    """The nodes on the same LAN with which layers are shared."""
-    servers: ClusterServers | None = None
-    """The servers that store pushed images."""
 
 
 class PodmanImages:
     """Pulls, lists and removes podman's images.
 
-    `storage` is podman's storage directory. The results of `inspect` and `list` are cached until podman's
-    image index file in that directory changes. `keeper` makes each change durable. It is None for a podman
-    service that the agent does not run itself.
+    `keeper` makes each change durable, and the results of `inspect` and `list` are cached until its version
+    changes. It is None for a podman service that the agent does not run itself.
     """
 
     def __init__(
@@ -73,12 +47,10 @@ class PodmanImages:
         mounts: ImageMounts,
         *,
         pulls: PullOptions,
-        storage: Path | None = None,
         keeper: ImageKeeper | None = None,
     ) -> None:
         self._keeper = keeper
         self._pull_options = pulls
-        self._storage = storage
         self._inspected: dict[str, tuple[tuple[int, ...], ImageInfo]] = {}
         """A cache of inspect results by image reference.
 
@@ -90,7 +62,7 @@ class PodmanImages:
 
     async def inspect(self, image: str) -> ImageInfo:
         """Return an image by name or ID."""
-        version = self._index_version()
+        version = self._keeper.version() if self._keeper else ()
         if version and (cached := self._inspected.get(image)) and cached[0] == version:
             return cached[1]
         with self._keeper.watching() if self._keeper else nullcontext():
@@ -99,19 +71,6 @@ class PodmanImages:
             self._inspected.clear()
         self._inspected[image] = (version, info)
         return info
-
-    def _index_version(self) -> tuple[int, ...]:
-        """Return a value that changes whenever any image changes.
-
-        Return () if podman's image index file is unavailable.
-        """
-        if self._storage is None:
-            return ()
-        try:
-            stat = (self._storage / IMAGE_INDEX).stat()
-        except OSError:
-            return ()
-        return stat.st_ino, stat.st_ctime_ns, stat.st_size
 
     async def _inspect(self, image: str) -> ImageInfo:
         # Podman gets only full names. It would match `app` with `ghcr.io/someone/app`.
@@ -176,7 +135,7 @@ class PodmanImages:
     async def list(self) -> Sequence[ImageInfo]:
         """Return all images on the node."""
         await self._make_room()
-        version = self._index_version()
+        version = self._keeper.version() if self._keeper else ()
         if version and self._listed[0] == version:
             return list(self._listed[1])
         with self._keeper.watching() if self._keeper else nullcontext():
@@ -229,16 +188,8 @@ class PodmanImages:
         """
         from edgekube.host.runtime.podman.images.pull import ImagePuller  # noqa: PLC0415
 
-        return ImagePuller(
-            self._podman,
-            insecure=self._pull_options.insecure,
-            downloads=self._pull_options.downloads,
-            registries=self._pull_options.registries,
-            lan=self._pull_options.lan,
-            servers=self._pull_options.servers,
-            storage=self._keeper.paths if self._keeper else None,
-            localhost_fallback=self._pull_options.localhost_fallback,
-        )
+        storage = self._keeper.paths if self._keeper else None
+        return ImagePuller(self._podman, self._pull_options, storage=storage)
 
     async def load(self, archive: Path) -> Sequence[str]:
         """Stream an archive to podman and return the names of its images.

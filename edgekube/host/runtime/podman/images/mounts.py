@@ -4,7 +4,7 @@ import asyncio
 import os
 import tempfile
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,13 +13,51 @@ from edgekube.host.runtime.base import InvalidContainerSpec
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.podman.client import PodmanClientPool
 from edgekube.host.runtime.podman.errors import to_runtime_error
-from edgekube.host.runtime.podman.image_defaults import ImageDefaults, image_defaults, with_image_defaults
 from edgekube.host.runtime.podman.images.users import Account, account_of
+from edgekube.host.runtime.podman.translate import PODMAN_VARIABLES
 from edgekube.host.runtime.spec import ContainerSpec, Mount
 from edgekube.lib.filesystem.beneath import open_beneath
 from edgekube.lib.filesystem.mounts import mount_overlay, unmount
+from edgekube.lib.json_types import JsonObject
 
 MAX_CACHED_ACCOUNTS = 256
+DEFAULTED_VARIABLES = ("HOME", "HOSTNAME", *PODMAN_VARIABLES)
+"""The environment variables that this backend sets or removes, unless the image or the pod sets them."""
+MAX_VALUE_LENGTH = 4096
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageDefaults:
+    """The image's USER, its values of DEFAULTED_VARIABLES, and the account of the container's user."""
+
+    user: str
+    env: Mapping[str, str]
+    account: Account
+
+
+def image_defaults(item: JsonObject, account: Account) -> ImageDefaults:
+    """Extract the defaults from the response of GET /images/{name}/json."""
+    entries = (entry.partition("=") for entry in item["Config"].get("Env") or ())
+    env = {name: value[:MAX_VALUE_LENGTH] for name, _, value in entries if name in DEFAULTED_VARIABLES}
+    return ImageDefaults(user=item["User"], env=env, account=account)
+
+
+def with_image_defaults(spec: ContainerSpec, image: ImageDefaults) -> ContainerSpec:
+    """Return the spec with an explicit user, all groups and the default environment, as containerd does."""
+    account = image.account
+    security = spec.security
+    # Without an explicit user, podman omits the primary group from the supplementary groups.
+    user = security.user or image.user or "0"
+    if security.prefers_login_group and account.gid:
+        user = f"{user.partition(':')[0]}:{account.gid}"
+    # Podman ignores /etc/group if the user has an explicit group.
+    groups = (*security.groups, *(account.groups if security.has_image_groups else ()))
+    defaults = {"HOME": account.home, "HOSTNAME": spec.hostname, "TERM": "xterm" if spec.tty else ""}
+    return replace(
+        spec,
+        security=replace(security, user=user, groups=groups),
+        env={**{name: value for name, value in defaults.items() if value}, **image.env, **spec.env},
+    )
 
 
 class ImageMounts:

@@ -6,7 +6,7 @@ import hashlib
 import logging
 import math
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +17,6 @@ import msgspec
 
 from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.host.runtime.base import (
-    ClusterServers,
     ImageInfo,
     ImagePullError,
     PullTooLarge,
@@ -26,7 +25,8 @@ from edgekube.host.runtime.base import (
 )
 from edgekube.host.runtime.engine.connection import EngineApiError, pull_error
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
-from edgekube.host.runtime.podman.storage.paths import StoragePaths
+from edgekube.host.runtime.podman.images.options import PullOptions
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.registry.blobs import remove_older_than
 from edgekube.host.runtime.registry.client import RegistryClient, RegistryConnectionError
 from edgekube.host.runtime.registry.configuration import (
@@ -56,32 +56,18 @@ MAX_WARNINGS = 64
 class ImagePuller:
     """Pulls images into podman's storage.
 
-    `insecure` lists the registries whose TLS certificates are not verified. `downloads` is the directory for
-    partially downloaded blobs. If `storage` is None, pushed images are pulled without deltas.
+    If `storage` is None, pushed images are pulled without deltas.
     """
 
     def __init__(
-        self,
-        podman: PodmanClientPool,
-        *,
-        insecure: Collection[str],
-        downloads: Path | None,
-        registries: Path | None = None,
-        lan: Lan | None = None,
-        servers: ClusterServers | None = None,
-        storage: StoragePaths | None = None,
-        localhost_fallback: str = "",
+        self, podman: PodmanClientPool, options: PullOptions, *, storage: StoragePaths | None
     ) -> None:
-        self._localhost_fallback = localhost_fallback
-        self._lan = lan
-        self._servers = servers
-        self._storage = storage
-        self._exchange = _open_exchange(lan, downloads) if lan and downloads else None
-        self._registries = registries
-        """The path of registries.yaml, which is read again for each pull."""
         self._podman = podman
-        self._insecure = frozenset(insecure)
-        self._downloads = downloads
+        self._options = options
+        self._storage = storage
+        self._exchange = (
+            _open_exchange(options.lan, options.downloads) if options.lan and options.downloads else None
+        )
         self._active_pulls = 0
         self._rate_limits = RateLimits()
         self._warnings: set[str] = set()
@@ -121,7 +107,7 @@ class ImagePuller:
         """Pull an image that was pushed to the cluster. Only the cluster's servers are contacted."""
         from edgekube.host.runtime.registry.cluster_servers import server_clients  # noqa: PLC0415 - rarely needed
 
-        if self._servers is None or self._downloads is None:
+        if self._options.servers is None or self._options.downloads is None:
             raise ImagePullError(f"{reference.exact}: this container runtime cannot pull pushed images")
         if not await asyncio.to_thread(allows_direct_pull):
             raise ImagePullError(
@@ -130,8 +116,8 @@ class ImagePuller:
             )
         relay = PullThroughRegistry(
             reference,
-            server_clients(self._servers, reference),
-            self._downloads,
+            server_clients(self._options.servers, reference),
+            self._options.downloads,
             owner=owner_of(reference.repository, None),
             exchange=self._lan_exchange(),
         )
@@ -187,7 +173,7 @@ class ImagePuller:
         return image_id
 
     def _lan_exchange(self) -> LayerExchange | None:
-        return self._exchange if self._lan and self._lan.neighbors() else None
+        return self._exchange if self._options.lan and self._options.lan.neighbors() else None
 
     async def _pull(
         self,
@@ -199,8 +185,10 @@ class ImagePuller:
     ) -> str:
         reference = parse_reference(image)
         endpoints = (
-            await asyncio.to_thread(configured_endpoints, self._registries, reference, warn=self._warn_once)
-            if self._registries
+            await asyncio.to_thread(
+                configured_endpoints, self._options.registries, reference, warn=self._warn_once
+            )
+            if self._options.registries
             else []
         )
         relay = await asyncio.to_thread(self._create_relay, reference, credentials, configured=endpoints)
@@ -211,7 +199,9 @@ class ImagePuller:
         ):
             return local.id
         # Podman knows neither registries.yaml nor the fallback address, so it cannot repeat such a pull.
-        needs_relay = bool(endpoints or (self._localhost_fallback and is_local_registry(reference.host)))
+        needs_relay = bool(
+            endpoints or (self._options.localhost_fallback and is_local_registry(reference.host))
+        )
         if relay is not None:
             relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
             async with relay:
@@ -252,8 +242,8 @@ class ImagePuller:
         """Delete partially downloaded image blobs, and those kept for sharing with other nodes."""
         if self._exchange is not None:
             self._exchange.server.clear()
-        if self._downloads is not None:
-            await asyncio.to_thread(remove_older_than, self._downloads, 0.0)
+        if self._options.downloads is not None:
+            await asyncio.to_thread(remove_older_than, self._options.downloads, 0.0)
 
     def _create_relay(
         self,
@@ -267,7 +257,7 @@ class ImagePuller:
         Return None if podman must pull directly from the real registry, for example because of a signature
         policy or a SOCKS proxy.
         """
-        if self._downloads is None or not allows_direct_pull():
+        if self._options.downloads is None or not allows_direct_pull():
             return None
         try:
             proxies = ProxySettings.from_environment(os.environ)
@@ -284,7 +274,9 @@ class ImagePuller:
             return None
         owner = owner_of(reference.repository, credentials)
         exchange = self._lan_exchange()
-        return PullThroughRegistry(reference, upstreams, self._downloads, owner=owner, exchange=exchange)
+        return PullThroughRegistry(
+            reference, upstreams, self._options.downloads, owner=owner, exchange=exchange
+        )
 
     def _upstream(
         self, configured: RegistryEndpoint, credentials: RegistryCredentials | None, *, proxies: ProxySettings
@@ -298,9 +290,9 @@ class ImagePuller:
         endpoint = replace(
             configured,
             insecure=configured.insecure
-            or configured.host in self._insecure
+            or configured.host in self._options.insecure
             or (is_local and not has_tls_settings),
-            fallback_address=self._localhost_fallback if is_local else "",
+            fallback_address=self._options.localhost_fallback if is_local else "",
         )
         return RegistryClient(
             endpoint,
@@ -362,7 +354,7 @@ class ImagePuller:
         return image_id
 
     async def _pull_directly(self, reference: ImageReference, credentials: RegistryCredentials | None) -> str:
-        secure = reference.host not in self._insecure and not is_local_registry(reference.host)
+        secure = reference.host not in self._options.insecure and not is_local_registry(reference.host)
         return await self._run_podman_pull(
             reference.exact, credentials, secure=secure, stall=PULL_STALL_SECONDS
         )

@@ -15,7 +15,7 @@ import stat
 from pathlib import Path
 from typing import NamedTuple
 
-from edgekube.host.runtime.podman.process_users import MAX_GROUPS
+from edgekube.host.runtime.podman.private_files.bundles import MAX_GROUPS
 from edgekube.lib.filesystem.beneath import MAX_LINKS
 
 MAX_BYTES = 1 << 20

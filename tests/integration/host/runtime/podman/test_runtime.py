@@ -25,7 +25,8 @@ from edgekube.host.runtime.base import (
 )
 from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.host.runtime.image_archive import write_archive
-from edgekube.host.runtime.podman import PodmanService, ServicePaths, open_runtime
+from edgekube.host.runtime.podman.runtime import open_runtime
+from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.host.runtime.spec import ContainerSecurityContext, Device, ResourceLimits
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image, service_pid
 from tests.support.runtime.podman_node import SLEEP, Node, node, text, wait_for_exit
@@ -290,32 +291,6 @@ async def test_large_exec_output_arrives_complete(node):
     await session.close()
 
 
-async def test_exec_exit_code_is_available_after_podman_removes_exec_session(node):
-    container, _ = await node.run(*SLEEP)
-    sessions = open_runtime(node.machine.paths.url).sessions
-    session = await sessions.exec(container, ["sh", "-c", "echo bye; exit 7"], stdin=False, tty=False)
-    while (await sessions._details(container))["ExecIDs"]:
-        await asyncio.sleep(0.5)
-    assert (await session.read(), await session.wait()) == ((1, b"bye\n"), 7)
-    await session.close()
-
-
-async def test_conmon_of_finished_exec_has_five_second_exit_delay(node):
-    # The conmon command lines show that exit_command_delay is 5 seconds instead of 5 minutes.
-    container, _ = await node.run(*SLEEP)
-    session = await open_runtime(node.machine.paths.url).sessions.exec(
-        container, ["true"], stdin=False, tty=False
-    )
-    assert await session.wait() == 0
-    await session.close()
-    delays = {
-        argv[argv.index("--exit-delay") + 1]
-        for argv in command_lines()
-        if argv[0].endswith("conmon") and str(node.machine.root) in " ".join(argv) and "--exit-delay" in argv
-    }
-    assert delays == {"5"}
-
-
 @pytest.mark.parametrize("end", ["killed", "stopped"])
 async def test_container_exit_is_detected_after_conmon_is_killed(node, end):
     containers = node.runtime.containers
@@ -488,7 +463,7 @@ async def test_idle_podman_service_exits_and_is_started_only_by_a_change(machine
 AGENT = """
 import asyncio, sys
 from pathlib import Path
-from edgekube.host.runtime.podman import PodmanService, ServicePaths
+from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 async def main():
     service = PodmanService(ServicePaths(Path(sys.argv[1]), Path(sys.argv[2])))
     async with asyncio.TaskGroup() as group:
@@ -590,3 +565,10 @@ async def test_image_inspection_is_cached_until_image_store_changes(node: Node) 
     node.machine.podman("untag", IMAGE, name)
     with pytest.raises(ImageNotFound):
         await images.inspect(name)
+
+
+async def test_exec_through_the_api_of_an_external_podman_returns_output_and_exit_code(node: Node) -> None:
+    container, _ = await node.run(*SLEEP)
+    sessions = open_runtime(f"podman://{node.machine.paths.socket}").sessions
+    result = await sessions.exec_sync(container, ["sh", "-c", "echo bye; exit 7"])
+    assert (result.output, result.exit_code) == (b"bye\n", 7)

@@ -1,6 +1,7 @@
 """Test container starts when the Podman service is killed before or after each OCI runtime call."""
 
 import asyncio
+import subprocess
 from contextlib import suppress
 
 import pytest
@@ -55,6 +56,10 @@ async def test_container_runs_once_when_podman_is_killed_at_any_start_step(node,
 async def test_container_that_exited_while_podman_was_down_is_not_rerun(node):
     container = await start_despite_fault(node, "exit 5", "after start")
     assert (await wait_for_exit(node.runtime, container)).exit_code == 5
+    # The agent sends such a request if the container exits just after podman has reported its state.
+    with pytest.raises(subprocess.CalledProcessError) as refusal:
+        node.machine.podman("start", container)
+    assert "has already run" in refusal.value.stderr
     (info,) = await node.runtime.containers.list()
     assert (info.phase, info.exit_code) == (ContainerPhase.EXITED, 5)
     assert (node.folder / "runs").read_text() == "run\n"

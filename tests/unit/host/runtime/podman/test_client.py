@@ -10,11 +10,12 @@ import pytest
 
 from edgekube.host.runtime.base import ContainerNotFound, ImagePullError, RuntimeUnavailable
 from edgekube.host.runtime.engine.connection import EngineApiError
-from edgekube.host.runtime.podman import open_runtime
 from edgekube.host.runtime.podman.client import THREADS, ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.connection import PodmanSocket
-from edgekube.host.runtime.podman.images.manager import PodmanImages, PullOptions
+from edgekube.host.runtime.podman.images.manager import PodmanImages
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
+from edgekube.host.runtime.podman.images.options import PullOptions
+from edgekube.host.runtime.podman.runtime import open_runtime
 from tests.support.waiting import until
 
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -153,8 +153,8 @@ def test_podman_list_and_inspect_states_map_to_same_container_phase(state, phase
             "FinishedAt": "1970-01-01T00:00:06.9Z",
         },
     }
-    info = info_from_list(list_entry, oom_killed=False)
-    assert info == info_from_inspect(inspect_result, oom_killed=False)
+    info = info_from_list(list_entry)
+    assert info == info_from_inspect(inspect_result)
     assert (info.phase, info.exit_code) == (phase, 3 if phase is ContainerPhase.EXITED else 0)
 
 

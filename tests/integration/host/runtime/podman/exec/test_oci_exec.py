@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from edgekube.host.runtime.base import EXEC_OUTPUT_BYTES
-from edgekube.host.runtime.podman import open_runtime
+from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec, ResourceLimits
 from tests.support.runtime.machine import IMAGE, make_image
 

@@ -14,8 +14,9 @@ from edgekube.api.edge.pushed_images import local_reference
 from edgekube.client import kubeconfig
 from edgekube.host.network.netns import run_inside
 from edgekube.host.runtime.base import ClusterServers, PullTooLarge, RegistryUnavailable
-from edgekube.host.runtime.podman import PodmanRuntime, open_runtime
 from edgekube.host.runtime.podman.images import deltas
+from edgekube.host.runtime.podman.images.options import PullOptions
+from edgekube.host.runtime.podman.runtime import PodmanRuntime, open_runtime
 from edgekube.host.runtime.registry import deltas as protocol
 from tests.support.layered_images import configuration, data_of, digest, layout_of, tar
 from tests.support.pushed_images import Server, server_starter
@@ -74,7 +75,7 @@ def run_on_node(tmp_path, monkeypatch):
             for name, file in files.items():
                 file.write_bytes(getattr(config, name))
             servers = ClusterServers(urls=lambda: [server.url], **files)
-            runtime = open_runtime(machine.service.url, servers=servers)
+            runtime = open_runtime(machine.service.url, pulls=PullOptions(servers=servers))
             try:
                 await test(Node(server, runtime, machine.paths.data, tmp_path))
             finally:

@@ -17,9 +17,9 @@ import pytest
 from edgekube.host.network.netns import run_inside
 from edgekube.host.runtime.base import ImageNotFound, ImagePullError, PullTooLarge, RegistryCredentials
 from edgekube.host.runtime.image_archive import write_archive
-from edgekube.host.runtime.podman import PodmanRuntime
-from edgekube.host.runtime.podman.images.manager import PullOptions
+from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.images.pull import owner_of
+from edgekube.host.runtime.podman.runtime import PodmanRuntime
 from edgekube.host.runtime.registry import blobs
 from edgekube.host.runtime.registry.client import RegistryClient, RegistryRefusal
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint

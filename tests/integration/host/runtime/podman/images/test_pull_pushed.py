@@ -9,8 +9,8 @@ from edgekube.api.edge.pushed_images import local_reference
 from edgekube.client import kubeconfig
 from edgekube.host.network.netns import run_inside
 from edgekube.host.runtime.base import ClusterServers, ImagePullError, PullTooLarge, RegistryUnavailable
-from edgekube.host.runtime.podman import PodmanRuntime
-from edgekube.host.runtime.podman.images.manager import PullOptions
+from edgekube.host.runtime.podman.images.options import PullOptions
+from edgekube.host.runtime.podman.runtime import PodmanRuntime
 from edgekube.lib.architecture import goarch
 from tests.support.pushed_images import server_starter, small_layout
 

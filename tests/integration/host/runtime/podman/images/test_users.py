@@ -9,8 +9,8 @@ import os
 import pytest
 
 from edgekube.host.runtime.base import ContainerRuntimeError, InvalidContainerSpec
-from edgekube.host.runtime.podman import oci_runtime
 from edgekube.host.runtime.podman.images.users import MAX_BYTES, account_of
+from edgekube.host.runtime.podman.private_files import oci_runtime
 from edgekube.host.runtime.podman.translate import image
 from edgekube.host.runtime.spec import ContainerSecurityContext, Mount
 from edgekube.lib.filesystem.mounts import mount_overlay, unmount

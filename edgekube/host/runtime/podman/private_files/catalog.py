@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.host.runtime.podman.private_files.index import Index
 from edgekube.lib.filesystem.checked import DamagedFile, with_checksum, without_checksum
 from edgekube.lib.filesystem.mirrored import read_mirrored, write_mirrored
 from edgekube.lib.json_types import JsonObject
@@ -45,6 +46,12 @@ class Catalog(msgspec.Struct, frozen=True):
 
     layers: dict[str, SavedLayer] = {}
     images: dict[str, SavedImage] = {}
+
+    @property
+    def index(self) -> Index:
+        """The entries for podman's index."""
+        layers = {key: layer.entry for key, layer in self.layers.items()}
+        return Index(layers, {key: image.entry for key, image in self.images.items()})
 
     @property
     def metadata(self) -> set[str]:

@@ -10,7 +10,8 @@ The script also corrects two settings in a new container's config.json that podm
   such users get capabilities only from the file capabilities of a program.
 - Podman 5 mounts /dev read-only if the root file system is read-only.
 
-Each correction overwrites one byte in place, so the script needs no JSON parser.
+Each correction overwrites one byte in place, so the script needs no JSON parser. Before the container's
+program runs, the script verifies the capabilities in /proc, which does not depend on podman's formats.
 """
 
 import contextlib
@@ -32,12 +33,19 @@ CREATE_TIMEOUT_SECONDS = 25
 A limit is needed because podman cannot list containers during a create. A pod can stall the runtime with a
 signal from a container that shares its PID namespace, or through its file server.
 """
-_MOUNTED_OVER_PATTERN = (
-    '$5 == "/" && ($4 != "/" || !/ - (fuse.fuse-)?overlay/) || $5 == "/proc" && !/ - proc /'
-)
-"""An awk pattern for mountinfo lines (see proc(5)) that show a volume mounted over a new container's root or
-/proc, including through symbolic links. crun would mistake the pod's files for the kernel's and leave the
-real /proc/sys writable, as in CVE-2019-16884 and CVE-2019-19921.
+_VERIFICATION = """
+/^Cap(Inh|Amb):\t0+$/ { empty_sets++ }
+$5 == "/" && ($4 != "/" || !/ - (fuse.fuse-)?overlay/) || $5 == "/proc" && !/ - proc / { covered = 1 }
+END {
+    if (covered) print "a mountPath must not lead to / or /proc"
+    else if (empty_sets != 2) print "cannot remove ambient capabilities: config.json has an unknown format"
+    else exit 0
+    exit 1
+}"""
+"""An awk program that checks the files `status` and `mountinfo` of a new container's process (see proc(5)).
+
+With a volume over the root or /proc, crun would mistake the pod's files for the kernel's and leave the real
+/proc/sys writable, as in CVE-2019-16884 and CVE-2019-19921.
 """
 _CORRECTIONS_PATTERN = r'''"(ambient|inheritable)":\[|"destination":"/dev","type":"tmpfs"[^]]*"ro"'''
 """A grep pattern for the settings to correct. It cannot match inside a JSON string, where quotes are escaped.
@@ -47,9 +55,15 @@ The script turns "ro" into "rw". It renames the capability sets, and OCI runtime
 
 _SCRIPT = """\
 #!/bin/sh
-for container; do :; done
-case " $* " in *" create "*)
-    bundle="${{*#*--bundle }}"; config="${{bundle%% --*}}/config.json"
+for argument; do
+    case "$container" in --bundle) config="$argument/config.json" ;; --pid-file) pidfile=$argument ;; esac
+    container=$argument
+done
+record={bundles}/"$container"/userdata/started
+case " $* " in
+*" run --"*|*" restore --"*) echo "cannot verify a container that is not created first" >&2; exit 1 ;;
+*" create "*)
+    if [ -e "$record" ]; then echo "the container has already run" >&2; exit 1; fi
     grep -boE '{corrections}' "$config" | while IFS=: read -r offset found; do
         case "$found" in
         *'"ro"') byte=w; offset=$((offset + ${{#found}} - 2)) ;;
@@ -58,15 +72,16 @@ case " $* " in *" create "*)
         printf $byte | dd of="$config" bs=1 seek=$offset conv=notrunc status=none || exit
     done || exit
     timeout --foreground --verbose --signal KILL {seconds} {program} "$@" || exit
-    read -r pid <{bundles}/"$container"/userdata/pidfile
-    awk '{covered} {{ exit 3 }}' "/proc/$pid/mountinfo" 2>/dev/null
-    if [ $? != 3 ]; then exit 0; fi
+    read -r pid <"$pidfile"
+    if facts=$(cat "/proc/$pid/status" "/proc/$pid/mountinfo" 2>/dev/null); then
+        printf '%s\\n' "$facts" | awk '{verification}' >&2 && exit 0
+    else
+        echo "cannot verify the container: its process has exited, or its pidfile has an unknown format" >&2
+    fi
     {program} delete --force "$container"
-    echo "a mountPath must not lead to / or /proc" >&2
     exit 1 ;;
 esac
-if [ "$1" != start ]; then exec {program} "$@"; fi
-record={bundles}/"$container"/userdata/started
+if [ "$1" != start ] || [ ! -d "${{record%/*}}" ]; then exec {program} "$@"; fi
 known=no
 if [ -e "$record" ]; then known=yes; fi
 : >>"$record"
@@ -88,12 +103,12 @@ def oci_runtime_path(folder: Path, runtime: str = "") -> Path:
     The script has the same file name as the runtime. `runtime` is a program name or path, or "" for the
     installed runtime.
     """
-    return folder / "oci" / Path(runtime or _installed_runtime()).name
+    return folder / "oci" / Path(oci_runtime_program(runtime)).name
 
 
 def oci_runtime_program(runtime: str = "") -> str:
     """Return the path of the real OCI runtime (crun or runc) that edgekube's wrapper script runs."""
-    name = runtime or _installed_runtime()
+    name = runtime or next(filter(shutil.which, RUNTIMES), RUNTIMES[0])
     return shutil.which(name) or name
 
 
@@ -112,7 +127,7 @@ def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
         program=program,
         bundles=bundles,
         seconds=CREATE_TIMEOUT_SECONDS,
-        covered=_MOUNTED_OVER_PATTERN,
+        verification=_VERIFICATION,
         corrections=_CORRECTIONS_PATTERN,
     )
     write_changed(script, text.encode(), mode=0o755)
@@ -140,7 +155,7 @@ class StartRecords:
         for folder in (self._folder(container), self._run / "tmp" / "persist" / container):
             try:
                 return int((folder / "exit").read_text()), (folder / "exit").stat().st_mtime
-            except (FileNotFoundError, ValueError):
+            except (OSError, ValueError):
                 continue
         return None
 
@@ -159,7 +174,3 @@ class StartRecords:
 
     def _folder(self, container: str) -> Path:
         return self._run / BUNDLES / container / "userdata"
-
-
-def _installed_runtime() -> str:
-    return next((name for name in RUNTIMES if shutil.which(name)), RUNTIMES[0])

@@ -14,11 +14,11 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 
 from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntimeError, RuntimeUnavailable
-from edgekube.host.runtime.podman.storage.catalog import SavedLayer
-from edgekube.host.runtime.podman.storage.image_store import ImageStore, removal_message
-from edgekube.host.runtime.podman.storage.index import Selection
-from edgekube.host.runtime.podman.storage.paths import StoragePaths
-from edgekube.host.runtime.podman.storage.reserve import PORTIONS, DiskReserve
+from edgekube.host.runtime.podman.private_files.catalog import SavedLayer
+from edgekube.host.runtime.podman.private_files.image_store import ImageStore, removal_message
+from edgekube.host.runtime.podman.private_files.index import Selection, UnknownFormat
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
+from edgekube.host.runtime.podman.private_files.reserve import PORTIONS, DiskReserve
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.files import sync_file_system
 from edgekube.lib.problems import Problem, Problems
@@ -65,6 +65,7 @@ class ImageKeeper:
         self._remove_container = remove_container
         self._on_discarded = on_discarded
         self._additions = 0
+        self._changes = 0
         self._repairing = asyncio.Lock()
         self._stop = threading.Event()
         self._saved_version: object = None
@@ -74,6 +75,15 @@ class ImageKeeper:
         self._backoff = Backoff[str](first=10.0, limit=MAX_VERIFY_INTERVAL_SECONDS)
         self.damaged: frozenset[str] = frozenset()
         """The IDs of the images that are known to be damaged, but have not been removed yet."""
+
+    def version(self) -> tuple[int, ...]:
+        """Return a value that changes whenever an image changes, or () if that is unknown."""
+        try:
+            index = self.paths.image_index.stat()
+        except OSError:
+            return ()
+        # The agent's own changes also count, in case podman no longer updates this file.
+        return self._changes, index.st_ino, index.st_ctime_ns, index.st_size
 
     @asynccontextmanager
     async def adding(self, error_type: type[ContainerRuntimeError]) -> AsyncIterator[None]:
@@ -91,6 +101,7 @@ class ImageKeeper:
                 raise error_type(f"cannot save the image to the disk: {error}") from error
         finally:
             self._additions -= 1
+            self._changes += 1
 
     @asynccontextmanager
     async def removing(self, image: str) -> AsyncIterator[None]:
@@ -99,6 +110,7 @@ class ImageKeeper:
         with suppress(OSError):
             await asyncio.to_thread(self._store.begin_removal, image)
         yield
+        self._changes += 1
         self._forget(image)
         with suppress(OSError):
             await asyncio.to_thread(self._store.end_removal, image)
@@ -168,7 +180,9 @@ class ImageKeeper:
                 reason=FAILING,
                 message=f"The agent cannot {verb} the container images in {self.paths.data}: "
                 f"{getattr(error, 'strerror', None) or error}",
-                remedy="Free some space if the disk is full. Otherwise, restart the node and check its disk.",
+                remedy="Install the podman package of Debian 12 or 13, and restart the node."
+                if isinstance(error, UnknownFormat)
+                else "Free some space if the disk is full. Otherwise, restart the node and check its disk.",
             )
             self._problems.report(problem, key=verb)
             self.suspect()
@@ -178,7 +192,8 @@ class ImageKeeper:
 
     async def save_changes(self) -> None:
         """Save what podman has changed by itself, such as the finished layers of a pull in progress."""
-        version = self._store.index_version()
+        layers = self.paths.layer_index.stat()
+        version = (self.version(), layers.st_ino, layers.st_ctime_ns)
         if version != self._saved_version:
             await asyncio.to_thread(self._store.save)
             self._saved_version = version

@@ -2,17 +2,16 @@
 
 An open event stream would keep podman's service running. The agent therefore reads the events of its own
 podman from the file to which every podman process appends them. This includes the cleanup process that conmon
-runs when a container exits. The stream is used only for a podman that is managed externally.
+runs when a container exits. The stream is used only if there is no such file.
 """
 
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
 from edgekube.host.runtime.base import RuntimeUnavailable
-from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
-from edgekube.host.runtime.podman.translate import event_labels
 from edgekube.lib.filesystem.inotify import watch_files
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 
@@ -20,7 +19,7 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json
 class PodmanEvent(msgspec.Struct, frozen=True, kw_only=True):
     """An event in the format of podman's event log. See libpod/events/config.go in podman."""
 
-    kind: str = msgspec.field(name="Type")
+    kind: Literal["container", "image", "network", "pod", "system", "volume"] = msgspec.field(name="Type")
     action: str = msgspec.field(name="Status")
     id: str = msgspec.field(name="ID", default="")
     labels: Mapping[str, str] | None = msgspec.field(name="Attributes", default=None)
@@ -29,23 +28,9 @@ class PodmanEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 LOST = PodmanEvent(kind="container", action="lost")
 """Stands for events that podman has written but that cannot be read."""
-
-
-async def stream_events(podman: PodmanClientPool) -> AsyncIterator[PodmanEvent]:
-    """Yield new container events from podman's API, and raise RuntimeUnavailable when the stream ends."""
-    filters = msgspec.json.encode({"type": ["container"]}).decode()
-    # The events() method of podman-py is not used, because its blocked thread cannot be interrupted.
-    async for line in podman.lines(ApiRequest("GET", "/events", {"stream": "true", "filters": filters})):
-        item = msgspec.json.decode(line)
-        action = item.get("Action", "")
-        attributes = item["Actor"]["Attributes"]
-        # In other events, this attribute could be a label that the image's author has set.
-        code = int(attributes.get("containerExitCode") or 0) if action == "died" else 0
-        labels = event_labels(attributes)
-        yield PodmanEvent(
-            kind="container", action=action, id=item["Actor"]["ID"], labels=labels, exit_code=code
-        )
-    raise RuntimeUnavailable("podman ended its event stream")
+ACTIONS = {"create": "created", "start": "started", "died": "died", "oom": "oom", "remove": "removed"}
+"""The action of a ContainerEvent for each of podman's actions that changes a container's phase."""
+IGNORED_ACTIONS = ("init", "attach", "kill", "stop", "cleanup", "mount", "unmount", "sync", "update")
 
 
 class EventLog:
@@ -130,5 +115,5 @@ def _container_events(lines: list[bytes]) -> Iterator[PodmanEvent]:
         except MalformedData:
             # On a full tmpfs, podman writes only a part of a line. The next event then continues that line.
             event = LOST
-        if event.kind == "container":
-            yield event
+        if event.kind == "container" and event.action not in IGNORED_ACTIONS:
+            yield event if event.id and event.action in ACTIONS else LOST

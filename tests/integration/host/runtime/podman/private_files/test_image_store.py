@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 from edgekube.host.runtime.image_archive import write_archive
-from edgekube.host.runtime.podman import PodmanRuntime, ServicePaths
-from edgekube.host.runtime.podman.storage import image_store
-from edgekube.host.runtime.podman.storage.image_store import ImageStore
-from edgekube.host.runtime.podman.storage.paths import StoragePaths
+from edgekube.host.runtime.podman.private_files import image_store
+from edgekube.host.runtime.podman.private_files.image_store import ImageStore
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
+from edgekube.host.runtime.podman.runtime import PodmanRuntime
+from edgekube.host.runtime.podman.service import ServicePaths
 from edgekube.lib.problems import Problems
 
 pytestmark = pytest.mark.root

@@ -1,20 +1,25 @@
 """Saves podman's images durably, restores them at boot, and finds and removes damaged ones.
 
-All methods block, and raise OSError if the disk fails or is full. Such an error never causes an image to be
-removed.
+Podman neither syncs new layers nor recovers from a damaged index. This module syncs the layers and lists them
+in the `catalog`. At boot, it builds podman's `index` from the catalog and deletes the layers not listed.
+
+All methods block. They raise OSError after a disk error or for an unknown format, and then remove no image.
 """
 
 import contextlib
 import errno
+import glob
 import hashlib
 import logging
 import os
+import re
 import shutil
 import threading
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from pathlib import Path
+from typing import TypeVar
 
-from edgekube.host.runtime.podman.storage.catalog import (
+from edgekube.host.runtime.podman.private_files.catalog import (
     DAMAGE_ERRORS,
     Catalog,
     SavedImage,
@@ -22,26 +27,29 @@ from edgekube.host.runtime.podman.storage.catalog import (
     read_catalog,
     write_catalog,
 )
-from edgekube.host.runtime.podman.storage.checksum import layer_checksum
-from edgekube.host.runtime.podman.storage.index import (
+from edgekube.host.runtime.podman.private_files.checksum import layer_checksum
+from edgekube.host.runtime.podman.private_files.index import (
     Index,
     Selection,
+    UnknownFormat,
     containers_using,
     locked_index,
     write_index,
 )
-from edgekube.host.runtime.podman.storage.paths import StoragePaths
-from edgekube.host.runtime.podman.storage.reserve import DiskReserve
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
+from edgekube.host.runtime.podman.private_files.reserve import DiskReserve
 from edgekube.lib.filesystem.beneath import remove_tree
 from edgekube.lib.filesystem.files import sync_file_system, sync_folder, write_atomic, write_unsynced
 from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 SHORT_LINKS = "l"
 """The subdirectory of the layers directory that has a symbolic link with a short name for each layer."""
-MOUNT_PROGRAM_FLAG = ".has-mount-program"
-"""A file in the layers directory that podman validates by itself. It needs free space to write it again."""
+LAYER_FOLDER = re.compile(r"[0-9a-f]{64}(\.removed)?")
+LAYER_FILE = re.compile(r"(diff|merged)[.0-9]*|link|lower|work|empty|mapped")
+LOWER_CONTENT = re.compile(rb"(l/[A-Z0-9]+:?)*")
 RESTORED = "restored"
 """The file in podman's root directory that holds the path of the data directory once the index is built."""
 
@@ -54,6 +62,11 @@ def removal_message(names: Collection[str]) -> str:
         f"Removed damaged images from the disk: {', '.join(sorted(names))}. "
         "They are pulled or imported again when a pod needs them."
     )
+
+
+def skip_overlay_test(runroot: Path) -> None:
+    """Cache the result of podman's test of overlay mounts, which would delete the link to the layers."""
+    write_atomic(runroot / "overlay" / "overlay-true", b"")
 
 
 class ImageStore:
@@ -73,11 +86,6 @@ class ImageStore:
             return False
         # Another path may lead to the same directory. A rebuild would delete the files of running containers.
         return recorded == bytes(data) or Path(os.fsdecode(recorded)).resolve() == data.resolve()
-
-    def index_version(self) -> tuple[tuple[int, int], ...]:
-        """Return a value that changes whenever podman changes a layer or an image. This call is fast."""
-        files = (self._paths.layer_index.stat(), self._paths.image_index.stat())
-        return tuple((about.st_ino, about.st_ctime_ns) for about in files)
 
     def prepare(self) -> list[str]:
         """Prepare the directories for a new podman service, and return a message for each repair.
@@ -102,16 +110,23 @@ class ImageStore:
                 repairs.append("Restored one copy of the list of images from the other copy.")
         catalog = catalog or Catalog()
         # This removes the containers of the last boot, and the layers that a power cut left unfinished.
-        _remove_all(paths.layers, keep={*catalog.layers, SHORT_LINKS, MOUNT_PROGRAM_FLAG})
-        _remove_all(paths.layers / SHORT_LINKS, keep={layer.link for layer in catalog.layers.values()})
+        for folder in tuple(paths.layers.iterdir()):
+            if folder.name not in catalog.layers and LAYER_FOLDER.fullmatch(folder.name):
+                with contextlib.suppress(OSError):
+                    self._require_known_layers([folder.name])
+                    _remove(folder)
+        links = paths.layers / SHORT_LINKS
+        _remove_all(links, keep={link.name for link in filter(os.path.exists, links.iterdir())})
         _remove_all(paths.volumes)
-        index = self._build_root(catalog)
+        self._build_root(catalog)
         # A power cut may have interrupted a removal before or after podman began to delete files.
-        suspects = {layer for marker in paths.removals.iterdir() for layer in index.layers_of(marker.name)}
+        suspects = {key for marker in paths.removals.iterdir() for key in self.layers_of(marker.name)}
         partly_removed = frozenset(key for key in suspects if self.is_damaged(catalog.layers[key]))
-        self.discard(Selection(layers=partly_removed))
-        if damage := self.check_metadata(catalog):
-            repairs.append(removal_message(self.discard(damage) or ()))
+        # Podman must start anyway. The keeper repeats the check and reports the error.
+        with contextlib.suppress(UnknownFormat):
+            self.discard(Selection(layers=partly_removed))
+            if damage := self.check_metadata(catalog):
+                repairs.append(removal_message(self.discard(damage) or ()))
         write_unsynced(paths.root / RESTORED, bytes(paths.data))
         try:
             self.save()
@@ -120,7 +135,7 @@ class ImageStore:
             log.warning("cannot save the list of images: %s", error)
         return repairs
 
-    def _build_root(self, catalog: Catalog) -> Index:
+    def _build_root(self, catalog: Catalog) -> None:
         paths = self._paths
         paths.root.mkdir(parents=True, exist_ok=True, mode=0o700)
         _remove_all(paths.root)
@@ -135,12 +150,7 @@ class ImageStore:
                     _set_link(paths.image_folder(key) / name, paths.metadata.absolute() / stored_name)
                 else:
                     write_unsynced(paths.image_folder(key) / name, b"")
-        index = Index(
-            {key: layer.entry for key, layer in catalog.layers.items()},
-            {key: image.entry for key, image in catalog.images.items()},
-        )
-        write_index(paths, index)
-        return index
+        write_index(paths, catalog.index)
 
     def catalog(self) -> Catalog:
         """Return the catalog on the disk, or an empty one if it is lost."""
@@ -180,6 +190,9 @@ class ImageStore:
         if old is not None and _is_same_layer(old, entry):
             return SavedLayer(entry, old.link, old.checksum, tar_headers)
         folder = self._paths.layers / entry["id"]
+        # The file is new, so it is not damaged. Later, `_connect` could not see the difference.
+        if not LOWER_CONTENT.fullmatch(_read_or_none(folder / "lower") or b""):
+            raise UnknownFormat(folder / "lower")
         return SavedLayer(entry, (folder / "link").read_text(), layer_checksum(folder / "diff"), tar_headers)
 
     def _save_tar_headers(self, layer: str) -> str:
@@ -230,14 +243,16 @@ class ImageStore:
         This also rebuilds the small files that connect the layers. It does not read the files in the layers.
         """
         with self._index() as index:
+            self._require_known_layers(index.finished().layers)
             missing = set()
             for key, entry in index.finished().layers.items():
                 folder = self._paths.layers / key
                 layer = catalog.layers.get(key)
-                if layer is not None and _is_same_layer(layer, entry) and _is_folder(folder / "diff"):
+                has_files = _unless_lost((folder / "diff").is_dir)
+                if layer is not None and _is_same_layer(layer, entry) and has_files:
                     parents = [catalog.layers.get(parent) for parent in index.chain(key)[1:]]
                     self._connect(key, layer.link, parents=[parent.link for parent in parents if parent])
-                elif not (_is_folder(folder / "diff") and _read_or_none(folder / "link")):
+                elif not (has_files and _read_or_none(folder / "link")):
                     missing.add(key)
             damaged = frozenset(
                 key
@@ -269,12 +284,8 @@ class ImageStore:
             InterruptedError: `stop` was set.
         """
         key = layer.entry["id"]
-        try:
-            differs = layer_checksum(self._paths.layers / key / "diff", stop) != layer.checksum
-        except OSError as error:
-            if error.errno not in DAMAGE_ERRORS:
-                raise
-            differs = True
+        files = self._paths.layers / key / "diff"
+        differs = _unless_lost(lambda: layer_checksum(files, stop)) != layer.checksum
         has_headers = not layer.tar_headers or _is_intact(self._paths.metadata / layer.tar_headers)
         if has_headers and not differs:
             return False
@@ -290,6 +301,7 @@ class ImageStore:
         """Return the IDs of the images, and those of the containers, that depend on the selection."""
         with self._index() as index:
             affected = index.with_dependents(selection)
+            self._require_known_layers(affected.layers)
             return affected.images, containers_using(self._paths, affected)
 
     def discard(self, selection: Selection) -> list[str] | None:
@@ -311,6 +323,7 @@ class ImageStore:
 
     def _discard(self, index: Index, affected: Selection) -> list[str] | None:
         paths = self._paths
+        self._require_known_layers(affected.layers)
         if containers_using(paths, affected):
             return None
         # A rename is atomic, so a power cut cannot leave a partly deleted layer.
@@ -327,6 +340,14 @@ class ImageStore:
             _remove(target)
         return [index.name_of(key) for key in affected.images]
 
+    def _require_known_layers(self, layers: Collection[str]) -> None:
+        """Raise UnknownFormat if a layer's directory has an unknown entry. A missing entry is only damage."""
+        for layer in layers:
+            # Unlike pathlib, glob ignores an unreadable directory, and hidden temporary files.
+            for name in glob.glob("*", root_dir=self._paths.layers / layer):  # noqa: PTH207
+                if not LAYER_FILE.fullmatch(name):
+                    raise UnknownFormat(self._paths.layers / layer / name)
+
     @contextlib.contextmanager
     def _index(self) -> Iterator[Index]:
         with self._index_lock, locked_index(self._paths) as index:
@@ -338,13 +359,18 @@ def _is_same_layer(layer: SavedLayer, entry: JsonObject | None) -> bool:
     return entry is not None and entry.get("created") == layer.entry.get("created")
 
 
-def _is_intact(metadata: Path) -> bool:
+def _unless_lost(read: Callable[[], T]) -> T | None:
+    """Return the result of `read`, or None if its file is missing or the disk has lost it."""
     try:
-        return _sha256(metadata) == metadata.name
+        return read()
     except OSError as error:
         if error.errno in DAMAGE_ERRORS:
-            return False
+            return None
         raise
+
+
+def _is_intact(metadata: Path) -> bool:
+    return _unless_lost(lambda: _sha256(metadata)) == metadata.name
 
 
 def _sha256(path: Path) -> str:
@@ -367,23 +393,8 @@ def _copy(source: Path, target: Path, *, sync: bool) -> None:
         sync_folder(target.parent)
 
 
-def _is_folder(path: Path) -> bool:
-    try:
-        return path.is_dir()
-    except OSError as error:
-        if error.errno in DAMAGE_ERRORS:
-            return False
-        raise
-
-
 def _read_or_none(path: Path) -> bytes | None:
-    """Return the content of a file, or None if it is missing or the disk has lost it."""
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        if error.errno in DAMAGE_ERRORS:
-            return None
-        raise
+    return _unless_lost(path.read_bytes)
 
 
 def _set_link(path: Path, target: Path) -> None:

@@ -1,24 +1,38 @@
 """Reads and changes podman's lists of layers, images and containers while podman is running.
 
-This is the only module that depends on the format of these files, which is the same in podman 4 and 5. See
+These files are on a tmpfs, so unexpected content is an unknown format and not damage. For the format, see
 layers.go, images.go and pkg/lockfile in https://github.com/containers/storage.
 """
 
 import fcntl
 import os
+import re
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from edgekube.host.runtime.podman.storage.paths import StoragePaths
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.lib.json_types import JsonObject
 
 WRITER_ID_BYTES = 64
 """The size of the value in a lock file. Podman reloads a list when this value changes."""
+KNOWN_FILE = re.compile(r"(volatile-)?(layers|images|containers)\.(json|lock)|.*\.tar-split\.gz|\..*")
+KNOWN_FIELD = re.compile(
+    "id|names|names-history|created|metadata|flags|parent|layer|mapped-layers|image|mountlabel|compression"
+    "|(toc-|diff-|compressed-diff-)?digest|(diff|compressed)-size|big-data-(names|sizes|digests)|[ug]id(map|set)"
+)
+"""Any other field could refer to a layer, which would then be mistaken for an unused one."""
+
+
+class UnknownFormat(OSError):
+    """A file in podman's storage is not recognized. Like a disk error, this never removes an image."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(f"{path} has an unknown format")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,12 +112,19 @@ def locked_index(paths: StoragePaths) -> Iterator[Index]:
     """Take podman's locks and yield its index, which podman cannot change inside the `with` block.
 
     This waits while podman unpacks a layer. The locks are POSIX record locks, so they do not exclude other
-    threads of this process.
+    threads of this process. UnknownFormat is raised unless all of the index is recognized.
     """
     with ExitStack() as stack:
         # Podman takes the locks in the same order.
         for path in (paths.layer_index, paths.image_index):
             fcntl.lockf(stack.enter_context(path.with_suffix(".lock").open("ab")), fcntl.LOCK_EX)
+            if not path.exists() or path.with_suffix(".lock").stat().st_size != WRITER_ID_BYTES:
+                raise UnknownFormat(path)
+        for path in paths.root.glob("overlay-*/*"):
+            if not KNOWN_FILE.fullmatch(path.name) and path.is_file():
+                raise UnknownFormat(path)
+        if not (paths.root / "overlay").is_symlink():
+            raise UnknownFormat(paths.root / "overlay")
         yield Index(_read(paths.layer_index), _read(paths.image_index))
 
 
@@ -122,18 +143,19 @@ def containers_using(paths: StoragePaths, selection: Selection) -> Collection[st
     found = []
     for file in paths.bundles.glob("*containers.json"):
         for key, container in _read(file).items():
-            configuration = _content(paths.bundles / key / "userdata" / "config.json")
+            configuration = b""
+            with suppress(FileNotFoundError):
+                configuration = (paths.bundles / key / "userdata" / "config.json").read_bytes()
             if container.get("image") in selection.images or any(each in configuration for each in ids):
                 found.append(key)
     return found
 
 
 def _read(path: Path) -> dict[str, JsonObject]:
-    return {entry["id"]: entry for entry in msgspec.json.decode(_content(path) or b"[]") or ()}
-
-
-def _content(path: Path) -> bytes:
     try:
-        return path.read_bytes()
-    except FileNotFoundError:
-        return b""
+        entries = msgspec.json.decode(path.read_bytes(), type=list[JsonObject] | None) or ()
+    except msgspec.DecodeError as error:
+        raise UnknownFormat(path) from error
+    if not all("id" in entry and all(map(KNOWN_FIELD.fullmatch, entry)) for entry in entries):
+        raise UnknownFormat(path)
+    return {entry["id"]: entry for entry in entries}

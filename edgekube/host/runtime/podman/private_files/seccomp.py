@@ -12,11 +12,18 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from edgekube.lib.filesystem.files import write_atomic
 
 log = logging.getLogger(__name__)
 
 PODMAN_PROFILE = Path("/usr/share/containers/seccomp.json")
+RESTRICTED_PROFILE_NAME = "restricted-default-seccomp.json"
+UNUSABLE = (
+    f"containers with the seccomp profile RuntimeDefault cannot start, because {PODMAN_PROFILE} is "
+    "unreadable or has an unknown format. Reinstall the package golang-github-containers-common"
+)
 _ADMIN = ("CAP_SYS_ADMIN",)
 RESTRICTED_CALLS: Mapping[str, tuple[str, ...]] = {
     **dict.fromkeys(("unshare", "setns", "mount", "umount", "umount2", "mount_setattr"), _ADMIN),
@@ -45,13 +52,15 @@ Rule = dict[str, Any]
 
 
 def restrict(profile: Mapping[str, Any]) -> dict[str, Any]:
-    """Return podman's seccomp profile with containerd's restrictions."""
+    """Return podman's seccomp profile with containerd's restrictions. Raise ValueError if it is unknown."""
+    if profile["defaultAction"] != "SCMP_ACT_ERRNO":
+        raise ValueError("the profile does not deny system calls by default")
     added = list(_rules())
     replaced = {name for rule in added for name in rule["names"]}
     kept = [
         rule | {"names": names}
         for rule in profile["syscalls"]
-        if (names := [name for name in rule["names"] if name not in replaced])
+        if (names := [name for name in msgspec.convert(rule["names"], list[str]) if name not in replaced])
     ]
     return {**profile, "syscalls": kept + added}
 
@@ -66,13 +75,8 @@ def write_default_profile(path: Path) -> None:
     """
     try:
         profile = restrict(json.loads(PODMAN_PROFILE.read_bytes()))
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        log.warning(
-            "containers with the seccomp profile RuntimeDefault cannot start, because %s is unusable: %s. "
-            "Reinstall the package golang-github-containers-common",
-            PODMAN_PROFILE,
-            error,
-        )
+    except (OSError, ValueError, KeyError, TypeError, msgspec.ValidationError) as error:
+        log.warning("%s (%s)", UNUSABLE, error)
         return
     write_atomic(path, json.dumps(profile).encode())
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase, ContainerRuntimeError, ImageNotFound
-from edgekube.host.runtime.podman import open_runtime
+from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.lib.filesystem.key_value_log import KeyValueLog
 from tests.support.runtime.machine import IMAGE, make_image
 from tests.support.runtime.podman_node import SLEEP, Node, node, wait_for_exit

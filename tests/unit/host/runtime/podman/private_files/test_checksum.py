@@ -7,7 +7,7 @@ import tracemalloc
 
 import pytest
 
-from edgekube.host.runtime.podman.storage.checksum import layer_checksum
+from edgekube.host.runtime.podman.private_files.checksum import layer_checksum
 
 
 @pytest.fixture

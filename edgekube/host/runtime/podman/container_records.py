@@ -27,7 +27,7 @@ from edgekube.host.runtime.base import (
     RuntimeUnavailable,
 )
 from edgekube.host.runtime.podman.containers import PodmanContainers
-from edgekube.host.runtime.podman.storage.keeper import ImageKeeper
+from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.host.runtime.spec import ContainerSpec, ResourceLimits
 from edgekube.lib.aio import SharedCall
 from edgekube.lib.filesystem.key_value_log import KeyValueLog

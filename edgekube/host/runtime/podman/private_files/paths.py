@@ -1,5 +1,7 @@
 """Defines which of podman's files are on the disk, and which are on a tmpfs."""
 
+import contextlib
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,9 +13,6 @@ class StoragePaths:
     `root` is podman's `--root` directory. It is on a tmpfs, and holds podman's database, its index files and
     the configuration of containers, which can contain Secrets. Symbolic links lead from there to the
     directories in `data`, which is on the disk.
-
-    Podman's `--transient-store` option is not used, because podman 4.3 lacks it and because it leaves the
-    index files of images on the disk.
     """
 
     root: Path
@@ -90,3 +89,15 @@ class StoragePaths:
     def image_folder(self, image: str) -> Path:
         """Return the directory in which podman looks for an image's manifests and configuration."""
         return self.image_index.with_name(image)
+
+
+def remove_shared_caches(var: Path = Path("/var")) -> None:
+    """Remove the caches that podman writes outside its `--root`, unless another podman may use them."""
+    shared = var / "lib/containers"
+    # Loading an image creates these empty directories, even if podman's storage is elsewhere.
+    for empty in ("storage/tmp", "storage"):
+        with contextlib.suppress(OSError):
+            (shared / empty).rmdir()
+    if all(path.name in {"cache", "sigstore"} for path in shared.glob("*")):
+        shutil.rmtree(shared / "cache", ignore_errors=True)
+        (var / "cache/containers/short-name-aliases.conf.lock").unlink(missing_ok=True)

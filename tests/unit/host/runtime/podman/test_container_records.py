@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from edgekube.host.runtime.base import POD_UID_LABEL, ContainerInfo, ContainerPhase
-from edgekube.host.runtime.podman.storage.container_records import RecordedContainers
+from edgekube.host.runtime.podman.container_records import RecordedContainers
 from edgekube.host.runtime.spec import ContainerSpec
 from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.lib.problems import Problems

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from edgekube.host.runtime.base import RuntimeUnavailable
-from edgekube.host.runtime.podman.events import EventLog
+from edgekube.host.runtime.podman.private_files.event_log import EventLog
 from edgekube.lib.libc import libc
 
 
@@ -114,3 +114,9 @@ def test_version_changes_with_each_event_and_is_unknown_after_a_failure(tmp_path
     assert log.version() not in {before, ()}
     (tmp_path / "podman.sock").unlink()
     assert log.version() == ()
+
+
+@pytest.mark.parametrize("change", [{"Status": "exited"}, {"Type": "Container"}, {"ID": ""}, {"Status": 3}])
+async def test_event_in_an_unknown_format_is_reported_as_lost(log_file, after, change):
+    assert (await after(append, log_file, line("first", **change) + line("second"))).action == "lost"
+    assert (await after(append, log_file, "")).id == "second"

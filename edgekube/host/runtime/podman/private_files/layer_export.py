@@ -9,13 +9,18 @@ import gzip
 import os
 import shutil
 import zlib
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
 import msgspec
 
+from edgekube.host.runtime.podman.private_files.catalog import Catalog, read_catalog
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.lib.filesystem.beneath import open_beneath, open_regular
 from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.oci.manifests import ImageConfiguration, Platform
+from edgekube.lib.oci.reference import ImageReference
 
 MAX_LINE_BYTES = 4 << 20
 SEGMENT = 2
@@ -29,6 +34,52 @@ class _Entry(msgspec.Struct):
     """The name, if it is not valid UTF-8."""
     size: int = 0
     payload: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LocalLayer:
+    """A layer in podman's storage. `size` is that of the uncompressed tar file."""
+
+    diff_id: str
+    size: int
+    files: Path
+    tar_headers: Path
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LocalImage:
+    """A pushed image in podman's storage. `digest` is that of its index on the server."""
+
+    digest: str
+    platform: Platform
+    layers: tuple[LocalLayer, ...]
+
+
+def read_local_images(paths: StoragePaths, reference: ImageReference) -> list[LocalImage]:
+    """Return the pushed images from the same namespace as `reference`, with the most recent pull first."""
+    index = (read_catalog(paths.catalog) or Catalog()).index
+    prefix = f"{reference.repository.rpartition('/')[0]}/"
+    found: list[tuple[str, LocalImage]] = []
+    for image_id, entry in index.images.items():
+        names = [name for name in entry.get("names") or () if name.startswith(prefix)]
+        keys = index.layers_of(image_id)
+        if not names or not keys:
+            continue
+        layers = tuple(
+            LocalLayer(
+                diff_id=index.layers[key]["diff-digest"],
+                size=index.layers[key].get("diff-size", 0),
+                files=paths.layers / key / "diff",
+                tar_headers=paths.tar_headers(key),
+            )
+            for key in keys
+        )
+        configuration = decode_json((paths.metadata / image_id).read_bytes(), ImageConfiguration)
+        digest = names[0].rpartition(":")[2].replace("-", ":")
+        # The time in the image itself is that of its build, which reproducible builds set to 1970.
+        pulled_at = index.layers[keys[0]].get("created", "")
+        found.append((pulled_at, LocalImage(digest=digest, platform=configuration.platform, layers=layers)))
+    return [image for _, image in sorted(found, key=lambda pair: pair[0], reverse=True)]
 
 
 def export_layer(files: Path, tar_headers: Path, *, output: IO[bytes], size: int) -> None:

@@ -8,7 +8,8 @@ import os
 
 import pytest
 
-from edgekube.host.runtime.podman.storage.layer_export import export_layer
+from edgekube.host.runtime.podman.images.deltas import FALLBACK_ERRORS
+from edgekube.host.runtime.podman.private_files.layer_export import export_layer
 from edgekube.lib.filesystem.beneath import PathEscapes
 from edgekube.lib.formats.decoding import MalformedData
 
@@ -38,3 +39,13 @@ def test_only_regular_files_inside_the_layer_are_exported(tmp_path):
         export("pipe")
     with pytest.raises(MalformedData, match="do not add up"):
         export("file", repeats=2)
+
+
+@pytest.mark.parametrize("unknown", [b'{"type":3,"payload":"aGVhZA=="}', b'{"kind":"segment"}'])
+def test_tar_headers_in_an_unknown_format_raise_the_error_that_causes_a_full_pull(tmp_path, unknown):
+    headers = tmp_path / "headers"
+    headers.write_bytes(gzip.compress(b'{"type":2,"payload":"aGVhZA=="}'))
+    export_layer(tmp_path, headers, output=io.BytesIO(), size=4)
+    headers.write_bytes(gzip.compress(unknown))
+    with pytest.raises(FALLBACK_ERRORS):
+        export_layer(tmp_path, headers, output=io.BytesIO(), size=4)
