@@ -1,16 +1,12 @@
-"""Tests of the API server over TLS, with HTTP clients, WebSocket clients and the real kubectl."""
+"""Tests the API server over TLS, with HTTP and WebSocket clients."""
 
 import asyncio
 import base64
 import contextlib
 import gzip
 import io
-import shutil
-import socket
 import ssl
 import sys
-from datetime import UTC, datetime
-from pathlib import Path
 
 import aiohttp
 import msgspec
@@ -19,107 +15,16 @@ import pytest
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.apiserver.base.request import Response
-from edgekube.apiserver.base.routes import (
-    Audience,
-    Route,
-)
 from edgekube.apiserver.base.user import User
-from edgekube.apiserver.serving.listener import listen_context
 from edgekube.client.https import HttpsTransport
-from edgekube.client.kubeconfig import ClientConfig, render
 from edgekube.client.typed import Client
-from edgekube.lib import pki
 from edgekube.lib.formats.protobuf import records
+from tests.support.apiserver.https import cluster
+
+__all__ = ["cluster"]
 
 ADMIN = User("admin", ("system:masters",))
-KUBECTL = Path(sys.executable).parent / "kubectl"
 MAPS = "/api/v1/namespaces/default/configmaps"
-APP = """
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: web}
-spec:
-  replicas: 2
-  selector: {matchLabels: {app: web}}
-  template:
-    metadata: {labels: {app: web}}
-    spec: {containers: [{name: c, image: "localhost/x:1", ports: [{containerPort: 80}]}]}
----
-apiVersion: v1
-kind: Service
-metadata: {name: web}
-spec: {selector: {app: web}, ports: [{port: 80}]}
----
-apiVersion: v1
-kind: Secret
-metadata: {name: s}
-stringData: {a: b}
-"""
-
-
-async def echo(request):
-    return Response(code=201, body=b"%s|%s" % (request.body, request.user.name.encode()))
-
-
-class Cluster:
-    def __init__(self, url, ca, folder):
-        self.url = url
-        self.ca = ca
-        self.folder = folder
-
-    def access(self, **more):
-        return ClientConfig(server=self.url, authority=self.ca.certificate, **more)
-
-    def certificate(self, name, *groups):
-        pair = pki.issue(self.ca, pki.Subject(name=name, organizations=groups), datetime.now(UTC))
-        return self.access(certificate=pair.certificate, key=pair.key)
-
-    async def kubectl(self, *arguments, stdin="", code=0, seconds=30):
-        process = await asyncio.create_subprocess_exec(
-            KUBECTL,
-            "--kubeconfig",
-            self.folder / "config",
-            "--cache-dir",
-            self.folder / "cache",
-            *arguments,
-            stdin=-1,
-            stdout=-1,
-            stderr=-1,
-        )
-        try:
-            async with asyncio.timeout(seconds):
-                out, err = await process.communicate(stdin.encode())
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-        text = (out + err).decode()
-        assert process.returncode == code, text
-        return text
-
-
-@pytest.fixture
-async def cluster(make_server, start, store, tmp_path):
-    ca = pki.new_authority("ca", datetime.now(UTC))
-    pair = pki.issue(ca, pki.Subject(name="kube-apiserver", hosts=("127.0.0.1",)), datetime.now(UTC))
-    ca.save(tmp_path / "ca.crt", tmp_path / "ca.key")
-    pair.save(tmp_path / "server.crt", tmp_path / "server.key")
-    context = listen_context(
-        str(tmp_path / "server.crt"), str(tmp_path / "server.key"), authority=str(tmp_path / "ca.crt")
-    )
-    sock = socket.create_server(("127.0.0.1", 0))
-    port = sock.getsockname()[1]
-    server = make_server(store)
-    server.routes.add(Route("POST", "/edgekube/v1/echo", handler=echo, allow=Audience.EVERYONE))
-    async with start(server):
-        serving = asyncio.create_task(server.serve([sock], context))
-        found = Cluster(f"https://127.0.0.1:{port}", ca, tmp_path)
-        found.server = server
-        (tmp_path / "config").write_text(render(found.access(token="admin-token"), name="test"))
-        yield found
-        serving.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await serving
 
 
 @pytest.fixture
@@ -368,67 +273,6 @@ async def test_pod_log_and_exec_requests_are_validated_before_streaming(cluster,
         assert response.status == 403
 
 
-@pytest.mark.skipif(not shutil.which(KUBECTL), reason="kubectl is not installed")
-async def test_common_kubectl_commands_work_over_https(cluster):
-    run = cluster.kubectl
-    assert "deployments" in await run("api-resources")
-    assert "deployment.apps/web created" in await run("apply", "-f", "-", stdin=APP)
-    assert "deployment.apps/web unchanged" in await run("apply", "-f", "-", stdin=APP)
-    assert "maxSurge" in await run("explain", "deployment.spec.strategy.rollingUpdate")
-    assert "cluster validation info" in await run("explain", "componentstatuses")
-    assert "resourceAttributes" in await run("explain", "selfsubjectaccessreviews.spec")
-    assert "scaled" in await run("scale", "deploy/web", "--replicas=3")
-    assert "0/3" in await run("get", "deploy", "web", "-o", "wide")
-    assert "image updated" in await run("set", "image", "deploy/web", "c=localhost/x:2")
-    assert "created" in await run("create", "configmap", "cm", "--from-literal=a=b")
-    assert "labeled" in await run("label", "cm", "cm", "x=y")
-    for kind, patch in (
-        ("merge", '{"data":{"a":"1"}}'),
-        ("strategic", '{"data":{"b":"2"}}'),
-        ("json", '[{"op":"add","path":"/data/c","value":"3"}]'),
-    ):
-        assert "patched" in await run("patch", "cm", "cm", "--type", kind, "-p", patch)
-    assert await run("get", "cm", "cm", "-o", "jsonpath={.data}") == '{"a":"1","b":"2","c":"3"}'
-    assert "condition met" in await run("wait", "--for=jsonpath={.data.a}=1", "cm/cm", "--timeout=5s")
-    strict = await run(
-        "create", "-f", "-", stdin="{apiVersion: v1, kind: ConfigMap, metadata: {name: z}, datum: {}}", code=1
-    )
-    assert 'strict decoding error: unknown field "datum"' in strict
-    assert "created" in await run("create", "serviceaccount", "default")
-    assert (await run("create", "token", "default")).count(".") == 2
-    assert "admin" in await run("auth", "whoami")
-    assert await run("auth", "can-i", "list", "pods") == "yes\n"
-    assert 'deployment.apps "web" deleted' in await run("delete", "-f", "-", stdin=APP)
-    assert 'deployments.apps "web" not found' in await run("get", "deploy", "web", code=1)
-
-
-@pytest.mark.skipif(not shutil.which(KUBECTL), reason="kubectl is not installed")
-async def test_kubectl_get_watch_prints_a_table_row_per_change(cluster):
-    process = await asyncio.create_subprocess_exec(
-        KUBECTL,
-        "--kubeconfig",
-        cluster.folder / "config",
-        "get",
-        "cm",
-        "-n",
-        "default",
-        "-w",
-        "-o",
-        "wide",
-        stdout=-1,
-    )
-    try:
-        async with asyncio.timeout(20):
-            await cluster.kubectl("create", "configmap", "a")
-            assert (await process.stdout.readline()).split() == [b"NAME", b"DATA", b"AGE"]
-            assert (await process.stdout.readline()).split()[:2] == [b"a", b"0"]
-            await cluster.kubectl("patch", "cm", "a", "-p", '{"data":{"x":"y"}}')
-            assert (await process.stdout.readline()).split()[:2] == [b"a", b"1"]
-    finally:
-        process.kill()
-        await process.wait()
-
-
 async def test_watch_is_closed_when_the_client_stops_reading(cluster, session):
     host, _, port = cluster.url.removeprefix("https://").partition(":")
     tls = ssl.create_default_context(cadata=cluster.ca.certificate.decode())
@@ -451,20 +295,3 @@ async def test_watch_is_closed_when_the_client_stops_reading(cluster, session):
             while await reader.read(1 << 16):
                 pass
     writer.transport.abort()
-
-
-@pytest.mark.skipif(not shutil.which(KUBECTL), reason="kubectl is not installed")
-async def test_kubectl_approves_and_denies_certificate_signing_requests(cluster):
-    for name, subcommand, condition in (("a", "approve", "Approved"), ("b", "deny", "Denied")):
-        csr = pki.request(pki.new_key(), pki.Subject(name="bob"))
-        spec = {
-            "request": base64.b64encode(csr).decode(),
-            "signerName": "kubernetes.io/kube-apiserver-client",
-            "usages": ["client auth"],
-        }
-        kind = {"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest"}
-        body = {**kind, "metadata": {"name": name}, "spec": spec}
-        await cluster.kubectl("create", "-f", "-", stdin=msgspec.json.encode(body).decode())
-        assert "Pending" in await cluster.kubectl("get", "csr", name)
-        assert await cluster.kubectl("certificate", subcommand, name)
-        assert condition in await cluster.kubectl("get", "csr", name)

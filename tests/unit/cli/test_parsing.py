@@ -1,7 +1,5 @@
 """Tests command line parsing, usage errors and shell completion."""
 
-import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -72,6 +70,7 @@ def test_options_may_appear_between_positional_arguments():
     ],
 )
 def test_usage_errors_explain_how_to_correct_the_command_line(line, message, tmp_path, monkeypatch):
+    monkeypatch.setattr("os.geteuid", lambda: 0)
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "config"))
     (tmp_path / "config").write_text(
         "{current-context: a, contexts: [{name: a, context: {cluster: a}}], clusters: [{name: a, "
@@ -100,77 +99,6 @@ def test_exception_groups_are_formatted_as_one_line_per_error():
     assert [format_error(each) for each in leaf_exceptions(group)] == ["error: x: No such file", "error: b"]
 
 
-def run_edgekube(*args, env=None, **kwargs):
-    return subprocess.run(
-        [EDGEKUBE, *args],
-        capture_output=True,
-        text=True,
-        env={**os.environ, **(env or {})},
-        check=False,
-        **kwargs,
-    )
-
-
-def test_common_user_errors_are_printed_without_a_traceback(tmp_path):
-    (tmp_path / "latin").write_bytes(b"a: \xe9")
-    closed_port_env = {"KUBECONFIG": str(tmp_path / "config")}
-    (tmp_path / "config").write_text(
-        "{current-context: a, contexts: [{name: a, context: {cluster: a}}], clusters: [{name: a, "
-        "cluster: {server: 'https://127.0.0.1:1'}}]}"
-    )
-    for args, env, text in (
-        (
-            ["get", "pods"],
-            closed_port_env,
-            (
-                "The connection to the server 127.0.0.1:1 was refused - did you specify the right host or "
-                "port?\n"
-            ),
-        ),
-        (
-            ["apply", "-f", tmp_path / "latin"],
-            closed_port_env,
-            f"error: {tmp_path}/latin: not a UTF-8 text file: unexpected end of data at byte 3\n",
-        ),
-        (["get", "pods"], {"KUBECONFIG": str(tmp_path / "latin")}, f"error: {tmp_path}/latin: "),
-        (["get", "pods"], {"KUBECONFIG": str(tmp_path)}, f"error: {tmp_path}: Is a directory\n"),
-        (
-            ["get", "pods"],
-            {"HOME": str(tmp_path), "KUBECONFIG": str(tmp_path / "no")},
-            f"error: no kubeconfig at {tmp_path}/no\nIf this machine is a server",
-        ),
-    ):
-        result = run_edgekube(*args, env=env)
-        assert (result.returncode, result.stdout) == (1, "")
-        assert result.stderr.startswith(text)
-        assert "Traceback" not in result.stderr
-
-
-@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_command_prints_a_script_for_each_shell(shell):
-    result = run_edgekube("completion", shell)
-    assert "edgekube" in result.stdout
-    assert result.returncode == 0
-
-
-@pytest.mark.parametrize(("typed", "command"), [("sna", "snapshot"), ("port-", "port-forward")])
-def test_shell_completion_completes_command_names(typed, command, tmp_path):
-    line = f"edgekube --context x {typed}"
-    output_file = tmp_path / "answer"
-    env = {
-        "_ARGCOMPLETE": "1",
-        "_ARGCOMPLETE_IFS": " ",
-        "COMP_LINE": line,
-        "COMP_POINT": str(len(line)),
-        "_ARGCOMPLETE_STDOUT_FILENAME": str(output_file),
-        "COMP_TYPE": "9",
-        "_ARGCOMPLETE_SUPPRESS_SPACE": "1",
-    }
-    result = run_edgekube(env=env)
-    assert (result.returncode, result.stderr) == (0, "")
-    assert output_file.read_text() == command
-
-
 def test_commands_suggested_in_errors_use_the_full_program_path_when_needed(monkeypatch):
     monkeypatch.setattr("sys.argv", [str(EDGEKUBE)])
     monkeypatch.setattr("os.geteuid", lambda: 1000)
@@ -183,16 +111,6 @@ def test_commands_suggested_in_errors_use_the_full_program_path_when_needed(monk
     assert pasteable("edgekube up; sudo edgekube up", ("up",)) == f"edgekube up; sudo {EDGEKUBE} up"
     monkeypatch.setattr("os.geteuid", lambda: 0)
     assert pasteable("sudo edgekube up", ("up",)) == "edgekube up"
-
-
-def test_get_command_does_not_import_slow_libraries():
-    """Importing these libraries would take half of the command's run time."""
-    code = (
-        "import edgekube.cli.main, edgekube.cli.kube.get, sys; print([m for m in ('msgspec', 'asyncio', "
-        "'dataclasses') if m in sys.modules])"
-    )
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert result.stdout == "[]\n"
 
 
 def test_name_of_a_simulated_cluster_is_optional_when_only_one_exists(tmp_path, monkeypatch):
@@ -217,6 +135,7 @@ def test_name_of_a_simulated_cluster_is_optional_when_only_one_exists(tmp_path, 
 
 
 def test_simulated_cluster_in_a_custom_directory_is_not_removed_or_replaced_implicitly(tmp_path, monkeypatch):
+    monkeypatch.setattr("os.geteuid", lambda: 0)
     monkeypatch.setattr(lab, "LABS", tmp_path / "labs")
     custom_directory = tmp_path / "theirs"
     custom_directory.mkdir()

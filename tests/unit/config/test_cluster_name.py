@@ -12,7 +12,6 @@ from edgekube.config import cluster_name, saved_options
 from edgekube.config.cluster_name import ClusterNameError
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import DEFAULT, ServerPaths
-from edgekube.install.local import sandbox
 from edgekube.install.local.up import up
 from edgekube.lib.errors import EdgekubeError
 
@@ -75,18 +74,6 @@ def test_up_command_rejects_changes_to_options_fixed_at_cluster_creation(tmp_pat
     desired = up_options(options("up", "--data-dir", tmp_path, *args))
     with pytest.raises(EdgekubeError, match=f"^{' '.join(args)}: the cluster was created with the value"):
         up(desired, print)
-
-
-def test_up_command_rejects_name_of_a_cluster_running_in_another_directory(tmp_path):
-    logs = tmp_path / "a" / "logs"
-    sandbox.start(sandbox.Machine(name="x", run_dir=tmp_path, log_dir=logs, children=(), isolated=False))
-    try:
-        with pytest.raises(
-            EdgekubeError, match=f"named x is already running in {tmp_path / 'a'}. Choose another --name"
-        ):
-            up(UpOptions(data_dir=tmp_path / "b", run_dir=tmp_path, name="x", timeout_seconds=1), print)
-    finally:
-        sandbox.stop(tmp_path, "x")
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tests the detection of a shutdown, with a program that stands in for systemctl."""
+"""Tests the detection of a shutdown, which runs systemctl or a stand-in."""
 
 import sys
 
@@ -16,3 +16,9 @@ async def test_machine_shutdown_is_detected_from_systemd_state(tmp_path, monkeyp
     monkeypatch.setattr("edgekube.agent.kubelet.shutdown.SYSTEMD_TIMEOUT_SECONDS", 60)
     command = (sys.executable, "-S", "-c", f"print({systemd_state!r})")
     assert await is_machine_shutting_down(tmp_path, command=command) is stops
+
+
+async def test_machine_shutdown_is_detected_from_marker_file_without_systemd(tmp_path):
+    assert await is_machine_shutting_down(tmp_path, command=("/nonexistent/systemctl",)) is False
+    (tmp_path / "shutdown").touch()
+    assert await is_machine_shutting_down(tmp_path, command=("/nonexistent/systemctl",)) is True

@@ -1,12 +1,13 @@
-"""Tests that file operations stay inside a folder despite mounts and concurrent changes."""
+"""Tests that file operations stay inside a folder despite mounts, deep nesting and concurrent changes."""
 
 import contextlib
+import os
 import subprocess
 import sys
 
 import pytest
 
-from edgekube.lib.filesystem.beneath import read_beneath, remove_tree
+from edgekube.lib.filesystem.beneath import read_beneath, remove_tree, walk_beneath
 from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
 
 
@@ -79,3 +80,21 @@ def test_remove_tree_raises_the_underlying_error_on_a_read_only_file_system(tmp_
             remove_tree(tmp_path / "kept")
     finally:
         unmount(tmp_path)
+
+
+def make_deep(folder, depth):
+    """Nest folders deeply enough to exceed the path length limit and the open file limit."""
+    parent = os.open(folder, os.O_RDONLY)
+    for _ in range(depth):
+        os.mkdir("d", dir_fd=parent)
+        child = os.open("d", os.O_RDONLY, dir_fd=parent)
+        os.close(parent)
+        parent = child
+    os.close(parent)
+
+
+def test_directory_walk_and_recursive_removal_handle_very_deep_nesting(folder):
+    make_deep(folder, 5000)
+    assert sum(1 for _ in walk_beneath(folder)) == 5003
+    remove_tree(folder)
+    assert not folder.exists()

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from edgekube.agent.kubelet.common.pod_priority import is_critical
 from edgekube.agent.kubelet.common.pod_spec import grace_of
 from edgekube.agent.kubelet.shutdown import (
-    is_machine_shutting_down,
     shutdown_groups,
     termination_reason,
     wait_for_workers,
@@ -61,12 +60,6 @@ def test_node_shutdown_grace_periods_of_regular_and_critical_pods_never_exceed_t
             termination_reason(p.pod, group.seconds).grace <= min(grace_of(p.pod), max(group.seconds, 0))
             for p in group.pods
         )
-
-
-async def test_machine_shutdown_is_detected_from_marker_file_without_systemd(tmp_path):
-    assert await is_machine_shutting_down(tmp_path, command=("/nonexistent/systemctl",)) is False
-    (tmp_path / "shutdown").touch()
-    assert await is_machine_shutting_down(tmp_path, command=("/nonexistent/systemctl",)) is True
 
 
 def ready_condition(harness):

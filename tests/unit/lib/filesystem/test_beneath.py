@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from edgekube.lib.filesystem.beneath import PathEscapes, open_beneath, read_beneath, remove_tree, walk_beneath
+from edgekube.lib.filesystem.beneath import PathEscapes, open_beneath, read_beneath, walk_beneath
 
 
 @pytest.fixture
@@ -75,24 +75,6 @@ def test_open_confined_to_a_volume_creates_missing_folders_with_the_mode_of_the_
 def test_confined_directory_walk_visits_each_entry_once_and_does_not_follow_symlinks(folder, tmp_path):
     (folder / "out").symlink_to(tmp_path)
     assert sorted(found.name for found in walk_beneath(folder)) == ["a", "b", "file", "out"]
-
-
-def make_deep(folder, depth):
-    """Nest folders deeply enough to exceed the path length limit and the open file limit."""
-    parent = os.open(folder, os.O_RDONLY)
-    for _ in range(depth):
-        os.mkdir("d", dir_fd=parent)
-        child = os.open("d", os.O_RDONLY, dir_fd=parent)
-        os.close(parent)
-        parent = child
-    os.close(parent)
-
-
-def test_directory_walk_and_recursive_removal_handle_very_deep_nesting(folder):
-    make_deep(folder, 5000)
-    assert sum(1 for _ in walk_beneath(folder)) == 5003
-    remove_tree(folder)
-    assert not folder.exists()
 
 
 def test_confined_directory_walk_continues_when_a_folder_is_moved_during_the_walk(folder):

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-import subprocess
+from datetime import UTC, datetime
 
 import msgspec
 import pytest
@@ -14,6 +14,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1
 from edgekube.cli import main
 from edgekube.client.control.object_cache import ObjectCache
+from edgekube.lib import pki
 from edgekube.lib.clock import format_time
 from edgekube.server.health import boards, workloads
 from edgekube.server.health.pod_failures import WorkloadKey
@@ -361,8 +362,7 @@ async def test_status_command_explains_that_the_client_certificate_is_from_anoth
     await status("Nodes:")
     key = tmp_path / "key.pem"
     certificate = tmp_path / "certificate.pem"
-    command = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=admin"]
-    await asyncio.to_thread(subprocess.run, [*command, "-keyout", key, "-out", certificate], check=True)
+    pki.new_authority("admin", datetime.now(UTC)).save(certificate, key)
     config = yaml.safe_load(served.paths.kubeconfig.read_text())
     config["users"][0]["user"] = {"client-certificate": str(certificate), "client-key": str(key)}
     (tmp_path / "other").write_text(json.dumps(config))

@@ -45,3 +45,26 @@ async def test_podman_that_breaks_while_its_service_is_stopped_is_reported_witho
         assert [problem.reason for problem in problems.current] == ["PodmanNotStarting"]
 
     await race(service.run(), break_podman())
+
+
+async def reported(problems):
+    await problems.changed.until(lambda: bool(problems.current))
+    return problems.current
+
+
+async def test_podman_that_does_not_start_is_reported_with_its_own_error(tmp_path):
+    problems = Problems()
+    fail = ("sh", "-c", "echo 'time=now level=warning'; echo 'Error: no such driver' >&2; exit 125", "sh")
+    service = PodmanService(ServicePaths(tmp_path / "data", tmp_path / "run"), enter=fail, problems=problems)
+    [problem] = await race(service.run(), reported(problems))
+    assert problem.reason == "PodmanNotStarting"
+    assert problem.message.endswith(": Error: no such driver")
+
+
+async def test_podman_that_exits_at_once_with_code_zero_counts_as_failed(tmp_path):
+    problems = Problems()
+    service = PodmanService(
+        ServicePaths(tmp_path / "data", tmp_path / "run"), enter=["true"], problems=problems
+    )
+    [problem] = await race(service.run(), reported(problems))
+    assert problem.message.endswith(": it exited with code 0")

@@ -1,53 +1,13 @@
 """Test the kubelet's /logs/ endpoint, which serves files in /var/log and the systemd journal."""
 
-import os
 from datetime import UTC, datetime
 
 import pytest
 
 from edgekube.agent.kubelet.log.node_log_query import parse_query
-from edgekube.agent.kubelet.log.node_logs import answer
+from tests.support.kubelet.node_logs import get, root
 
-FAKE_JOURNALCTL = """#!/bin/sh
-case "$1" in
---field) printf 'kubelet.service\\ncrond.service\\n' ;;
-*) for word in "$@"; do printf '%s\\n' "$word"; done ;;
-esac
-"""
-
-
-@pytest.fixture
-def root(tmp_path, monkeypatch):
-    """Return a fake /var/log, and install a fake journalctl that prints its arguments."""
-    log = tmp_path / "log"
-    outside = tmp_path / "outside"
-    (log / "pods").mkdir(parents=True)
-    (log / "web").mkdir()
-    outside.mkdir()
-    for path, data in (
-        (log / "boot.log", b"hello\n" * 20_000),
-        (log / "wtmp", b"a\0b"),
-        (log / "a b<c>.log", b"odd"),
-        (log / "pods" / "x.log", b"x"),
-        (log / "web" / "web.log", b"of web\n"),
-        (outside / "secret", b"secret"),
-    ):
-        path.write_bytes(data)
-    (log / "out").symlink_to(outside)
-    (log / "latest.log").symlink_to("boot.log")
-    os.mkfifo(log / "pipe")
-    program = outside / "journalctl"
-    program.write_text(FAKE_JOURNALCTL)
-    program.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{outside}:/usr/bin:/bin")
-    return log
-
-
-async def get(root, url):
-    found = await answer(url, root)
-    body = b"".join([piece async for piece in found.body])
-    assert found.headers.get("Content-Length", str(len(body))) == str(len(body))
-    return found.code, found.headers, body.decode()
+__all__ = ["root"]
 
 
 async def test_node_logs_list_directories_and_serve_whole_files(root):
@@ -80,28 +40,6 @@ async def test_node_logs_list_directories_and_serve_whole_files(root):
 )
 async def test_node_logs_return_404_except_for_regular_files_in_log_directory(root, url):
     assert (await get(root, url))[::2] == (404, "404 page not found\n")
-
-
-async def test_node_log_query_searches_journal_and_then_files(root):
-    query = "?query=kubelet&sinceTime=2026-01-01T01:00:00%2B01:00&tailLines=5&pattern=err&boot=-1"
-    assert (await get(root, f"/{query}"))[2].splitlines() == [
-        "--utc",
-        "--no-pager",
-        "--output=short-precise",
-        "--since=2026-01-01 00:00:00 UTC",
-        "--pager-end",
-        "--lines=5",
-        "--unit=kubelet",
-        "--grep=err",
-        "--case-sensitive=false",
-        "--boot",
-        "-1",
-    ]
-    assert (await get(root, "/?query=web"))[2] == "of web\n"
-    assert (await get(root, "/?query=nothing"))[2] == "\nlog not found for nothing\n"
-    assert "try without specifying options" in (await get(root, "/?query=web&tailLines=1"))[2]
-    assert (await get(root, "/?query=/boot.log"))[2].startswith("hello")
-    assert (await get(root, "/?query=/../outside/secret"))[0] == 404
 
 
 @pytest.mark.parametrize(
