@@ -10,8 +10,7 @@ from pathlib import Path
 
 from edgekube.config.paths import DEFAULT, ServerPaths
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.mirrored import read_mirrored, write_mirrored
+from edgekube.lib.filesystem.checked import DamagedFile, read_mirrored, write_mirrored
 
 DEFAULT_NAME = "edgekube"
 

@@ -11,9 +11,7 @@ import msgspec
 
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
-from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.filesystem.checked import DamagedFile, copy_of, read_checked_mirror, write_checked_mirror
 
 PEM_HEADER = b"-----BEGIN CERTIFICATE-----"
 JOIN_PATH = "/edgekube/v1/join"

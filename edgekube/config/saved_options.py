@@ -10,7 +10,7 @@ import msgspec
 
 from edgekube.config.options import UpOptions
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.mirrored import read_mirrored, write_mirrored
+from edgekube.lib.filesystem.checked import read_mirrored, write_mirrored
 
 FILE = "options.json"
 FIXED = {"node_name": "--node-name", "families": "--ip-families", "network": "--network"}

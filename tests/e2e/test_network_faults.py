@@ -9,7 +9,7 @@ import json
 import pytest
 
 from edgekube.config.paths import AgentPaths
-from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.lib.filesystem.checked import remove_mirrored
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE
 from tests.support.e2e.traffic_sources import TrafficSource

@@ -15,7 +15,7 @@ from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.paths import AgentPaths
 from edgekube.install.local import sandbox
 from edgekube.install.local.up import down, up
-from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.lib.filesystem.checked import remove_mirrored
 from tests.support.e2e.harness import free_port, running_cluster
 from tests.support.waiting import eventually
 

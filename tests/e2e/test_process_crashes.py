@@ -15,7 +15,7 @@ from edgekube.api.edge.board_annotations import board_identity
 from edgekube.config.paths import AgentPaths
 from edgekube.install.local.up import UpError, up
 from edgekube.lib import pki
-from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
+from edgekube.lib.filesystem.checked import write_checked_mirror
 from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import WEB
 from tests.support.waiting import eventually

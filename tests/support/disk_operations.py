@@ -5,7 +5,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from edgekube.lib.filesystem import files
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 
 
 def record_disk_operations(monkeypatch):

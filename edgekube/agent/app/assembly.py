@@ -11,12 +11,12 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from edgekube.agent.app import autonomy, health, nameservers
+from edgekube.agent.app import health, nameservers
 from edgekube.agent.app.authority import AuthorityExchange
 from edgekube.agent.app.broker_list import KEEP_ALIVE_SECONDS, BrokerList
 from edgekube.agent.app.components import Agent
-from edgekube.agent.app.firewall import build_firewall_keeper
 from edgekube.agent.app.kubelet_api.activation import AllowedSources, KubeletPort
+from edgekube.agent.app.local_api.activation import serve_on_demand
 from edgekube.agent.app.local_volumes import volume_features
 from edgekube.agent.app.network import NetworkOptions, NodeNetwork, current_node_ips
 from edgekube.agent.joining import node_certificates
@@ -30,20 +30,26 @@ from edgekube.agent.kubelet.kubelet import Kubelet, KubeletHooks
 from edgekube.agent.kubelet.offline.autonomy import Autonomy
 from edgekube.agent.kubelet.offline.fencing import FenceDependencies
 from edgekube.agent.kubelet.offline.guard_process import fencing_kind, start_guard
+from edgekube.agent.kubelet.offline.local_streams import LocalStreams
 from edgekube.agent.kubelet.status.hardware import HardwareMonitor
 from edgekube.agent.link.link import NodeLink
 from edgekube.agent.link.time_sync import TimeSync
 from edgekube.agent.network.dns.server import DnsServer
 from edgekube.agent.network.policies.enforcer import NetworkPolicyEnforcer
 from edgekube.agent.network.relays.localhost_ports import LocalhostNodePorts
+from edgekube.agent.network.routing.firewall import FirewallKeeper
 from edgekube.agent.network.routing.network_problems import NetworkProblemDetector
 from edgekube.agent.network.services import proxy_health
 from edgekube.agent.network.services.address_announcer import ServiceAddressAnnouncer
 from edgekube.agent.network.services.proxy import ServiceProxy
-from edgekube.agent.network.services.reserved_ports import PortGuard
+from edgekube.agent.network.services.reserved_ports import PortGuard, node_addresses
 from edgekube.agent.network.services.usage import ServiceUsage
+from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION
 from edgekube.api.edge.dns import DNS_LISTEN_PORT
 from edgekube.api.edge.offline_policy import FENCING_LABEL
+from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, ETCD, NEIGHBORS, SSH
+from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.config.membership import ClusterFacts, Membership
 from edgekube.config.node_options import reservations
@@ -52,7 +58,12 @@ from edgekube.config.paths import AgentPaths
 from edgekube.host.board.checks.system import SERVER_TIME_MARKER
 from edgekube.host.board.clock import LinuxClock
 from edgekube.host.board.linux import LinuxBoard
+from edgekube.host.board.listeners import ports_of_user
 from edgekube.host.board.system_files import SystemFiles
+from edgekube.host.network import vxlan
+from edgekube.host.network.base import Transport
+from edgekube.host.network.firewall.linux import LinuxFirewall
+from edgekube.host.network.foreign_rules import ClusterTraffic
 from edgekube.host.network.neighbors.announce import AddressAnnouncer
 from edgekube.host.network.neighbors.packet_socket import dual_stack_socket
 from edgekube.host.network.nftables.policy_rules import NftablesPolicyRules
@@ -64,16 +75,21 @@ from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.host.runtime.registry.lan import Lan
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
+from edgekube.lib.aio import Loop
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.problems import HealthCheck, Problems
+from edgekube.lib.process.helper_users import INGRESS_USER
 from edgekube.protocol.base import Message
 from edgekube.protocol.mqtt import MqttTransport, open_transport
 from edgekube.protocol.options import TransportOptions
 from edgekube.protocol.topics import Topics
 
 log = logging.getLogger(__name__)
+
+
+_ADMINISTRATOR_PORTS = frozenset({SSH, DASHBOARD, DASHBOARD_BROKER, ETCD})
+"""Reserved ports that other nodes do not need. They stay under the control of the firewall."""
 
 
 async def build_agent(
@@ -167,7 +183,7 @@ async def build_agent(
         usage=usage,
     )
     announcer = AddressAnnouncer(dual_stack_socket())
-    autonomy.follow_metering(link, transport, name=name)
+    follow_metering(link, transport, name=name)
 
     def server_found(current: Membership) -> None:
         brokers.set_joined(_brokers(options, current.facts))
@@ -208,7 +224,7 @@ async def build_agent(
             report=kubelet.set_hardware,
         ),
         offline=offline,
-        local_api=autonomy.local_api(link, kubelet, name=name, options=options),
+        local_api=_local_api(link, kubelet, name=name, options=options),
         kubelet_port=kubelet_port,
         network=network,
         proxy=proxy,
@@ -409,4 +425,58 @@ def _kubelet_config(
         replace(config, labels={**config.labels, FENCING_LABEL: fencing_kind()})
         if config.cgroup_root and not options.runtime
         else config
+    )
+
+
+def follow_metering(link: NodeLink, transport: MqttTransport, *, name: str) -> None:
+    """Switch the transport to metered mode whenever an annotation on the Node `name` requests it."""
+
+    def node_changed(_old: core_v1.Node | None, node: core_v1.Node | None) -> None:
+        if node is not None and node.metadata.name == name:
+            transport.set_metered(metered=node.metadata.annotations.get(CONNECTION_ANNOTATION) == "metered")
+
+    link.cache.nodes.subscribe(node_changed)
+
+
+def _local_api(link: NodeLink, kubelet: Kubelet, *, name: str, options: AgentOptions) -> Loop:
+    """Return the loop that serves a small Kubernetes API, so that kubectl works while the node is offline."""
+    streams = LocalStreams(
+        link, workers=kubelet.workers, kubelet_streams=kubelet.stream_handler, events=kubelet.events
+    )
+    return partial(
+        serve_on_demand,
+        name,
+        streams.serve,
+        credentials=AgentPaths(options.data_dir).local_credentials,
+        run_dir=options.run_dir,
+    )
+
+
+def build_firewall_keeper(
+    facts: ClusterFacts, cache: ClusterCache, *, network: NodeNetwork, guard: PortGuard, problems: Problems
+) -> FirewallKeeper:
+    """Return the loop that keeps the host's firewall open, and make it follow the cluster's nodes."""
+    keeper = FirewallKeeper(
+        LinuxFirewall(),
+        problems,
+        traffic=partial(_cluster_traffic, facts, cache, guard=guard),
+        sample_packets=network.sample_packets,
+    )
+    cache.nodes.subscribe(lambda _old, _new: keeper.rules_changed())
+    return keeper
+
+
+async def _cluster_traffic(facts: ClusterFacts, cache: ClusterCache, *, guard: PortGuard) -> ClusterTraffic:
+    """Return the traffic that the cluster currently needs on this machine."""
+    reserved = guard.reserved
+    tcp_ports = reserved.ports - _ADMINISTRATOR_PORTS
+    # The relay for other sites uses the broker's port number with UDP.
+    udp_ports = {NEIGHBORS, vxlan.PORT} | (tcp_ports & guard.configured_ports)
+    return ClusterTraffic(
+        cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),
+        nodes=frozenset[str]().union(*map(node_addresses, cache.nodes)),
+        cluster_ports=frozenset(
+            {(Transport.TCP, port) for port in tcp_ports} | {(Transport.UDP, port) for port in udp_ports}
+        ),
+        ingress_ports=await asyncio.to_thread(ports_of_user, INGRESS_USER.id),
     )

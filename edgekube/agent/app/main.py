@@ -14,14 +14,13 @@ from pathlib import Path
 
 from edgekube.agent.app.assembly import build_agent, health_checks
 from edgekube.agent.app.components import Agent
-from edgekube.agent.app.removal import RemovalNotice
 from edgekube.agent.joining.credential_repair import repair_credentials, report_repairs
 from edgekube.agent.joining.enroll_process import (
     ensure_member,
     leave_if_copied,
 )
 from edgekube.agent.kubelet.shutdown import MARKER, is_machine_shutting_down
-from edgekube.config.membership import Membership
+from edgekube.config.membership import Membership, forget_command
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, create_private_directories
 from edgekube.host.board.linux import LinuxBoard
@@ -36,9 +35,34 @@ from edgekube.lib.supervisor import supervise
 
 log = logging.getLogger(__name__)
 
-
 FINAL_REPORT_POLLS = 50
 """The number of 0.1-second polls for which a shutdown waits until the hub confirms the final reports."""
+ALERT = "CERTIFICATE_REVOKED"
+
+
+class RemovalNotice(logging.Filter):
+    """A log filter that replaces the MQTT client's revoked-certificate error with an explanation.
+
+    Otherwise, the only sign would be the MQTT broker's TLS alert about a revoked certificate.
+    """
+
+    def __init__(self, membership: Path) -> None:
+        super().__init__()
+        self._text = (
+            "the MQTT broker refuses this board because its Node object was deleted or now "
+            f"belongs to another board. To join again, run `{forget_command(membership)}` and "
+            "restart the agent"
+        )
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Replace the text of a log record about a revoked certificate with an explanation.
+
+        Always return True, so that no log record is dropped.
+        """
+        if ALERT in record.getMessage():
+            record.msg = self._text
+            record.args = ()
+        return True
 
 
 def run(options: AgentOptions) -> int:

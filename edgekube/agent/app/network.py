@@ -2,13 +2,13 @@
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+import socket
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
 
-from edgekube.agent.app import uplink
 from edgekube.agent.app.sites import AgentParts, SiteRoutes
 from edgekube.agent.kubelet.kubelet import Kubelet
 from edgekube.agent.network.routing.blocking_chains import (
@@ -26,10 +26,12 @@ from edgekube.api.resource import Key
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.config.membership import ClusterFacts
 from edgekube.config.paths import AgentPaths
+from edgekube.host.board.interfaces import lan_interfaces
 from edgekube.host.network import vxlan
 from edgekube.host.network.base import NetworkError, NodeAddress
 from edgekube.host.network.config import NodeNetworkConfig
 from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
+from edgekube.host.network.nftables import uplink_counter
 from edgekube.host.network.node_address import (
     AddressPreference,
     NodeAddressLoop,
@@ -188,7 +190,7 @@ class NodeNetwork:
         This traffic counts against the node's data budget, which limits usage on a metered connection.
         """
         cidrs = tuple(filter(None, (self._facts.cluster_cidr, self._facts.cluster_cidr6)))
-        return await uplink.bytes_beyond_lan(interface, pod_cidrs=cidrs)
+        return await bytes_beyond_lan(interface, pod_cidrs=cidrs)
 
     async def follow_address(self, kubelet: Kubelet, transport: Transport) -> None:
         """Update the kubelet and reconnect whenever the node's IP address changes, until canceled."""
@@ -320,3 +322,30 @@ async def current_node_ips(preference: AddressPreference, facts: ClusterFacts) -
         log.warning("cannot read this node's IP addresses: %s", error)
     address = choose_address(found, preference, ipv6=facts.ipv6_first)
     return address, choose_secondary_address(found, address) if facts.dual_stack else ""
+
+
+async def bytes_beyond_lan(interface: str, *, pod_cidrs: Collection[str]) -> Mapping[str, int]:
+    """Return an interface's byte counters for traffic to and from hosts outside its LAN.
+
+    The result is empty if the interface has no LAN or the kernel cannot provide the counters.
+    """
+
+    def read() -> Mapping[str, int]:
+        addresses = lan_interfaces().get(socket.if_nametoindex(interface), ())
+        lans = [
+            str(each.network if each.version == 4 else each.network.supernet(new_prefix=64))
+            for each in addresses
+            if not each.is_link_local
+        ]
+        return uplink_counter.read(interface, lans, pod_cidrs=pod_cidrs) if lans else {}
+
+    try:
+        return await asyncio.to_thread(read)
+    except (NetworkError, OSError) as error:
+        log.debug(
+            "cannot measure LAN traffic on %s separately, so all traffic on this interface counts "
+            "against the node's data budget: %s",
+            interface,
+            error,
+        )
+        return {}

@@ -14,8 +14,7 @@ from pathlib import Path
 
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.backoff import Backoff
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.checked_mirror import repair_checked_mirror
+from edgekube.lib.filesystem.checked import DamagedFile, repair_checked_mirror
 from edgekube.lib.problems import Problem, Problems, disk_remedy
 from edgekube.lib.supervisor import Component, supervise
 

@@ -26,8 +26,7 @@ from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib.aio import race, run_until_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import FatalError
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
 from edgekube.lib.net.hosts import is_loopback, url_host
 from edgekube.lib.process.children import die_with_parent
 from edgekube.protocol.base import ConnectionState

@@ -18,9 +18,14 @@ from edgekube.host.board.facts import board_model, serial_number
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.checked import DamagedFile, write_checked
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
-from edgekube.lib.filesystem.mirrored import remove_mirrored, write_mirrored
+from edgekube.lib.filesystem.checked import (
+    DamagedFile,
+    read_checked_mirror,
+    remove_mirrored,
+    write_checked,
+    write_checked_mirror,
+    write_mirrored,
+)
 
 NODES = "system:nodes"
 USER_PREFIX = "system:node:"

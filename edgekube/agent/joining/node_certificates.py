@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING
 
 from edgekube.config.membership import PEM_HEADER
 from edgekube.config.paths import AgentPaths
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror, write_checked_mirror
 from edgekube.lib.net.tls import certificate_der
 from edgekube.lib.process.programs import run_program
 from edgekube.protocol.base import Disconnected

@@ -2,7 +2,7 @@
 
 Data flows in two directions:
 
-- The hub sends the objects that this node needs. `inbound` applies them to the cluster cache, and
+- The hub sends the objects that this node needs. `link` applies them to the cluster cache, and
   `desired_state_writer` stores them on disk, so that the node can boot without a server.
 - The node sends reports. `reporter` puts them into the `outbox`, and `report_sender` sends them until the
   hub confirms them.

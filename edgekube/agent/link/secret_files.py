@@ -3,7 +3,7 @@
 When a Secret changes or is deleted, its old files are overwritten in place. All other objects are stored in
 an append-only file. That file would keep old Secret values, which anyone with the SD card could read.
 
-Each Secret is stored twice, with a checksum (see `edgekube.lib.filesystem.checked_mirror`).
+Each Secret is stored twice, with a checksum (see `edgekube.lib.filesystem.checked`).
 """
 
 import contextlib
@@ -13,10 +13,14 @@ from pathlib import Path
 
 import msgspec
 
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
+from edgekube.lib.filesystem.checked import (
+    COPIES,
+    DamagedFile,
+    copy_of,
+    read_checked_mirror,
+    write_checked_mirror,
+)
 from edgekube.lib.filesystem.files import ERASING_SUFFIX, erase
-from edgekube.lib.filesystem.mirrored import COPIES, copy_of
 from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.protocol.wire import ObjectDelta
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from edgekube.agent.link import NodeLink
 from edgekube.host.board.clock import SystemClock
 from edgekube.lib.clock import format_time
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.problems import retry_in
 from edgekube.protocol.base import Disconnected
 from edgekube.protocol.wire import ServerTime

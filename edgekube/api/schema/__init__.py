@@ -1,6 +1,6 @@
 """Checks and normalizes objects of the built-in kinds against their OpenAPI schemas.
 
-Start with `schemas.Schemas`, the entry point. The `table` module reads the OpenAPI definitions from packaged
+Start with `schemas.Schemas`, the entry point. It reads the OpenAPI definitions from packaged
 files. The `decoders` module compiles the definitions into decoders that behave like Go's JSON decoding. The
 same definitions supply the metadata for strategic merge patches and the descriptions for OpenAPI documents.
 """

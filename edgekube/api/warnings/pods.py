@@ -6,12 +6,9 @@ from typing import Any
 from edgekube.api import names
 from edgekube.api.validation.pods.pod_annotations import APPARMOR
 from edgekube.api.warnings.addresses import address
-from edgekube.api.warnings.alpha_volume_fields import ignored_in_mounts, ignored_in_volume
 from edgekube.api.warnings.data_sources import dropped_source
 from edgekube.api.warnings.fractional_bytes import fraction, fractions
 from edgekube.api.warnings.node_labels import LABELS, in_terms
-from edgekube.api.warnings.ports import ports
-from edgekube.api.warnings.volume_paths import overlapping_paths
 from edgekube.lib.json_types import JsonObject
 
 CONTAINERS = ("initContainers", "containers", "ephemeralContainers")
@@ -42,6 +39,23 @@ PLUGINS = {
 """The volume types that the kubelet no longer mounts, each with its warning."""
 RECOMMENDED = "which can result in surprising behavior; a DNS label is recommended"
 NULL_SELECTOR_WARNING = "a null labelSelector results in matching no pod"
+IGNORED = "ignored, because edgekube does not support this alpha field"
+OWNER_REMEDY = "To give a container access to the files, set securityContext.fsGroup in the pod"
+MAX_COMPARED = 16
+"""The maximum number of earlier definitions of a port that each new one is compared with.
+
+A pod may have thousands of them.
+"""
+Files = list[tuple[str, str]]
+"""Pairs of a file path and a description of its source.
+
+The description is "" if the volume has only one source.
+"""
+SOURCES = {
+    "configMap": ("ConfigMap", "name"),
+    "secret": ("Secret", "secretName"),
+    "downwardAPI": ("DownwardAPI", ""),
+}
 
 
 def pod(tree: JsonObject) -> Iterator[str]:
@@ -218,3 +232,143 @@ def _shadowed_variables(variables: Iterable[JsonObject], path: str) -> Iterator[
                 "when using apply"
             )
         seen.add(name)
+
+
+def ignored_in_mounts(container: JsonObject, path: str) -> Iterator[str]:
+    """Yield a warning for each volume mount of a container that has `bindMountOptions`.
+
+    Kubernetes 1.37 silently drops these fields unless the feature gates VolumeBindMountOptions,
+    EmptyDirVolumeMode and AtomicWriteVolumeUserFields are enabled. The fields restrict access to files, so
+    the user needs to know that they have no effect.
+    """
+    for index, mount in enumerate(container.get("volumeMounts") or ()):
+        if mount.get("bindMountOptions"):
+            yield (
+                f"{path}.volumeMounts[{index}].bindMountOptions: {IGNORED}. "
+                "Use a PersistentVolume with mountOptions instead"
+            )
+
+
+def ignored_in_volume(volume: JsonObject, path: str) -> Iterator[str]:
+    """Yield a warning for the mode of an emptyDir volume, and for each field that sets a file's owner."""
+    if (volume.get("emptyDir") or {}).get("mode") is not None:
+        yield f"{path}.emptyDir.mode: {IGNORED}. Run chmod in an init container instead"
+    for kind in ("configMap", "secret", "downwardAPI", "projected"):
+        for field_path in _owner_fields(volume.get(kind) or {}, f"{path}.{kind}"):
+            yield f"{field_path}: {IGNORED}. {OWNER_REMEDY}"
+
+
+def _owner_fields(source: JsonObject, path: str) -> Iterator[str]:
+    """Yield the paths of the fields that set an owner in a volume source, its items or its projections."""
+    for name in ("defaultUser", "user"):
+        if source.get(name) is not None:
+            yield f"{path}.{name}"
+    for index, item in enumerate(source.get("items") or ()):
+        yield from _owner_fields(item, f"{path}.items[{index}]")
+    for index, projection in enumerate(source.get("sources") or ()):
+        for kind, nested in projection.items():
+            yield from _owner_fields(nested or {}, f"{path}.sources[{index}].{kind}")
+
+
+def ports(containers: Sequence[tuple[JsonObject, str]]) -> Iterator[str]:
+    """Yield a warning for each duplicate port number or port name.
+
+    Args:
+        containers: Pairs of a container and its field path.
+    """
+    found = [
+        (port, f"{path}.ports[{index}]")
+        for container, path in containers
+        for index, port in enumerate(container.get("ports") or ())
+    ]
+    if found:
+        yield from _numbers(found)
+        yield from _names(found)
+
+
+def _numbers(found: Sequence[tuple[JsonObject, str]]) -> Iterator[str]:
+    seen: dict[tuple[int, str], list[tuple[JsonObject, str]]] = {}
+    for port, path in found:
+        others = seen.setdefault((port.get("containerPort", 0), port.get("protocol", "TCP")), [])
+        for other, other_path in others:
+            if conflict := _conflict(port, other):
+                yield f"{path}: {conflict} port definition with {other_path}"
+        if len(others) < MAX_COMPARED:
+            others.append((port, path))
+
+
+def _conflict(first_port: JsonObject, other: JsonObject) -> str:
+    """Describe how two definitions of a port conflict, or return "" if they do not."""
+    (host, number), (other_host, other_number) = (
+        (port.get("hostIP", ""), port.get("hostPort", 0)) for port in (first_port, other)
+    )
+    if (host, number) == (other_host, other_number):
+        return "duplicate"
+    if not number or not other_number:
+        return "overlapping"
+    return "dangerously ambiguous" if number == other_number and bool(host) != bool(other_host) else ""
+
+
+def _names(found: Sequence[tuple[JsonObject, str]]) -> Iterator[str]:
+    seen: dict[str, str] = {}
+    for port, path in found:
+        name = port.get("name", "")
+        if name in seen:
+            first = seen[name]
+            yield (
+                f'{path}: duplicate port name "{name}" with {first}, services and probes that select '
+                f"ports by name will use {first}"
+            )
+        elif name:
+            seen[name] = path
+
+
+def overlapping_paths(volumes: Iterable[JsonObject]) -> Iterator[str]:
+    """Yield a warning for each pair of overlapping file paths within a volume."""
+    for volume in volumes:
+        name = volume.get("name", "")
+        for field, (kind, name_field) in SOURCES.items():
+            items = (volume.get(field) or {}).get("items")
+            if items and len(items) > 1:
+                description = f'{kind} "{volume[field].get(name_field, "")}"' if name_field else kind
+                yield from _overlap_warnings(
+                    [(item.get("path", ""), "") for item in items], name, description
+                )
+        sources = (volume.get("projected") or {}).get("sources") or ()
+        if not all(sources):
+            yield f'volume "{name}" (Projected) has no sources provided'
+        if len(sources) > 1:
+            yield from _overlap_warnings(
+                [file for source in sources for file in _projected(source)], name, "Projected"
+            )
+
+
+def _projected(source: JsonObject) -> Files:
+    if token := source.get("serviceAccountToken"):
+        return [(token.get("path", ""), "ServiceAccountToken")]
+    for field, (kind, name_field) in SOURCES.items():
+        if found := source.get(field):
+            origin = f'{kind} "{found.get("name", "")}"' if name_field else kind
+            return [(item.get("path", ""), origin) for item in found.get("items") or ()]
+    return []
+
+
+def _overlap_warnings(files: Files, volume: str, description: str) -> Iterator[str]:
+    seen: Files = []
+    for path, source in files:
+        current = path.rstrip("/")
+        for other, origin in seen:
+            if current and other and _overlaps(current, other):
+                one = _format_path(current, source)
+                two = _format_path(other, origin)
+                yield f'volume "{volume}" ({description}): overlapping paths: {one} with {two}'
+        seen.append((current, source))
+
+
+def _format_path(path: str, source: str) -> str:
+    return f'"{path}" ({source})' if source else f'"{path}"'
+
+
+def _overlaps(one: str, other: str) -> bool:
+    """Return whether two file paths are equal, or one is a directory above the other."""
+    return f"{one}/".startswith(f"{other}/") or f"{other}/".startswith(f"{one}/")

@@ -1,9 +1,12 @@
 """Turns an authenticated request into a response, for both HTTP clients and in-process clients."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -40,7 +43,6 @@ from edgekube.apiserver.cache.field_selectors import convert_selector
 from edgekube.apiserver.cache.lists import without_item_types
 from edgekube.apiserver.cache.watch_stream import DerivedEvents, close
 from edgekube.apiserver.endpoints import resource_metrics, virtual_resources
-from edgekube.apiserver.endpoints.conversion_queue import ConversionQueue
 from edgekube.apiserver.endpoints.converted_selection import selection_handler
 from edgekube.apiserver.endpoints.representation import LISTS, ResponseTransformer
 from edgekube.apiserver.endpoints.request_context import (
@@ -70,6 +72,35 @@ Serve = Callable[[Request, RequestInfo | None, AccessRequest], Awaitable[Respons
 """Authorizes and serves a parsed request. Raises StatusError."""
 Middleware = Callable[[Serve, Request, RequestInfo | None, AccessRequest], Awaitable[Response]]
 """Runs around every request. It calls its first argument to serve the request on this server."""
+LARGE_RESPONSE_BYTES = 256 << 10
+
+
+class ConversionQueue:
+    """Runs the conversions of large responses one at a time, and alternates between their owners.
+
+    A JSON list shares its items with the watch cache, but a converted list is a copy. The connection budget
+    counts that copy only when it is complete, so the server builds one large copy at a time.
+    """
+
+    def __init__(self) -> None:
+        self._running = asyncio.Lock()
+        self._by_owner: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def slot(self, owner: str, size: int, *, is_exclusive: bool) -> AsyncIterator[None]:
+        """Wait until `owner` may convert a response of `size` bytes. A small response does not wait.
+
+        Args:
+            is_exclusive: Whether other owners wait as well. Pass False if a slow webhook could delay them.
+        """
+        if size <= LARGE_RESPONSE_BYTES:
+            yield
+            return
+        async with (
+            self._by_owner.setdefault(owner, asyncio.Lock()),
+            self._running if is_exclusive else nullcontext(),
+        ):
+            yield
 
 
 @dataclass(frozen=True, slots=True)

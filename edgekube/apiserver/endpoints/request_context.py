@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from edgekube.api.field_errors import FieldErrors
 from edgekube.api.kinds.edgekube_v1 import ServerProblem
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
@@ -17,9 +18,7 @@ from edgekube.apiserver.base.negotiation import MediaType
 from edgekube.apiserver.base.offload import Offload
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.request_info import RequestTarget
-from edgekube.apiserver.endpoints import write_options
 from edgekube.apiserver.endpoints.list_watch import ListWatch
-from edgekube.apiserver.endpoints.write_options import FIELD_MANAGER_LENGTH
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.registry import Registry
@@ -30,6 +29,10 @@ from edgekube.lib.workers import WorkerThreads
 
 WHOLE_OBJECT_SUBRESOURCES = frozenset({"", "status"})
 """The subresources whose requests and responses contain the whole object. "" is the main resource."""
+KINDS = {"create": "CreateOptions", "update": "UpdateOptions", "patch": "PatchOptions"}
+FIELD_MANAGER_LENGTH = 128
+DRY_RUN = "All"
+FIELD_VALIDATIONS = ("", "Ignore", "Strict", "Warn")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +101,7 @@ class RequestContext(msgspec.Struct):
     def action(self) -> WriteRequest:
         """Build the `WriteRequest` for this request. Raise Invalid if its options are invalid."""
         if self.query:
-            write_options.check(self.verb, self.query)
+            _check_write_options(self.verb, self.query)
         return WriteRequest(
             target=self.target,
             user=self.request.user,
@@ -213,3 +216,21 @@ def success(context: RequestContext, *, code: int = 200, uid: str = "") -> Respo
     else:
         status["code"] = code
     return Response(code=code, body=encode_status(status))
+
+
+def _check_write_options(verb: str, query: Mapping[str, str]) -> None:
+    """Raise Invalid if dryRun, fieldValidation or fieldManager has an unsupported value."""
+    field_errors = FieldErrors()
+    if (dry_run := query.get("dryRun", DRY_RUN)) != DRY_RUN:
+        field_errors.unsupported("dryRun", [dry_run], (DRY_RUN,))
+    if (validation := query.get("fieldValidation", "")) not in FIELD_VALIDATIONS:
+        field_errors.unsupported("fieldValidation", validation, FIELD_VALIDATIONS)
+    manager = query.get("fieldManager", "")
+    if len(manager.encode(errors="replace")) > FIELD_MANAGER_LENGTH:
+        field_errors.too_long("fieldManager", FIELD_MANAGER_LENGTH)
+    if not manager.isprintable():
+        position, character = next((at, one) for at, one in enumerate(manager) if not one.isprintable())
+        detail = f"invalid character U+{ord(character):04X} (at position {position})"
+        field_errors.invalid("fieldManager", manager.encode(errors="replace").decode(), detail)
+    if field_errors.causes:
+        raise errors.invalid(KINDS.get(verb, "DeleteOptions"), "meta.k8s.io", "", field_errors.causes)

@@ -8,14 +8,18 @@ This module has no code for specific kinds. It looks up each kind's hooks, admis
 validation rules and subresources in other modules.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import datetime
+from typing import TypeVar
 from uuid import uuid4
+from weakref import WeakValueDictionary
 
 from edgekube.api import defaults, validation, warnings
 from edgekube.api.custom_resources import CustomKind
-from edgekube.api.errors import BadRequest, Cause, NotFound, StatusError
+from edgekube.api.errors import BadRequest, Cause, NotFound, RequestEntityTooLarge, StatusError
 from edgekube.api.resource import Durability, Key
 from edgekube.api.schema import Normalized
 from edgekube.apiserver.base.admission import AdmissionChain, Attributes
@@ -23,11 +27,9 @@ from edgekube.apiserver.base.codec import Codec, encode
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.cache import with_revision
 from edgekube.apiserver.registry import deletion, errors, metadata, quarantine
-from edgekube.apiserver.registry.conflict_retry import ConflictRetry
 from edgekube.apiserver.registry.deferred_writes import may_be_deferred
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.field_manager import FieldManager
-from edgekube.apiserver.registry.object_limits import check_object
 from edgekube.apiserver.registry.preconditions import (
     check_identity,
     check_namespace,
@@ -41,7 +43,9 @@ from edgekube.apiserver.registry.versions import VersionRegistry
 from edgekube.apiserver.registry.write_request import WriteRequest, WriteResult
 from edgekube.apiserver.store.base import KeyExists, RevisionMismatch
 from edgekube.lib.clock import format_time, utcnow
+from edgekube.lib.formats.decoding import is_nested_deeper
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import time_limit
 
 NAME_TRIES = 8
 NOTHING_WRITTEN = (StatusError, KeyExists, RevisionMismatch, RecursionError)
@@ -51,6 +55,59 @@ Update = JsonObject | Callable[[JsonObject], JsonObject | Awaitable[JsonObject]]
 
 The function receives the stored object with its resourceVersion, and may change it in place.
 """
+OBJECT_BYTES = 3 * 1024 * 1024
+"""The maximum size of an object's JSON. It equals the limit for a request body."""
+OBJECT_LEVELS = 200
+"""The maximum nesting depth of arrays and objects. All code that reads objects supports this depth."""
+T = TypeVar("T")
+
+MAX_TRIES = 100
+LOCK_TIMEOUT_SECONDS = 5.0
+"""The longest wait for the lock. Without it, a webhook that writes the object under review would deadlock."""
+
+
+class ConflictRetry:
+    """Retries conflicting writes, and serializes the retries for each object.
+
+    The first attempt takes no lock. After a conflict, the writers of an object retry one at a time. Each then
+    needs only one or two attempts. If all retried at once, they could need as many attempts as there are
+    writers.
+    """
+
+    def __init__(self) -> None:
+        self._locks: WeakValueDictionary[tuple[str, Key], asyncio.Lock] = WeakValueDictionary()
+
+    async def run(self, target: RequestTarget, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Call `attempt` until it does not raise RevisionMismatch, and return its result.
+
+        Raises:
+            Conflict: All `MAX_TRIES` attempts conflicted with another write.
+        """
+        name = (target.resource.group_resource, target.key)
+        # New writers queue behind those that are retrying. Otherwise a node that constantly updates its
+        # status could never be deleted.
+        if name not in self._locks:
+            try:
+                return await attempt()
+            except RevisionMismatch:
+                pass
+        lock = self._locks.get(name)
+        if lock is None:
+            lock = self._locks[name] = asyncio.Lock()
+        async with AsyncExitStack() as stack:
+            try:
+                async with time_limit(LOCK_TIMEOUT_SECONDS):
+                    await stack.enter_async_context(lock)
+            except TimeoutError:
+                pass
+            for _ in range(MAX_TRIES - 1):
+                try:
+                    return await attempt()
+                except RevisionMismatch:
+                    # An attempt can fail without suspending. Yield, so that the competing write can finish
+                    # and reach the watch cache before the remaining attempts are used up.
+                    await asyncio.sleep(0)
+        raise errors.conflict(target.resource, target.name)
 
 
 class Registry:
@@ -504,3 +561,18 @@ class Registry:
             resource = request.target.resource
             name = normalized.tree["metadata"].get("name", "")
             raise errors.invalid(resource.kind, resource.group, name, blocking)
+
+
+def check_object(value: bytes, *, stored_bytes: int = 0) -> None:
+    """Raise an error if an object is too large or too deeply nested to store.
+
+    An object over the size limit is still accepted if the update does not make it larger.
+
+    Without these limits, a series of small requests could grow an object indefinitely.
+    """
+    if len(value) > max(OBJECT_BYTES, stored_bytes):
+        raise RequestEntityTooLarge(
+            f"the object is too large: it would have {len(value)} bytes, and the limit is {OBJECT_BYTES}"
+        )
+    if is_nested_deeper(value, OBJECT_LEVELS):
+        raise BadRequest(f"the object is nested too deeply: the limit is {OBJECT_LEVELS} levels")

@@ -327,7 +327,7 @@ def restore_file(
     options: argparse.Namespace, file: Path | None, *, key_file: Path | None, source: str
 ) -> int:
     """Restore a snapshot, or an empty state if `file` is None. Messages refer to it as `source`."""
-    from edgekube.lib.filesystem.mirrored import remove_mirrored  # noqa: PLC0415
+    from edgekube.lib.filesystem.checked import remove_mirrored  # noqa: PLC0415
     from edgekube.server.ha import migration  # noqa: PLC0415
     from edgekube.server.snapshots import restore  # noqa: PLC0415 - needs Linux
     from edgekube.server.snapshots.server_lock import exclusive_use  # noqa: PLC0415

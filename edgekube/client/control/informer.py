@@ -20,6 +20,9 @@ import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any, Generic, TypeVar
 
+from msgspec import Struct
+from msgspec.structs import astuple, force_setattr
+
 from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.errors import Expired, NotFound, StatusError
 from edgekube.api.resource import Key, Object, Resource, key_of
@@ -29,7 +32,6 @@ from edgekube.client.control.events import EventBroadcaster
 from edgekube.client.control.index import Index
 from edgekube.client.control.object_cache import Lister, ObjectCache, Subset
 from edgekube.client.control.object_errors import REASON, ObjectErrors
-from edgekube.client.control.shared_parts import share_parts
 from edgekube.client.typed import Client
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import expected_if
@@ -354,3 +356,23 @@ class Informers:
             # The first list of an informer compiles the decoder of its kind, which is slow.
             pause = self._start_budget.checkpoint
             self._group.start(Component(informer.resource.group_resource, informer.run, after=pause))
+
+
+def share_parts(new: Any, other: Any) -> None:
+    """Save memory by making two msgspec Structs share the field values that are equal.
+
+    Each such value in `new` is replaced with the object from `other`, so `new` still has the same content.
+
+    For example, the pods of one owner differ in little more than their names and addresses.
+    """
+    for name, value, other_value in zip(new.__struct_fields__, astuple(new), astuple(other), strict=True):
+        if value is other_value or (kind := type(value)) is not type(other_value):
+            continue
+        if value == other_value:
+            force_setattr(new, name, other_value)
+        elif kind is tuple:
+            for item, other_item in zip(value, other_value, strict=False):
+                if isinstance(item, Struct):
+                    share_parts(item, other_item)
+        elif isinstance(value, Struct):
+            share_parts(value, other_value)

@@ -8,8 +8,7 @@ import hashlib
 import re
 from pathlib import Path
 
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.mirrored import read_mirrored
+from edgekube.lib.filesystem.checked import DamagedFile, read_mirrored
 from edgekube.lib.net.tls import certificate_der
 
 CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----\n")

@@ -11,8 +11,7 @@ from pathlib import Path
 
 from edgekube.config import membership, paths
 from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
 from edgekube.lib.filesystem.files import erase
 
 log = logging.getLogger(__name__)

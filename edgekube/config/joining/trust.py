@@ -23,9 +23,7 @@ from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.options import API_PORT
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.host.board.base import PreflightFailure
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
-from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.filesystem.checked import DamagedFile, copy_of, read_checked_mirror
 from edgekube.lib.net.tls import certificate_der, ignore_dates, verifying_context
 from edgekube.lib.problems import Problem, ProblemError
 

@@ -22,7 +22,7 @@ from edgekube.install.install import plan_removal
 from edgekube.install.local import installation, sandbox, user_kubeconfig
 from edgekube.install.settings import AGENT, FOLDER, SERVER, Settings
 from edgekube.install.steps import Action, ProvisionError, Step, output_of
-from edgekube.lib.filesystem.mirrored import COPIES
+from edgekube.lib.filesystem.checked import COPIES
 from edgekube.lib.filesystem.mounts import unmount_below
 
 PURGED = ".purged"

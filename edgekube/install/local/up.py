@@ -6,6 +6,9 @@ on the host's 127.0.0.1. See `host_network` for outgoing connections, and `port_
 connections.
 """
 
+import contextlib
+import os
+import signal
 import socket
 import sys
 import time
@@ -26,9 +29,13 @@ from edgekube.config.cluster_name import check_name, stored_name
 from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.options import UpOptions, family_flags
 from edgekube.config.paths import AgentPaths, ServerPaths
-from edgekube.install.local import health, host_network, rejoin, sandbox
+from edgekube.install.local import health, host_network, sandbox
+from edgekube.install.local.sandbox import MachineRef
 from edgekube.install.settings import BOTH, Settings
+from edgekube.install.systemd import RestartUnit
+from edgekube.install.units import unit_name
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.lib.problems import ProblemError
 
 ProgressReporter = Callable[[str], None]
@@ -36,6 +43,7 @@ REQUEST_TIMEOUT_SECONDS = 10.0
 POLL_SECONDS = 0.1
 MAX_POLL_SECONDS = 5.0
 """The maximum interval between readiness checks."""
+AGENT_CMDLINE = b"\0edgekube.cli.main\0agent\0"
 
 
 class UpError(EdgekubeError):
@@ -259,9 +267,7 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
                     return
                 # Joining creates the Node before the membership, so a membership without a Node means that
                 # the Node was deleted.
-                if api.node_missing(options.node_name) and rejoin.forget_membership(
-                    agent_paths(options), machine
-                ):
+                if api.node_missing(options.node_name) and forget_membership(agent_paths(options), machine):
                     report(f"node {options.node_name} was deleted from the cluster, so it is joining again")
         # Poll less often on a slow board, where the checks would take CPU time from the starting cluster.
         time.sleep(min(POLL_SECONDS + 3 * (time.monotonic() - poll_started_at), MAX_POLL_SECONDS))
@@ -374,3 +380,36 @@ class Api:
 def agent_paths(options: UpOptions) -> AgentPaths:
     """Return the file paths of the agent that `edgekube up` runs."""
     return AgentPaths(options.data_dir / "agent")
+
+
+def forget_membership(paths: AgentPaths, machine: MachineRef | None) -> bool:
+    """Delete the record that this node has joined, and restart the agent so that it joins again.
+
+    This works only for root on the machine that runs the server. A node on any other machine needs a new join
+    token from an administrator.
+
+    Args:
+        paths: The paths of the agent's files.
+        machine: The supervisor process that restarts the agent, or None if systemd runs the agent.
+
+    Returns:
+        True if the record existed.
+    """
+    if not paths.membership.exists():
+        return False
+    remove_mirrored(paths.membership)
+    if machine is None:
+        RestartUnit(unit_name("agent")).apply()
+        return True
+    for pid in _children(machine.pid):
+        with contextlib.suppress(OSError):
+            if AGENT_CMDLINE in Path(f"/proc/{pid}/cmdline").read_bytes():
+                os.kill(pid, signal.SIGTERM)
+    return True
+
+
+def _children(pid: int) -> list[int]:
+    try:
+        return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    except OSError:
+        return []

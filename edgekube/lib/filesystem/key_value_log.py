@@ -22,8 +22,8 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.filesystem.files import write_changed
-from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 
 log = logging.getLogger(__name__)

@@ -8,8 +8,7 @@ import contextlib
 from hashlib import blake2b
 from pathlib import Path
 
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import DamagedFile, StateFile
 
 CHECKSUMS_FILE = ".checksums"
 """The file that records the modification time, inode and checksum of each file that has been read."""

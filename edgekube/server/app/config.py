@@ -8,6 +8,9 @@ from dataclasses import replace
 from edgekube.api.edge.reserved_ports import MACHINE_PORTS, SERVER_PORTS
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.aggregation.extension_server import FrontProxy
+from edgekube.apiserver.audit.auditor import Auditor
+from edgekube.apiserver.audit.log_backend import LogBackend, LogFile
+from edgekube.apiserver.audit.policy import DEFAULT_POLICY, InvalidAuditPolicy, policy_of
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
 from edgekube.apiserver.authn.token_file import TokenFileAuthenticator
 from edgekube.apiserver.base.user import MASTERS, User
@@ -22,7 +25,6 @@ from edgekube.lib.formats import yaml
 from edgekube.protocol.base import Message
 from edgekube.protocol.options import TransportOptions
 from edgekube.protocol.topics import Topics
-from edgekube.server.app.audit import auditor
 from edgekube.server.app.signing import board_signer, signer
 from edgekube.server.broker.mosquitto import BrokerOptions
 from edgekube.server.cloud.open import open_cloud
@@ -176,3 +178,26 @@ def tls_context(paths: ServerPaths) -> ssl.SSLContext:
     # A client certificate is optional, because clients can also use a token or be anonymous.
     context.verify_mode = ssl.CERT_OPTIONAL
     return context
+
+
+def auditor(options: ServerOptions) -> Auditor | None:
+    """Return the auditor that logs API requests, or None if audit logging is disabled.
+
+    Raises:
+        InvalidAuditPolicy: The audit policy file is invalid.
+        OSError: The policy file or the log file cannot be opened.
+    """
+    if options.audit_log_path is None:
+        return None
+    policy = DEFAULT_POLICY
+    if options.audit_policy_file is not None:
+        try:
+            policy = policy_of(yaml.load(options.audit_policy_file.read_text()))
+        except yaml.YamlError as error:
+            raise InvalidAuditPolicy(f"audit policy: {error}") from error
+    file = LogFile(
+        path=options.audit_log_path,
+        size=options.audit_log_maxsize,
+        max_backups=options.audit_log_maxbackup,
+    )
+    return Auditor(policy, LogBackend(file))

@@ -9,11 +9,14 @@ from functools import partial
 
 from edgekube.api.edge.backups import BACKUPS_SUBRESOURCE
 from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, JOIN_USER
+from edgekube.api.edge.dns import DNS_NAMESPACE, DNS_PORTS
 from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE
 from edgekube.api.errors import NotFound, Quarantined
-from edgekube.api.kinds.core_v1 import CONFIG_MAPS, NAMESPACES, NODES, SECRETS
+from edgekube.api.kinds.core_v1 import CONFIG_MAPS, NAMESPACES, NODES, SECRETS, SERVICES
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, PUSHED_IMAGES
+from edgekube.api.resource import key_of
 from edgekube.api.schema import Schemas
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import (
     Audience,
@@ -46,7 +49,6 @@ from edgekube.lib.process import single_heap
 from edgekube.lib.supervisor import Component, Restart, Runnable, supervise
 from edgekube.protocol.base import StreamGateway, Transport
 from edgekube.protocol.echo import BrokerEcho
-from edgekube.server.app import dns_service
 from edgekube.server.app.addons import Addons, IngressProxy
 from edgekube.server.app.address import ServerAddressFollower
 from edgekube.server.app.broker_access import BoardAccess
@@ -82,6 +84,9 @@ from edgekube.server.snapshots.recovery import keep_files_repaired
 from edgekube.server.snapshots.scheduled import ScheduledSnapshots
 
 log = logging.getLogger(__name__)
+
+
+NAME = "kube-dns"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -418,7 +423,7 @@ async def _create_default_objects(client: Client, options: ServerOptions, secret
         authority = authority_config_map(secret.authorities.dashboard.certificate)
         await create_or_replace(client, CONFIG_MAPS, authority)
     with suppress(Quarantined):
-        await dns_service.ensure(client, options.cluster_dns)
+        await _ensure_dns_service(client, options.cluster_dns)
     with suppress(Quarantined):
         if is_new:
             await _create_token(client, secret.node_token)
@@ -446,3 +451,20 @@ def _joining_user(token: str) -> User:
     `token` is the ID of the node's join token, or "" if the node joins without a token.
     """
     return User(JOIN_USER, (MASTERS,), extra={JOIN_TOKEN: (token,)} if token else {})
+
+
+async def _ensure_dns_service(client: Client, address: str) -> None:
+    """Create the `kube-dns` Service with the cluster IP `address`, unless it already exists."""
+    ports = tuple(core_v1.ServicePort(name=name, port=53, protocol=protocol) for name, protocol in DNS_PORTS)
+    service = core_v1.Service(
+        metadata=meta_v1.ObjectMeta(
+            namespace=DNS_NAMESPACE,
+            name=NAME,
+            labels={"k8s-app": "kube-dns", "kubernetes.io/name": "CoreDNS"},
+        ),
+        spec=core_v1.ServiceSpec(cluster_ip=address, cluster_ips=(address,), ports=ports, type="ClusterIP"),
+    )
+    try:
+        await client.get(SERVICES, key_of(service))
+    except NotFound:
+        await client.create(SERVICES, service)

@@ -28,7 +28,7 @@ from edgekube.lib import pki
 from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import FatalError
-from edgekube.lib.filesystem.mirrored import write_mirrored
+from edgekube.lib.filesystem.checked import write_mirrored
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.process.children import (

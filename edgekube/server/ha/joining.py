@@ -18,8 +18,8 @@ from edgekube.config.joining.client import JoinRefused, ServerUnavailable, fetch
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import SERVERS_PATH, ServerPaths
+from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.lib.filesystem.files import erase, write_atomic
-from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.lib.net.tls import ignore_dates
 from edgekube.lib.tasks import gather
 from edgekube.server.ha.state import (

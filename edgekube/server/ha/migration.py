@@ -26,7 +26,7 @@ from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
 from edgekube.lib.aio import race
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.server.ha import etcd_process
 from edgekube.server.ha.etcd_process import EtcdOptions
 from edgekube.server.ha.joining import peer_generations

@@ -12,9 +12,8 @@ from edgekube.apiserver.store.etcd.client import TlsFiles
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.errors import FatalError
-from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked import DamagedFile, read_mirrored, write_mirrored
 from edgekube.lib.filesystem.files import sync_folder
-from edgekube.lib.filesystem.mirrored import read_mirrored, write_mirrored
 from edgekube.server.ha.etcd_process import EtcdOptions
 
 FIXED_SETTINGS = (

@@ -54,8 +54,7 @@ from edgekube.config.joining.messages import JoinAnswer, JoinPending, JoinReques
 from edgekube.config.membership import PEM_HEADER, ClusterFacts
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.rate_limit import SourceBuckets, SourceRateLimit, TokenBucket

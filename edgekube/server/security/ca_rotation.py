@@ -20,8 +20,7 @@ import msgspec
 from edgekube.config.joining import authority_history
 from edgekube.host.board.preflight import EARLIEST_CLOCK
 from edgekube.lib import pki
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.lib.filesystem.checked import DamagedFile, remove_mirrored
 from edgekube.server.security import server_files
 
 CA_NOT_BEFORE = datetime.fromtimestamp(EARLIEST_CLOCK, UTC)

@@ -20,8 +20,8 @@ from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
+from edgekube.lib.filesystem.checked import write_mirrored
 from edgekube.lib.filesystem.files import write_changed
-from edgekube.lib.filesystem.mirrored import write_mirrored
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.problems import EXPECTED
 from edgekube.server.broker.mosquitto import gateway_user

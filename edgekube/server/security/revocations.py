@@ -26,8 +26,13 @@ from edgekube.api.kinds.core_v1 import NODES, SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
-from edgekube.lib.filesystem.checked import DamagedFile, read_checked, write_checked
-from edgekube.lib.filesystem.mirrored import remove_mirrored, write_mirrored
+from edgekube.lib.filesystem.checked import (
+    DamagedFile,
+    read_checked,
+    remove_mirrored,
+    write_checked,
+    write_mirrored,
+)
 
 log = logging.getLogger(__name__)
 

@@ -27,9 +27,8 @@ from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.apiserver.store.base import Store, StoreDamaged, StoreError
 from edgekube.apiserver.store.encryption import KEY_BYTES, EncryptedStore, ValueCipher
 from edgekube.apiserver.store.sqlite.database_file import WAL_SUFFIX, sibling
-from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked import DamagedFile, copy_of, read_mirrored, write_mirrored
 from edgekube.lib.filesystem.files import erase, erase_leftovers
-from edgekube.lib.filesystem.mirrored import copy_of, read_mirrored, write_mirrored
 from edgekube.lib.problems import retry_in
 
 log = logging.getLogger(__name__)

@@ -1,6 +1,6 @@
 """List and repair the server's files that cannot be derived from anything else.
 
-Each of these files has a second copy with a checksum (see `edgekube.lib.filesystem.mirrored`). The server
+Each of these files has a second copy with a checksum (see `edgekube.lib.filesystem.checked`). The server
 repairs them before it starts, so other code and other programs can read them directly.
 
 The server's remaining files are derived. `credentials` reissues leaf certificates and kubeconfigs, and the
@@ -19,8 +19,7 @@ from edgekube.config.cluster_name import is_valid_name
 from edgekube.config.joining.authority_history import is_certificate_list
 from edgekube.config.joining.join_tokens import PATTERN
 from edgekube.lib import pki
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.mirrored import Validator, read_mirrored, write_mirrored
+from edgekube.lib.filesystem.checked import DamagedFile, Validator, read_mirrored, write_mirrored
 from edgekube.lib.problems import Problems
 from edgekube.server.security.secrets_encryption import decode_configuration
 

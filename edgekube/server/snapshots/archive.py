@@ -19,8 +19,7 @@ from edgekube.apiserver.cache.store_keys import ROOT
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import KEY_BYTES, ValueCipher, open_file, seal_file
 from edgekube.apiserver.store.sqlite import backup
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.mirrored import read_mirrored
+from edgekube.lib.filesystem.checked import DamagedFile, read_mirrored
 from edgekube.server.security.secrets_encryption import SecretsEncryption
 from edgekube.server.security.server_files import read_identity_files
 from edgekube.server.snapshots.digest import DataDigest

@@ -8,9 +8,8 @@ import msgspec
 
 from edgekube.apiserver.store.base import StoreError
 from edgekube.config.paths import ServerPaths
-from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.filesystem.checked import DamagedFile, copy_of, remove_mirrored
 from edgekube.lib.filesystem.files import write_atomic
-from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
 from edgekube.lib.problems import Problem, ProblemError, Problems
 from edgekube.server.security import ca_rotation, server_files
 from edgekube.server.security.secrets_encryption import encode_configuration

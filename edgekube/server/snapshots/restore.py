@@ -25,7 +25,7 @@ from edgekube.apiserver.store.sqlite.database_file import check_unused, remove_l
 from edgekube.config.joining.authority_history import authorities
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.checked import DamagedFile, read_checked, write_checked
+from edgekube.lib.filesystem.checked import DamagedFile, copy_of, read_checked, write_checked
 from edgekube.lib.filesystem.files import (
     ERASING_SUFFIX,
     erase,
@@ -34,7 +34,6 @@ from edgekube.lib.filesystem.files import (
     sync_folder,
     write_atomic,
 )
-from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.server.security import server_files
 from edgekube.server.security.ca_rotation import SERVER_CA
 from edgekube.server.security.revocations import removed_boards, spent_tokens

@@ -3,7 +3,7 @@
 import pytest
 
 from edgekube.config.paths import ServerPaths
-from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.problems import ProblemError, Problems
 from edgekube.server.snapshots.archive import Snapshots
 from edgekube.server.snapshots.recovery import recover_files

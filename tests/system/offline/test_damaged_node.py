@@ -9,7 +9,7 @@ import pytest
 
 from edgekube.config.paths import AgentPaths
 from edgekube.install.local.up import down, start_supervisor, up
-from edgekube.lib.filesystem.mirrored import COPIES, copy_of
+from edgekube.lib.filesystem.checked import COPIES, copy_of
 from tests.support.e2e.harness import BIN, running_cluster
 from tests.support.e2e.manifests import WEB
 from tests.support.file_damage import empty, flip_bit

@@ -14,7 +14,7 @@ import pytest
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
-from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.protocol.sequence import decode
 from edgekube.protocol.wire import MessageKind, Objects
 from edgekube.testing.transport import MemoryBroker

@@ -23,7 +23,7 @@ from edgekube.config.joining import status as join_status
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.lab import Lab, LabOptions, demo
 from edgekube.lib import pki
-from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
+from edgekube.lib.filesystem.checked import write_checked_mirror
 from edgekube.server.joining.quota import MAX_WAITING
 from tests.support import cluster_logs
 from tests.support.e2e.harness import free_port

@@ -20,7 +20,7 @@ from edgekube.api.edge.resource_claims import KIND_OF_RESOURCE
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.runtime.spec import Device, Mount
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 
 log = logging.getLogger(__name__)
 

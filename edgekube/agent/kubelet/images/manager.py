@@ -5,13 +5,13 @@ This module handles pushed and imported images, pull policies, registry credenti
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
 from edgekube.agent.kubelet.env.environment import secret_data
 from edgekube.agent.kubelet.images.imported import ImportedImages
-from edgekube.agent.kubelet.images.pull_queue import PullQueue
 from edgekube.agent.kubelet.images.pull_records import PulledImages, PullLogin
 from edgekube.agent.kubelet.images.pushed import PushedImages
 from edgekube.agent.kubelet.images.reference import invalid_reference_reason
@@ -44,6 +44,39 @@ SMALL_PULL_BYTES = 5_000_000
 """The size limit for pulls while large pulls are deferred."""
 DEFERRED_RETRY_SECONDS = 3600.0
 """The delay before a deferred large pull is tried again."""
+EXCLUSIVE_PULL_SECONDS = 60.0
+"""The time that a pull runs alone before a pull from another namespace may start in parallel."""
+
+
+class PullQueue:
+    """Serializes image pulls. Pulls for the same namespace or repository never overlap.
+
+    If a pull is slow, a pull for a pod in another namespace may start before it finishes. A slow registry in
+    one namespace therefore cannot block other namespaces.
+    """
+
+    def __init__(self) -> None:
+        self._node = asyncio.Lock()
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """One lock per namespace and per repository.
+
+        The keys cannot collide, because repository names contain a slash.
+        """
+
+    @contextlib.asynccontextmanager
+    async def slot(self, namespace: str, repository: str) -> AsyncIterator[None]:
+        """Wait until an image pull may start. The pull counts as running until the context exits."""
+        async with self._lock(namespace), self._lock(repository):
+            await self._node.acquire()
+            with contextlib.ExitStack() as held:
+                held.callback(self._node.release)
+                held.callback(
+                    asyncio.get_running_loop().call_later(EXCLUSIVE_PULL_SECONDS, held.close).cancel
+                )
+                yield
+
+    def _lock(self, name: str) -> asyncio.Lock:
+        return self._locks.setdefault(name, asyncio.Lock())
 
 
 class ImageUnavailable(EdgekubeError):

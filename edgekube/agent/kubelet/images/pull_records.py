@@ -22,7 +22,7 @@ import msgspec
 
 from edgekube.host.runtime.base import ImageInfo, RegistryCredentials
 from edgekube.lib.clock import Clock
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.oci.reference import parse_reference
 
 log = logging.getLogger(__name__)

@@ -21,9 +21,9 @@ import msgspec
 from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from edgekube.agent.kubelet.volumes.base import private_dir_of
 from edgekube.lib.filesystem.beneath import remove_tree
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.filesystem.files import private_folder, sync_file_system, sync_folder
 from edgekube.lib.filesystem.mounts import missing_mount
-from edgekube.lib.filesystem.state_file import StateFile
 
 NEW_VOLUME_MODE = 0o777
 """As with local-path-provisioner, a container can write to a new volume as any user."""

@@ -17,7 +17,7 @@ from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import BoardFacts
 from edgekube.lib.clock import Clock
-from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.supervisor import Component, supervise
 
 if TYPE_CHECKING:

@@ -34,7 +34,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.clock import Clock
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.protocol.wire import TIME_REQUEST
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from edgekube.api.edge.devices import GONE_DRIVERS_ANNOTATION
 from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.host.runtime.spec import Device
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 
 if TYPE_CHECKING:
     from edgekube.agent.kubelet.plugins.dra_client import DraClient

@@ -15,8 +15,8 @@ from edgekube.agent.kubelet.plugins.dra_manager import DraManager
 from edgekube.api.helpers.csi import DRIVERS_ANNOTATION, NODE_ID_ANNOTATION, RegisteredDriver
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.filesystem.mounts import is_shared, make_rshared
-from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.lib.problems import retry_in
 from edgekube.lib.supervisor import Component, LoopGroup, Restart
 

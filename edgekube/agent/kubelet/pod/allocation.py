@@ -21,7 +21,7 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.pod_resources import of_pod
 from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ContainerInfo
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 
 GrantedResources = dict[str, core_v1.ResourceRequirements]
 """Resources by container name."""

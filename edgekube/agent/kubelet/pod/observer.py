@@ -4,19 +4,24 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from edgekube.agent.kubelet.common import container_labels
 from edgekube.agent.kubelet.common.container_labels import CONTAINER_NAME
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
 from edgekube.agent.kubelet.common.pod_spec import container_named
 from edgekube.agent.kubelet.containers.cache import ContainerCache
+from edgekube.agent.kubelet.log.container_log import tail_text
 from edgekube.agent.kubelet.pod.allocation import FreeResources, requested_resources
 from edgekube.agent.kubelet.pod.pod_devices import PodDevices
 from edgekube.agent.kubelet.pod.state import ObservedPod, WorkerState
-from edgekube.agent.kubelet.pod.termination_message import termination_message
 from edgekube.agent.kubelet.status.network_state import NetworkState
 from edgekube.api.types import core_v1
 from edgekube.client.control.recorded_times import STEP_SECONDS, RecordedTimes
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase
 from edgekube.lib.clock import parse_time
+
+MAX_FILE_BYTES = 4096
+LOG_LINES = 80
+LOG_BYTES = 2048
 
 
 class PodObserver:
@@ -99,3 +104,21 @@ def with_adjusted_times(info: ContainerInfo, times: RecordedTimes) -> ContainerI
     if (started_at, finished_at) == (info.started_at, info.finished_at):
         return info
     return replace(info, started_at=started_at, finished_at=finished_at)
+
+
+def termination_message(folder: PodFolder, container: core_v1.Container, info: ContainerInfo) -> str:
+    """Return a container's termination message (at most 4 KiB), or "" if there is none.
+
+    Args:
+        folder: The pod's directory on the node.
+        info: The runtime's state of the exited container.
+    """
+    attempt = container_labels.attempt_of(info.labels)
+    try:
+        with folder.termination(container.name, attempt).open("rb") as file:
+            text = file.read(MAX_FILE_BYTES).decode(errors="replace")
+    except OSError:
+        text = ""
+    if not text and info.exit_code != 0 and container.termination_message_policy == "FallbackToLogsOnError":
+        text = tail_text(folder.log(container.name, attempt), lines=LOG_LINES, limit=LOG_BYTES)
+    return text

@@ -13,7 +13,6 @@ from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.containers.cgroup_cleanup import remove_cgroup
 from edgekube.agent.kubelet.images.manager import NodeImages
 from edgekube.agent.kubelet.pod.allocation import with_granted_resources
-from edgekube.agent.kubelet.pod.bandwidth import bandwidth_of
 from edgekube.agent.kubelet.pod.cgroups import PodCgroups
 from edgekube.agent.kubelet.pod.container_spec import pod_cgroup
 from edgekube.agent.kubelet.pod.pod_devices import PodDevices
@@ -33,10 +32,11 @@ from edgekube.agent.kubelet.volumes.etc import pod_hostname
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.kubelet.volumes.projected import DEFAULT_EXPIRATION_SECONDS
 from edgekube.agent.state.reporter import Reporter
+from edgekube.api import quantity
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
-from edgekube.host.network.base import UNLIMITED, Attachment, NetworkError, PodNetwork
+from edgekube.host.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, PodNetwork
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
@@ -48,6 +48,11 @@ HEAD_START_SECONDS = 0.03
 
 The volumes and the container specification go first, because the runtime cannot begin without them.
 """
+INGRESS = "kubernetes.io/ingress-bandwidth"
+EGRESS = "kubernetes.io/egress-bandwidth"
+MIN_BITS_PER_SECOND = 1000
+MAX_BITS_PER_SECOND = 10**15
+"""The highest accepted limit. Both bounds come from Kubernetes' pkg/util/bandwidth."""
 
 
 class SandboxFailures:
@@ -383,3 +388,32 @@ class PodCleanup:
         if not self._worker_state.removed:
             self._reporter.pod_gone(key_of(pod), pod.metadata.uid)
         return True
+
+
+def bandwidth_of(pod: core_v1.Pod) -> Bandwidth:
+    """Return the pod's ingress and egress bandwidth limits.
+
+    The annotations are kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth.
+
+    Raises:
+        NetworkError: An annotation is malformed or out of range.
+    """
+    return Bandwidth(_rate(pod, INGRESS), _rate(pod, EGRESS))
+
+
+def _rate(pod: core_v1.Pod, name: str) -> int:
+    text = pod.metadata.annotations.get(name, "")
+    # A pod on the host network has no interface of its own to limit.
+    if not text or pod.spec.host_network:
+        return 0
+    try:
+        rate = quantity.value(text)
+    except quantity.InvalidQuantity as error:
+        raise NetworkError(
+            f"annotation {name}: {text!r} is not a valid quantity of bits per second"
+        ) from error
+    if not MIN_BITS_PER_SECOND <= rate <= MAX_BITS_PER_SECOND:
+        raise NetworkError(
+            f"annotation {name}: {text} is out of range. Use a value from 1k to 1P bits per second"
+        )
+    return rate

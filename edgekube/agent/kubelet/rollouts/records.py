@@ -6,7 +6,7 @@ from collections.abc import Container
 from pathlib import Path
 
 from edgekube.agent.kubelet.rollouts.plan import SwitchRecord
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 
 log = logging.getLogger(__name__)
 

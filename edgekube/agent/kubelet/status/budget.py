@@ -28,7 +28,7 @@ from edgekube.client.control.object_cache import ObjectCache
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import BoardStats
 from edgekube.lib.clock import Clock
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.problems import retry_in
 
 log = logging.getLogger(__name__)

@@ -34,7 +34,7 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import Board, BoardFacts
 from edgekube.host.runtime.base import ContainerRuntime, ContainerRuntimeError, ImageInfo, RuntimeInfo
 from edgekube.lib.clock import Clock, format_time
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.problems import Problem
 from edgekube.lib.tasks import time_limit
 from edgekube.lib.troubleshooting import with_pointer

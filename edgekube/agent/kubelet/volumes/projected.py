@@ -1,22 +1,23 @@
-"""Build the files of projected volumes, which combine several sources in one directory.
+"""Build the files of configMap, secret and projected volumes.
 
-The sources include ServiceAccount tokens and certificates, which are rotated before they expire.
+A projected volume combines several sources in one directory. The sources include ServiceAccount tokens and
+certificates, which are rotated before they expire.
 """
 
 import asyncio
 import math
 
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
+from edgekube.agent.kubelet.env.environment import config_map_data, secret_data
 from edgekube.agent.kubelet.volumes.base import (
     DEFAULT_MODE,
     ProjectedFiles,
     VolumeContext,
     VolumeError,
     VolumeFile,
+    select_files,
 )
-from edgekube.agent.kubelet.volumes.config_map import config_map_files
 from edgekube.agent.kubelet.volumes.downward import downward_files
-from edgekube.agent.kubelet.volumes.secret import secret_files
 from edgekube.api.edge.cron_pods import is_offline_run
 from edgekube.api.helpers.selectors import matches
 from edgekube.api.resource import Key
@@ -165,3 +166,89 @@ def _read_existing(context: VolumeContext, volume: str, path: str) -> bytes:
         return (PodFolder(context.folder).volume(volume) / path).read_bytes()
     except OSError:
         return b""
+
+
+async def fill_config_map(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles:
+    """Return the files of a configMap volume.
+
+    Raises:
+        VolumeError: A required ConfigMap or key does not exist.
+    """
+    source = volume.config_map
+    assert source is not None
+    return config_map_files(
+        context, source.name, source.items, mode=source.default_mode, optional=bool(source.optional)
+    )
+
+
+def config_map_files(
+    context: VolumeContext,
+    name: str,
+    items: tuple[core_v1.KeyToPath, ...],
+    *,
+    mode: int | None,
+    optional: bool,
+) -> ProjectedFiles:
+    """Return the selected entries of a ConfigMap as files.
+
+    Args:
+        name: The name of a ConfigMap in the pod's namespace.
+        items: The keys to select and their file paths. If empty, all keys are selected.
+        mode: The default file mode. None means 0644.
+        optional: Whether to ignore a missing ConfigMap or key.
+
+    Raises:
+        VolumeError: A required ConfigMap or key does not exist, or the files are too large.
+    """
+    config_map = context.config_map(Key(context.namespace, name))
+    if config_map is None:
+        if optional:
+            return ProjectedFiles({})
+        raise VolumeError(f'configmap "{name}" not found')
+    return ProjectedFiles(
+        context.budget.spend(
+            select_files(config_map_data(config_map), items, mode, what="configmap", optional=optional)
+        )
+    )
+
+
+async def fill_secret(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles:
+    """Return the files of a secret volume.
+
+    Raises:
+        VolumeError: A required Secret or key does not exist.
+    """
+    source = volume.secret
+    assert source is not None
+    return secret_files(
+        context, source.secret_name, source.items, mode=source.default_mode, optional=bool(source.optional)
+    )
+
+
+def secret_files(
+    context: VolumeContext,
+    name: str,
+    items: tuple[core_v1.KeyToPath, ...],
+    *,
+    mode: int | None,
+    optional: bool,
+) -> ProjectedFiles:
+    """Return the selected entries of a Secret as files.
+
+    Args:
+        name: The name of a Secret in the pod's namespace.
+        items: The keys to select and their file paths. If empty, all keys are selected.
+        mode: The default file mode. None means 0644.
+        optional: Whether to ignore a missing Secret or key.
+
+    Raises:
+        VolumeError: A required Secret or key does not exist, or the files are too large.
+    """
+    secret = context.secret(Key(context.namespace, name))
+    if secret is None:
+        if optional:
+            return ProjectedFiles({})
+        raise VolumeError(f'secret "{name}" not found')
+    return ProjectedFiles(
+        context.budget.spend(select_files(secret_data(secret), items, mode, what="secret", optional=optional))
+    )

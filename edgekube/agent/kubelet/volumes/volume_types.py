@@ -3,16 +3,7 @@
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from edgekube.agent.kubelet.volumes import (
-    claim,
-    config_map,
-    downward,
-    empty_dir,
-    host_path,
-    image,
-    projected,
-    secret,
-)
+from edgekube.agent.kubelet.volumes import claim, downward, empty_dir, host_path, image, projected
 from edgekube.agent.kubelet.volumes.atomic import write_files
 from edgekube.agent.kubelet.volumes.base import MountedVolume, ProjectedFiles, VolumeContext, VolumeError
 from edgekube.api.types import core_v1
@@ -42,8 +33,8 @@ def _file_volume(fill: Fill, *, memory: bool) -> Make:
 
 
 KINDS: dict[str, Make] = {
-    "config_map": _file_volume(config_map.fill, memory=False),
-    "secret": _file_volume(secret.fill, memory=True),
+    "config_map": _file_volume(projected.fill_config_map, memory=False),
+    "secret": _file_volume(projected.fill_secret, memory=True),
     "downward_api": _file_volume(downward.fill, memory=False),
     "projected": _file_volume(projected.fill, memory=True),
     "empty_dir": empty_dir.make,

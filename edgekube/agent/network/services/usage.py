@@ -25,7 +25,7 @@ from edgekube.api.resource import Key, Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.reconcile import Controller
 from edgekube.lib.aio import Signal
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)

@@ -17,10 +17,8 @@ from pathlib import Path
 import msgspec
 
 from edgekube.host.network.base import AddressesExhausted
-from edgekube.lib.filesystem.checked import with_checksum
+from edgekube.lib.filesystem.checked import StateFile, copy_of, with_checksum
 from edgekube.lib.filesystem.files import write_unsynced
-from edgekube.lib.filesystem.mirrored import copy_of
-from edgekube.lib.filesystem.state_file import StateFile
 
 
 class _File(msgspec.Struct, omit_defaults=True):

@@ -24,12 +24,13 @@ from edgekube.host.network.config import NodeNetworkConfig
 from edgekube.host.network.netlink.messages import NetlinkError
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.netlink.rtnetlink_socket import open_socket
+from edgekube.host.network.nftables import pod_masquerade, tunnel_filter, uplink_counter
+from edgekube.host.network.nftables.families import IPV4_FAMILY, IPV6_FAMILY
 from edgekube.host.network.peer_routes import gateway_of, plan_routes, pod_address6
 from edgekube.host.network.pods import interfaces as pod_interfaces
 from edgekube.host.network.pods import route_programming, routing_rules
 from edgekube.host.network.pods import sysctls as network_sysctls
 from edgekube.host.network.pods.ipam import PodAddressAllocator
-from edgekube.host.network.pods.rules import PodRules
 from edgekube.host.network.pods.shaping import limit_rate
 from edgekube.host.network.vxlan import DEVICE
 from edgekube.host.network.wireguard.base import DEVICE as TUNNEL_DEVICE
@@ -39,6 +40,43 @@ from edgekube.lib.process.namespaces import is_namespace
 T = TypeVar("T")
 
 _UID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
+
+
+class PodRules:
+    """Writes the pod network's nftables tables and restores them if another program flushes them.
+
+    All calls block.
+    """
+
+    def __init__(self) -> None:
+        self._vxlan_nodes: frozenset[str] = frozenset()
+
+    def ensure(self, config: NodeNetworkConfig, *, afresh: bool, loopback: bool) -> None:
+        """Write each nftables table of the pod network that is missing or incomplete.
+
+        Args:
+            afresh: Whether to rewrite the masquerading tables even if they are complete.
+            loopback: Whether the node can reach hostPorts at 127.0.0.0/8.
+        """
+        write = pod_masquerade.program if afresh else pod_masquerade.ensure
+        if config.pod_cidr:
+            write(config.pod_cidr, config.cluster_cidr, config.service_cidr, loopback=loopback)
+        if config.pod_cidr6:
+            write(config.pod_cidr6, config.cluster_cidr6, config.service_cidr6)
+        self.filter_vxlan(self._vxlan_nodes)
+
+    def filter_vxlan(self, nodes: frozenset[str]) -> None:
+        """Accept VXLAN packets only from these node addresses. An empty set removes the filter."""
+        (tunnel_filter.ensure if nodes == self._vxlan_nodes else tunnel_filter.program)(nodes)
+        self._vxlan_nodes = nodes
+
+    def clear(self, config: NodeNetworkConfig) -> None:
+        """Remove the nftables tables for masquerading, VXLAN filtering and counting uplink traffic."""
+        self.filter_vxlan(frozenset())
+        uplink_counter.clear()
+        pod_masquerade.clear(IPV4_FAMILY)
+        if config.pod_cidr6:
+            pod_masquerade.clear(IPV6_FAMILY)
 
 
 class LinuxPodNetwork:

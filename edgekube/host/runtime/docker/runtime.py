@@ -11,7 +11,7 @@ from edgekube.host.runtime.docker.containers import DockerContainers
 from edgekube.host.runtime.docker.images import DockerImages
 from edgekube.host.runtime.docker.logs import LogCopiers
 from edgekube.host.runtime.docker.sessions import DockerSessions
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 
 SOCKET = "/run/docker.sock"
 DATA_ROOT = "/var/lib/docker"

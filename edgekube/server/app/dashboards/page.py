@@ -6,6 +6,7 @@ The dashboard's port is open only while a sign-in URL is valid or a user is sign
 import asyncio
 import socket
 import ssl
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -14,9 +15,10 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
-from edgekube.api.errors import ServiceUnavailable, StatusError
+from edgekube.api.errors import ServiceUnavailable, StatusError, TooManyRequests
 from edgekube.api.kinds.edgekube_v1 import BOARDS
 from edgekube.apiserver.base.authorization import AccessRequest, forbidden_error
+from edgekube.apiserver.base.offload import owner_of
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import (
     Audience,
@@ -39,7 +41,6 @@ from edgekube.lib.net.hosts import socket_family, url_host
 from edgekube.lib.process.machine_memory import machine_memory_bytes
 from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import TaskGroup, time_limit
-from edgekube.server.app.dashboards.upstream_limit import UpstreamLimit
 from edgekube.server.dashboards.web.gateway import PageGateway
 from edgekube.server.dashboards.web.stored_sessions import StoredSessions
 from edgekube.server.dashboards.web.upstream import ApiUpstream
@@ -53,6 +54,46 @@ PAGE_USER = User(DASHBOARD_USER_NAME, (MASTERS,))
 """The user that stores the sessions and impersonates the signed-in users."""
 LIST_BOARDS = AccessRequest(verb="list", group=BOARDS.group, plural=BOARDS.plural)
 LIST_ALL_PODS = AccessRequest(verb="list", plural="pods")
+GIB = 1 << 30
+TOTAL_PER_GIB = 128
+"""The connections of all users, for each GiB of memory. An open page needs about 15."""
+OWNER_PER_GIB = 64
+"""The connections of one user, or of all ServiceAccounts of one namespace, for each GiB of memory."""
+
+
+class UpstreamLimit:
+    """Counts the dashboard's connections to the API server. Members of `system:masters` are not counted.
+
+    Both ends of such a connection are in the server's process, and one request from a browser can open
+    several. The API server can close its own end, but that does not free the buffers of a stalled browser.
+    """
+
+    def __init__(self, memory_bytes: int) -> None:
+        self._total_limit = max(memory_bytes, GIB) * TOTAL_PER_GIB // GIB
+        self._owner_limit = max(memory_bytes, GIB) * OWNER_PER_GIB // GIB
+        self._by_owner: Counter[str] = Counter()
+
+    @contextmanager
+    def reserve(self, user: User, connections: int) -> Iterator[None]:
+        """Count connections for a user until the `with` block exits.
+
+        Raises:
+            TooManyRequests: The connections would exceed a limit.
+        """
+        owner = owner_of(user)
+        count = 0 if MASTERS in user.groups else connections
+        if (
+            self._by_owner[owner] + count > self._owner_limit
+            or self._by_owner.total() + count > self._total_limit
+        ):
+            raise TooManyRequests(
+                "the dashboard has too many open requests for the memory of this server. Close some pages"
+            )
+        self._by_owner += Counter({owner: count})
+        try:
+            yield
+        finally:
+            self._by_owner -= Counter({owner: count})
 
 
 class _LinkRequest(msgspec.Struct, frozen=True):

@@ -25,7 +25,6 @@ from edgekube.server.hub.downlink.node_view import KUBELET_CONDITIONS, to_json_t
 from edgekube.server.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
 from edgekube.server.hub.sessions.registry import ReportId
 from edgekube.server.hub.uplink.confirmation import MarkWritten, PendingLimit, add_report_id
-from edgekube.server.hub.uplink.volume_mounts import with_volume_mounts
 
 WORKERS = 64
 MOVE_POLL_SECONDS = 1.0
@@ -41,6 +40,12 @@ FOREIGN_STATUS_FIELDS = (
     "node_allocatable_resource_claim_statuses",
 )
 """Status fields that other components set. They are kept if the node's report omits them."""
+Statuses = tuple[core_v1.ContainerStatus, ...]
+MAX_CHARACTERS = 32 * 1024
+"""The maximum total length of the names and paths of a pod's mounts.
+
+Above it, no mounts are added, because the whole status could be rejected as too large.
+"""
 
 
 class PodKey(NamedTuple):
@@ -221,3 +226,44 @@ def _merged_conditions(
         ]
     is_same = sorted(map(flat_key, merged)) == sorted(map(flat_key, current.conditions))
     return current.conditions if is_same else tuple(merged)
+
+
+def with_volume_mounts(report: core_v1.PodStatus, spec: core_v1.PodSpec) -> core_v1.PodStatus:
+    """Return the reported pod status with the volume mounts of each container filled in.
+
+    These fields only repeat the pod's spec, so the server fills them in and the node does not have to send
+    them. See KEP-3857.
+    """
+    containers: tuple[core_v1.Container | core_v1.EphemeralContainer, ...] = (
+        *spec.init_containers,
+        *spec.containers,
+        *spec.ephemeral_containers,
+    )
+    mounts = {each.name: each.volume_mounts for each in containers}
+    if sum(len(one.name) + len(one.mount_path) for each in mounts.values() for one in each) > MAX_CHARACTERS:
+        return report
+
+    def completed(statuses: Statuses) -> Statuses:
+        # `pop` uses each container's mounts only once. Otherwise, a node could multiply them by repeating a
+        # container name.
+        return tuple(
+            replace(each, volume_mounts=tuple(map(_status, mounts.pop(each.name, ())))) for each in statuses
+        )
+
+    return replace(
+        report,
+        init_container_statuses=completed(report.init_container_statuses),
+        container_statuses=completed(report.container_statuses),
+        ephemeral_container_statuses=completed(report.ephemeral_container_statuses),
+    )
+
+
+def _status(mount: core_v1.VolumeMount) -> core_v1.VolumeMountStatus:
+    # The container runtime does not support recursive read-only mounts. IfPossible falls back to Disabled,
+    # and a container with Enabled does not start.
+    return core_v1.VolumeMountStatus(
+        name=mount.name,
+        mount_path=mount.mount_path,
+        read_only=mount.read_only or None,
+        recursive_read_only="Disabled" if mount.read_only else "",
+    )

@@ -4,7 +4,8 @@ These are the Reserve and PreBind steps of kube-scheduler's DynamicResources plu
 """
 
 import asyncio
-from collections.abc import Iterator
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -12,13 +13,13 @@ from edgekube.api.edge.resource_claims import FINALIZER, pod_resource_claims
 from edgekube.api.helpers.device_taints import device_id, results_of
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
 from edgekube.api.resource import key_of
-from edgekube.api.types import resource_v1
+from edgekube.api.types import core_v1, resource_v1
 from edgekube.client.control.informer import Informers
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
+from edgekube.lib.distinct import distinct
 from edgekube.lib.tasks import time_limit
-from edgekube.server.scheduler.devices.allocation_result import allocation_result
-from edgekube.server.scheduler.devices.allocator import AllocationError, Allocator
+from edgekube.server.scheduler.devices.allocator import AllocationError, Allocator, DeviceChoice
 from edgekube.server.scheduler.devices.claim_filter import usable_claims
 from edgekube.server.scheduler.devices.state import DeviceState
 from edgekube.server.scheduler.node_info import NodeInfo, PodInfo
@@ -27,6 +28,7 @@ from edgekube.server.scheduler.queue import SchedulingQueue
 
 Claim = resource_v1.ResourceClaim
 BINDING_TIMEOUT_SECONDS = 600
+Configuration = resource_v1.DeviceAllocationConfiguration
 
 
 def plan_reservations(pod: PodInfo, node: NodeInfo, *, state: DeviceState) -> list[Claim]:
@@ -156,3 +158,75 @@ class ClaimBinder:
                 await self._writer.update(
                     replace(claim, status=replace(claim.status, reserved_for=others)), subresource="status"
                 )
+
+
+def allocation_result(
+    chosen: Sequence[DeviceChoice], node: str, *, classes: Mapping[str, resource_v1.DeviceClass]
+) -> resource_v1.AllocationResult:
+    """Build the allocation result for one ResourceClaim.
+
+    Args:
+        chosen: The devices that were chosen for the claim.
+        node: The name of the node on which they were chosen.
+        classes: The DeviceClasses by name, which contribute driver configuration.
+    """
+    devices = resource_v1.DeviceAllocationResult(
+        results=tuple(map(_result, chosen)), config=tuple(_configurations(chosen, classes))
+    )
+    return resource_v1.AllocationResult(devices=devices, node_selector=_node_selector(chosen, node))
+
+
+def _result(choice: DeviceChoice) -> resource_v1.DeviceRequestAllocationResult:
+    spec = choice.device.spec
+    name = choice.device.id
+    consumed = choice.share.consumed
+    share = uuid.uuid5(uuid.NAMESPACE_OID, choice.claim.metadata.uid + choice.request)
+    return resource_v1.DeviceRequestAllocationResult(
+        request=choice.request,
+        driver=name.driver,
+        pool=name.pool,
+        device=name.device,
+        admin_access=choice.admin_access or None,
+        tolerations=choice.alternative.tolerations,
+        share_id="" if consumed is None else str(share),
+        consumed_capacity=dict(consumed or {}),
+        binding_conditions=spec.binding_conditions,
+        binding_failure_conditions=spec.binding_failure_conditions,
+    )
+
+
+def _configurations(
+    chosen: Sequence[DeviceChoice], classes: Mapping[str, resource_v1.DeviceClass]
+) -> Iterator[Configuration]:
+    """Yield the driver configurations from the DeviceClasses and then from the ResourceClaim.
+
+    Later configurations take priority.
+    """
+    class_of = {each.request: each.alternative.device_class_name for each in chosen}
+    for name in dict.fromkeys(class_of.values()):
+        requests = tuple(request for request, used in class_of.items() if used == name)
+        for config in classes[name].spec.config:
+            yield Configuration(source="FromClass", requests=requests, opaque=config.opaque)
+    device_claim = chosen[0].claim.spec.devices if chosen else None
+    for claim_config in device_claim.config if device_claim else ():
+        if any(each.is_among(claim_config.requests) for each in chosen):
+            yield Configuration(
+                source="FromClaim", requests=claim_config.requests, opaque=claim_config.opaque
+            )
+
+
+def _node_selector(chosen: Sequence[DeviceChoice], node: str) -> core_v1.NodeSelector | None:
+    """Return a selector for the nodes that can use all the chosen devices.
+
+    Return None if every node can use them.
+    """
+    selectors = filter(None, (each.device.node_selector for each in chosen))
+    terms = [term for selector in selectors for term in selector.node_selector_terms]
+    if any(each.device.node_name or each.device.spec.binds_to_node for each in chosen):
+        by_name = core_v1.NodeSelectorRequirement(key="metadata.name", operator="In", values=(node,))
+        terms = [core_v1.NodeSelectorTerm(match_fields=(by_name,))]
+    merged = core_v1.NodeSelectorTerm(
+        match_expressions=tuple(distinct(one for term in terms for one in term.match_expressions)),
+        match_fields=tuple(distinct(one for term in terms for one in term.match_fields)),
+    )
+    return core_v1.NodeSelector(node_selector_terms=(merged,)) if terms else None

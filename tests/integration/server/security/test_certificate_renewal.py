@@ -10,7 +10,7 @@ from edgekube.agent.joining import node_certificates
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.lib import pki
-from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
+from edgekube.lib.filesystem.checked import write_checked_mirror
 from edgekube.server.broker.mosquitto import Broker, BrokerOptions
 from edgekube.server.security import credentials
 from edgekube.server.security.certificate_renewal import CertificateRenewal, load_server_certificate

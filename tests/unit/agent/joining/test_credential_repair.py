@@ -7,8 +7,7 @@ import pytest
 
 from edgekube.agent.joining.credential_repair import CredentialRepair, repair_credentials
 from edgekube.config.paths import AgentPaths
-from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
-from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.lib.filesystem.checked import remove_mirrored, write_checked_mirror
 from edgekube.lib.problems import Problems
 from tests.support.file_damage import DAMAGES
 from tests.support.tasks import running

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.agent.link.desired_state_file import DesiredStateFile, Record
+from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.filesystem.key_value_log import COMPACTION_SLACK_BYTES
-from edgekube.lib.filesystem.mirrored import copy_of
 from edgekube.protocol.wire import ObjectDelta
 from tests.support.file_damage import DAMAGES, flip_bit
 

@@ -9,7 +9,7 @@ import pytest
 from edgekube.agent.link import NodeLink
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.problems import Problems
 from edgekube.protocol.base import Disconnected, Message
 from edgekube.protocol.sequence import SequenceSender, decode, decode_body

@@ -6,7 +6,7 @@ import yaml
 
 from edgekube.api import names, warnings
 from edgekube.api.scheme import Scheme
-from edgekube.api.warnings.ports import MAX_COMPARED, ports
+from edgekube.api.warnings.pods import MAX_COMPARED, ports
 
 
 def create_warnings(text, name="a"):

@@ -16,8 +16,8 @@ from edgekube.api.selectors import parse_fields, parse_labels
 from edgekube.apiserver.cache import EventType, SelectableField, WatchCache, entry_decoder, with_revision
 from edgekube.apiserver.cache.event import WatchEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
+from edgekube.apiserver.cache.watch_cache import WatcherIndex
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
-from edgekube.apiserver.cache.watcher_index import WatcherIndex
 from edgekube.apiserver.store.base import Compacted, Record, StoreUnavailable
 from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.apiserver.store.sqlite import SqliteStore

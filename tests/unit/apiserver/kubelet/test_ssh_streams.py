@@ -12,7 +12,7 @@ import pytest
 from edgekube.api.kinds import rbac_v1 as rbac
 from edgekube.api.resource import Key
 from edgekube.api.types import meta_v1, rbac_v1
-from edgekube.apiserver.rbac.rule_text import rules
+from edgekube.apiserver.rbac.bootstrap_policy import rules
 from edgekube.protocol.base import ERROR
 from tests.support.ports import free_port
 from tests.support.ssh_node import ED25519_KEY, echoing_node

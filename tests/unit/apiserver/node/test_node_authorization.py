@@ -14,7 +14,7 @@ from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.quota import MAX_CERTIFICATE_REQUESTS, MAX_MIRROR_PODS
-from edgekube.apiserver.registry.conflict_retry import ConflictRetry
+from edgekube.apiserver.registry.registry import ConflictRetry
 from edgekube.apiserver.store.base import RevisionMismatch
 from edgekube.lib import pki
 

@@ -13,9 +13,8 @@ from edgekube.config.membership import Membership
 from edgekube.config.options import AgentOptions, ServerOptions
 from edgekube.config.paths import INSTALLED_TOKEN, AgentPaths, ServerPaths
 from edgekube.lib import pki
-from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
+from edgekube.lib.filesystem.checked import remove_mirrored, write_checked_mirror
 from edgekube.lib.filesystem.files import write_atomic
-from edgekube.lib.filesystem.mirrored import remove_mirrored
 from edgekube.server.app.ha.startup import _initial_state
 from edgekube.server.ha.state import MemberState, Phase, save_state
 from tests.support.joining import FACTS

@@ -26,9 +26,8 @@ from edgekube.install import installed_trust, settings
 from edgekube.install.settings import Settings
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
+from edgekube.lib.filesystem.checked import copy_of, remove_mirrored, write_checked_mirror
 from edgekube.lib.filesystem.files import write_atomic
-from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
 
 OWN = pki.new_authority("own", datetime.now(UTC))
 OTHER = pki.new_authority("other", datetime.now(UTC))

@@ -13,7 +13,7 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
 from edgekube.lib.aio import cancel_and_wait
-from edgekube.lib.filesystem.mirrored import write_mirrored
+from edgekube.lib.filesystem.checked import write_mirrored
 from edgekube.server.app.ha.startup import _initial_state
 from edgekube.server.ha import joining, migration, split_brain_checks
 from edgekube.server.ha.health import ServerHealth, health_of

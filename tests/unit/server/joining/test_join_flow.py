@@ -59,8 +59,12 @@ from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib import pki
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import parse_time
-from edgekube.lib.filesystem.checked_mirror import read_checked_mirror, write_checked_mirror
-from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
+from edgekube.lib.filesystem.checked import (
+    copy_of,
+    read_checked_mirror,
+    remove_mirrored,
+    write_checked_mirror,
+)
 from edgekube.lib.problems import ProblemError
 from edgekube.server.app.addons import ROLE_LABELS
 from edgekube.server.app.signing import board_renewer, board_signer

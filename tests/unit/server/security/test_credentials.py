@@ -8,7 +8,7 @@ from edgekube.config.membership import Membership, NotJoined, load, save
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
-from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.filesystem.checked import copy_of
 from edgekube.server.app.signing import board_signer
 from edgekube.server.security import credentials
 from tests.support.joining import FACTS

@@ -13,7 +13,7 @@ from edgekube.cli.main import run
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
-from edgekube.lib.filesystem.mirrored import remove_mirrored, write_mirrored
+from edgekube.lib.filesystem.checked import remove_mirrored, write_mirrored
 from edgekube.server.security import credentials
 from edgekube.server.security.secrets_encryption import (
     SecretsEncryption,

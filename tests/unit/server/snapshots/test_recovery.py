@@ -14,7 +14,7 @@ from edgekube.cli.main import run
 from edgekube.config import cluster_name, saved_options
 from edgekube.config.options import ServerOptions, UpOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.problems import ProblemError, Problems
 from edgekube.server.app.config import broker_options
 from edgekube.server.broker.mosquitto import Broker

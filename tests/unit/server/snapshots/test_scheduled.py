@@ -12,7 +12,7 @@ from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.cli.main import run
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.lib.problems import Problems
 from edgekube.server.security import credentials
 from edgekube.server.security.secrets_encryption import SecretsEncryption

@@ -27,9 +27,8 @@ from edgekube.api.helpers.csi import CLOUD_DRIVER, RegisteredDriver, attachable,
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.lib.filesystem.checked import StateFile, remove_mirrored
 from edgekube.lib.filesystem.mounts import is_mounted
-from edgekube.lib.filesystem.state_file import StateFile
 from edgekube.protocol.wire import ClaimExpansion
 
 REPUBLISH_SECONDS = 60.0

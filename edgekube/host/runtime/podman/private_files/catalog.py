@@ -9,8 +9,13 @@ from pathlib import Path
 import msgspec
 
 from edgekube.host.runtime.podman.private_files.index import Index
-from edgekube.lib.filesystem.checked import DamagedFile, with_checksum, without_checksum
-from edgekube.lib.filesystem.mirrored import read_mirrored, write_mirrored
+from edgekube.lib.filesystem.checked import (
+    DamagedFile,
+    read_mirrored,
+    with_checksum,
+    without_checksum,
+    write_mirrored,
+)
 from edgekube.lib.json_types import JsonObject
 
 DAMAGE_ERRORS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.EIO, errno.EBADMSG, errno.EUCLEAN})

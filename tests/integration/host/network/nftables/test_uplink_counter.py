@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from edgekube.agent.app.uplink import bytes_beyond_lan
+from edgekube.agent.app.network import bytes_beyond_lan
 from edgekube.host.network.nftables import uplink_counter
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]

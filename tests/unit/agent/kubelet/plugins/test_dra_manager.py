@@ -12,7 +12,7 @@ from edgekube.agent.kubelet.plugins.registration import register
 from edgekube.api.edge.devices import GONE_DRIVERS_ANNOTATION
 from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.types import meta_v1
-from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
+from edgekube.lib.filesystem.checked import write_checked_mirror
 from edgekube.lib.formats.protobuf import Message, write_number
 from tests.support.e2e.plugin_programs import field, serve, serve_dra
 

@@ -13,8 +13,7 @@ from edgekube.agent.kubelet.pod.state import TerminationReason
 from edgekube.api.edge.pod_rollouts import SWITCHED, MaintenanceWindow
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
-from edgekube.lib.filesystem.mirrored import copy_of
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile, copy_of
 from tests.support.kubelet.updates import (
     CRASHING,
     MIN_READY_SECONDS,

@@ -8,7 +8,7 @@ import pytest
 
 from edgekube.agent.kubelet.status.events import condition_events
 from edgekube.api.types import core_v1
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 
 
 def conditions(**found):

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from edgekube.host.network.base import AddressesExhausted
 from edgekube.host.network.pods import ipam
 from edgekube.host.network.pods.ipam import PodAddressAllocator
-from edgekube.lib.filesystem.mirrored import remove_mirrored
+from edgekube.lib.filesystem.checked import remove_mirrored
 from tests.support.file_damage import DAMAGES
 
 UIDS = st.sampled_from([f"uid-{number}" for number in range(8)])

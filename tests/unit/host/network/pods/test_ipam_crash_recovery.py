@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from edgekube.host.network.base import AddressesExhausted
 from edgekube.host.network.pods import ipam
 from edgekube.host.network.pods.ipam import PodAddressAllocator
-from edgekube.lib.filesystem.mirrored import copy_of, remove_mirrored
+from edgekube.lib.filesystem.checked import copy_of, remove_mirrored
 
 UIDS = st.sampled_from("abcdefg")
 EVENTS = st.lists(

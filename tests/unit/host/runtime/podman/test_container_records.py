@@ -10,7 +10,7 @@ import pytest
 from edgekube.host.runtime.base import POD_UID_LABEL, ContainerInfo, ContainerPhase
 from edgekube.host.runtime.podman.container_records import RecordedContainers
 from edgekube.host.runtime.spec import ContainerSpec
-from edgekube.lib.filesystem.mirrored import copy_of
+from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.problems import Problems
 from tests.support.file_damage import DAMAGES, flip_bit
 

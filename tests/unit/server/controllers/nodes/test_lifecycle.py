@@ -12,7 +12,7 @@ from edgekube.api.kinds import coordination_v1 as coordination
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import coordination_v1, core_v1, meta_v1
-from edgekube.apiserver.registry.object_limits import OBJECT_BYTES
+from edgekube.apiserver.registry.registry import OBJECT_BYTES
 from edgekube.client.control.events import EventBroadcaster
 from edgekube.client.control.informer import Informers
 from edgekube.lib.clock import format_micro_time

@@ -10,7 +10,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.protocol.topics import Topics
 from edgekube.protocol.wire import MessageKind
-from edgekube.server.hub.downlink import node_objects, shared_objects
+from edgekube.server.hub.downlink import node_objects, sender
 from tests.support.faults import fail_for_bad_object
 from tests.support.waiting import until
 
@@ -317,7 +317,7 @@ async def test_resync_messages_in_a_large_cluster_list_only_objects_that_differ_
 @pytest.mark.attack("user", "blocks a component that all users share")
 async def test_object_that_the_hub_cannot_send_does_not_block_other_objects(cluster, monkeypatch):
     fail_for_bad_object(monkeypatch, node_objects, "pod_references")
-    fail_for_bad_object(monkeypatch, shared_objects, "object_delta")
+    fail_for_bad_object(monkeypatch, sender, "object_delta")
     for name in ("bad", "good"):
         await cluster.pod(name)
         meta = meta_v1.ObjectMeta(namespace="default", name=name)

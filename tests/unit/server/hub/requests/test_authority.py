@@ -9,7 +9,7 @@ from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
-from edgekube.lib.filesystem.checked_mirror import write_checked_mirror
+from edgekube.lib.filesystem.checked import write_checked_mirror
 from edgekube.protocol.wire import AUTHORITY_REQUEST
 from edgekube.server.hub.requests.authority import AuthorityHandler
 from tests.support.tasks import running

@@ -8,8 +8,7 @@ import pytest
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
-from edgekube.server.hub.uplink.pod_reports import status_patch
-from edgekube.server.hub.uplink.volume_mounts import with_volume_mounts
+from edgekube.server.hub.uplink.pod_reports import status_patch, with_volume_mounts
 from tests.support.waiting import until
 
 

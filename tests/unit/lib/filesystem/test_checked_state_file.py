@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.lib.filesystem.state_file import StateFile
+from edgekube.lib.filesystem.checked import StateFile
 from tests.support.file_damage import DAMAGES, delete, flip_bit
 
 

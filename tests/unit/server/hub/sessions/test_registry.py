@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.server.hub.sessions.duplicates import DuplicateDetector
+from edgekube.server.hub.sessions.registry import DuplicateDetector
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.agent.kubelet.pod.bandwidth import EGRESS, INGRESS, bandwidth_of
+from edgekube.agent.kubelet.pod.sandbox import EGRESS, INGRESS, bandwidth_of
 from edgekube.host.network.base import UNLIMITED, Bandwidth, NetworkError
 from tests.support.pods import build_pod
 

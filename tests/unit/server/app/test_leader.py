@@ -6,7 +6,7 @@ from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.client.control.informer import Informers
 from edgekube.client.control.queue_metrics import QueueMetrics
 from edgekube.client.typed import Client
-from edgekube.server.app.leader_health import STUCK_SECONDS, LeaderTasks
+from edgekube.server.app.leader import STUCK_SECONDS, LeaderTasks
 
 
 @pytest.fixture

@@ -2,8 +2,13 @@
 
 import pytest
 
-from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.filesystem.mirrored import copy_of, read_mirrored, remove_mirrored, write_mirrored
+from edgekube.lib.filesystem.checked import (
+    DamagedFile,
+    copy_of,
+    read_mirrored,
+    remove_mirrored,
+    write_mirrored,
+)
 from tests.support.file_damage import DAMAGES
 
 
