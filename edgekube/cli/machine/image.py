@@ -259,7 +259,7 @@ def _import_staged(staged: Path, node: Node, *, other_architecture: str) -> None
         OSError: The archive cannot be read or moved.
     """
     images = read_images(staged)
-    names = [parse_reference(name).exact for image in images for name in image.names]
+    names = list(dict.fromkeys(parse_reference(name).exact for image in images for name in image.names))
     if not names:
         raise ValueError(
             "the images in the archive have no names. Save them by name instead of by ID: podman "
@@ -291,9 +291,13 @@ def _import_staged(staged: Path, node: Node, *, other_architecture: str) -> None
 
 
 def _architecture_problem(images: Sequence[SavedImage]) -> str:
+    """Describe an image that cannot run here. A multi-architecture image needs one suitable platform."""
+    suitable = {
+        each.names for each in images if not architecture_mismatch(each.config.architecture, goarch())
+    }
     for image in images:
-        if image.names and architecture_mismatch(image.architecture, goarch()):
-            return f"{image.names[0]} is built for {image.architecture}, but this node is {goarch()}"
+        if image.names and image.names not in suitable:
+            return f"{image.names[0]} is built for {image.config.architecture}, but this node is {goarch()}"
     return ""
 
 

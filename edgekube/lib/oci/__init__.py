@@ -1,5 +1,5 @@
 """The formats of container images, which the CLI, the server and the agent all read.
 
-Read `reference` and `manifests` first, which parse image names and manifests. `image_layout` and
-`saved_images` handle image archives.
+Read `reference` and `manifests` first, which parse image names and manifests. `saved_images` reads image
+archives, and `image_layout` converts them for a registry.
 """

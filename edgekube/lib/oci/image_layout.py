@@ -12,24 +12,22 @@ import hashlib
 import posixpath
 import tarfile
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 import msgspec
 
-from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.oci.manifests import (
     CONFIG_TYPE,
     INDEX_TYPE,
     LAYER_TYPE,
     MANIFEST_TYPE,
     Descriptor,
-    ImageConfiguration,
     Index,
     Manifest,
     Platform,
@@ -38,23 +36,20 @@ from edgekube.lib.oci.manifests import (
 from edgekube.lib.oci.reference import parse_reference
 from edgekube.lib.oci.saved_images import (
     CHUNK_BYTES,
-    MAX_MANIFEST_BYTES,
-    Blob,
-    DockerImage,
     MissingDecompressor,
+    SavedImage,
     check_digest,
+    docker_images,
+    json_content,
+    oci_images,
     read_decompressed,
     read_members,
 )
-
-T = TypeVar("T")
 
 COMPRESSED_TYPES = {b"\x1f\x8b": f"{LAYER_TYPE}+gzip", b"\x28\xb5\x2f\xfd": f"{LAYER_TYPE}+zstd"}
 """The media types of the layers that need no conversion, keyed by their magic bytes."""
 GZIP_LEVEL = 6
 COMPRESSION_THREADS = 4
-MAX_MANIFESTS = 1000
-"""The maximum number of manifests and indexes that are read from one archive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,14 +80,6 @@ class ImageLayout:
     """One manifest for each platform, followed by the index."""
     platforms: tuple[str, ...]
     """The platforms, such as `linux/arm64` and `linux/arm/v7`."""
-
-
-class _OciDocument(msgspec.Struct):
-    """A manifest or an index in an oci-archive. Docker can write null instead of an empty list."""
-
-    manifests: list[Blob] | None = None
-    config: Blob | None = None
-    layers: list[Blob] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -149,8 +136,10 @@ def _read_archive(archive: Path, folder: Path) -> list[_Image]:
     images: dict[str, _Image] = {}
     try:
         files = _unpack(archive, folder)
+        documents = {name: _json_content(blob) for name, blob in files.items()}
         # Docker writes both lists. Only manifest.json has all names, and only index.json has all platforms.
-        for image in (*_docker_images(files), *_oci_images(files)):
+        saved = (*docker_images(documents), *oci_images(documents))
+        for image in (_image(each, files) for each in saved if each.config.os == "linux"):
             first = images.get(image.config.digest, image)
             images[image.config.digest] = replace(first, names=first.names | image.names)
     except MissingDecompressor:
@@ -185,46 +174,15 @@ def _unpack(archive: Path, folder: Path) -> dict[str, LayoutBlob]:
     return files | {name: files[target] for name, target in links.items() if target in files}
 
 
-def _docker_images(files: Mapping[str, LayoutBlob]) -> Iterator[_Image]:
-    if "manifest.json" not in files:
-        return
-    for entry in _decode(_require(files, "manifest.json"), list[DockerImage]):
-        layers = [_require(files, name) for name in entry.layers]
-        if image := _image(_require(files, entry.config), layers, names=entry.names or ()):
-            yield image
-
-
-def _oci_images(files: Mapping[str, LayoutBlob]) -> Iterator[_Image]:
-    """Yield the images below index.json. Docker lists all platforms, but saves only those that it has."""
-    pending: list[tuple[str, tuple[str, ...]]] = [("index.json", ())]
-    for _ in range(MAX_MANIFESTS):
-        if not pending:
-            return
-        path, names = pending.pop()
-        if path not in files:
-            continue
-        document = _decode(files[path], _OciDocument)
-        pending += [(entry.path, names or entry.names) for entry in document.manifests or ()]
-        paths = [each.path for each in (document.config, *(document.layers or ())) if each is not None]
-        if document.config is not None and all(each in files for each in paths):
-            config, *layers = (files[each] for each in paths)
-            if image := _image(config, layers, names=names):
-                yield image
-    raise ValueError(f"it has more than {MAX_MANIFESTS} manifests")
-
-
-def _image(config: LayoutBlob, layers: Sequence[LayoutBlob], *, names: Sequence[str]) -> _Image | None:
-    """Return the image with this configuration, or None if it is not a Linux image."""
-    configuration = _decode(config, ImageConfiguration)
-    if configuration.os != "linux":
-        return None
-    diff_ids = configuration.rootfs.diff_ids
+def _image(saved: SavedImage, files: Mapping[str, LayoutBlob]) -> _Image:
+    layers = [files[path] for path in saved.layer_paths]
+    diff_ids = saved.config.rootfs.diff_ids
     if len(diff_ids) != len(layers):
         raise ValueError(f"an image has {len(layers)} layers, but its configuration lists {len(diff_ids)}")
     return _Image(
-        names=frozenset(map(_full_name, names)),
-        platform=configuration.platform,
-        config=config,
+        names=frozenset(map(_full_name, saved.names)),
+        platform=saved.config.platform,
+        config=files[saved.config_path],
         layers=tuple(zip(layers, diff_ids, strict=True)),
     )
 
@@ -290,13 +248,6 @@ def _blob(path: Path) -> LayoutBlob:
         return LayoutBlob(f"sha256:{digest}", path.stat().st_size, path)
 
 
-def _require(files: Mapping[str, LayoutBlob], name: str) -> LayoutBlob:
-    if (blob := files.get(posixpath.normpath(name))) is None:
-        raise ValueError(f"{name} is missing")
-    return blob
-
-
-def _decode(blob: LayoutBlob, shape: type[T]) -> T:
-    if blob.size > MAX_MANIFEST_BYTES:
-        raise ValueError(f"one of its JSON files has more than {MAX_MANIFEST_BYTES} bytes")
-    return decode_json(blob.path.read_bytes(), shape)
+def _json_content(blob: LayoutBlob) -> bytes:
+    with blob.path.open("rb") as file:
+        return json_content(file, blob.size)

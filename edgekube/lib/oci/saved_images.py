@@ -10,11 +10,12 @@ import errno
 import gzip
 import hashlib
 import lzma
+import posixpath
 import re
 import subprocess
 import tarfile
 import zlib
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from io import BufferedIOBase
@@ -25,12 +26,15 @@ import msgspec
 
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.formats.decoding import decode_json
+from edgekube.lib.oci.manifests import ImageConfiguration
 
 CHUNK_BYTES = 1 << 20
 MAX_MANIFEST_BYTES = 4 << 20
 """The maximum size of a manifest. Registries have the same limit."""
 MAX_METADATA_BYTES = 32 << 20
 """The maximum total size of the JSON files in an archive, which are held in memory."""
+MAX_MANIFESTS = 1000
+"""The maximum number of manifests and indexes that are read from one archive."""
 PROGRAMS = {b"\x28\xb5\x2f\xfd": "zstd", b"\x50\x2a\x4d\x18": "zstd", b"\x04\x22\x4d\x18": "lz4"}
 """The programs for the formats that Python cannot decompress, keyed by the format's magic bytes.
 
@@ -59,7 +63,7 @@ class MissingDecompressor(ValueError):
         self.program = program
 
 
-class DockerImage(msgspec.Struct):
+class _DockerImage(msgspec.Struct):
     """An image entry in manifest.json. `config` and `layers` are paths within the archive."""
 
     config: str = msgspec.field(name="Config")
@@ -67,7 +71,7 @@ class DockerImage(msgspec.Struct):
     names: list[str] | None = msgspec.field(name="RepoTags", default=None)
 
 
-class Blob(msgspec.Struct):
+class _Blob(msgspec.Struct):
     """A reference to a file in an oci-archive."""
 
     digest: str
@@ -84,33 +88,24 @@ class Blob(msgspec.Struct):
         return f"blobs/{self.digest.replace(':', '/')}"
 
 
-class OciIndex(msgspec.Struct):
-    """The contents of index.json in an oci-archive."""
+class _OciDocument(msgspec.Struct):
+    """A manifest or an index in an oci-archive. Docker can write null instead of an empty list."""
 
-    manifests: list[Blob]
-
-
-class OciManifest(msgspec.Struct):
-    """An OCI image manifest, or a multi-architecture index, which has no config and no layers."""
-
-    config: Blob | None = None
-    layers: list[Blob] = []
-
-
-class ImageConfig(msgspec.Struct):
-    """The fields of an image configuration that this module uses."""
-
-    architecture: str = ""
+    manifests: list[_Blob] | None = None
+    config: _Blob | None = None
+    layers: list[_Blob] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedImage:
-    """An image in an archive. `id` and `architecture` are "" for a multi-architecture index."""
+    """An image for one platform in an archive. The paths are those within the archive."""
 
     names: tuple[str, ...]
     """The names exactly as they appear in the archive. They may lack a registry."""
-    id: str = ""
-    architecture: str = ""
+    id: str
+    config: ImageConfiguration
+    config_path: str
+    layer_paths: tuple[str, ...]
 
 
 def read_decompressed(path: Path) -> Iterator[bytes]:
@@ -185,7 +180,7 @@ def read_image_names(path: Path) -> tuple[str, ...]:
         ValueError: The file is not an image archive, or it is incomplete.
         OSError: The file cannot be read.
     """
-    return tuple(name for image in read_images(path) for name in image.names)
+    return tuple(dict.fromkeys(name for image in read_images(path) for name in image.names))
 
 
 def read_images(path: Path) -> list[SavedImage]:
@@ -199,9 +194,9 @@ def read_images(path: Path) -> list[SavedImage]:
         files = _read_metadata(path)
         # Docker writes both files, but only manifest.json has all names of each image.
         if "manifest.json" in files:
-            return list(_docker_images(files))
+            return list(docker_images(files))
         if "index.json" in files:
-            return list(_oci_images(files))
+            return list(oci_images(files))
     except MissingDecompressor:
         raise
     except (tarfile.TarError, ValueError) as error:
@@ -218,15 +213,20 @@ def _read_metadata(path: Path) -> dict[str, bytes]:
     total_bytes = 0
     with closing(read_members(path)) as members:
         for member, file in members:
-            data = b""
-            if file is not None and member.size <= MAX_MANIFEST_BYTES:
-                head = file.read(16)
-                data = head + file.read() if head.lstrip().startswith((b"{", b"[")) else b""
+            data = b"" if file is None else json_content(file, member.size)
             total_bytes += len(data)
             if total_bytes > MAX_METADATA_BYTES:
                 raise ValueError(f"its JSON files have more than {MAX_METADATA_BYTES} bytes")
-            files[member.name.removeprefix("./")] = data
+            files[posixpath.normpath(member.name)] = data
     return files
+
+
+def json_content(file: IO[bytes], size: int) -> bytes:
+    """Return the content of a file that can be a manifest or a configuration, and b"" for other files."""
+    head = file.read(16)
+    return (
+        head + file.read() if size <= MAX_MANIFEST_BYTES and head.lstrip().startswith((b"{", b"[")) else b""
+    )
 
 
 def verify_layers(path: Path) -> None:
@@ -254,30 +254,49 @@ def check_digest(name: str, digest: str) -> None:
         raise ValueError(f"the content of {name} does not match its digest")
 
 
-def _docker_images(files: Mapping[str, bytes]) -> Iterator[SavedImage]:
-    for image in decode_json(_read(files, "manifest.json"), list[DockerImage]):
-        _require({image.config, *image.layers}, files)
-        yield _saved_image(tuple(image.names or ()), _read(files, image.config))
+def docker_images(files: Mapping[str, bytes]) -> Iterator[SavedImage]:
+    """Yield the images in manifest.json. `files` has the `json_content` of each file in the archive."""
+    if "manifest.json" in files:
+        for image in decode_json(_read(files, "manifest.json"), list[_DockerImage]):
+            yield _saved_image(files, (image.config, *image.layers), names=tuple(image.names or ()))
 
 
-def _oci_images(files: Mapping[str, bytes]) -> Iterator[SavedImage]:
-    for blob in decode_json(_read(files, "index.json"), OciIndex).manifests:
-        manifest = decode_json(_read(files, blob.path), OciManifest)
-        if manifest.config is None:
-            yield SavedImage(names=blob.names)
-        else:
-            _require({each.path for each in (manifest.config, *manifest.layers)}, files)
-            yield _saved_image(blob.names, _read(files, manifest.config.path))
+def oci_images(files: Mapping[str, bytes]) -> Iterator[SavedImage]:
+    """Yield the images below index.json. `files` has the `json_content` of each file in the archive."""
+    pending: list[tuple[str, tuple[str, ...], int]] = [("index.json", (), 0)]
+    for _ in range(MAX_MANIFESTS):
+        if not pending:
+            return
+        path, names, depth = pending.pop(0)
+        # A nested index lists all platforms, but Docker saves only those that it has.
+        is_required = depth == 1 and "manifest.json" not in files
+        if path not in files and not is_required:
+            continue
+        document = decode_json(_read(files, path), _OciDocument)
+        pending += [(entry.path, names or entry.names, depth + 1) for entry in document.manifests or ()]
+        if document.config is not None:
+            paths = [each.path for each in (document.config, *(document.layers or ()))]
+            if is_required or all(each in files for each in paths):
+                yield _saved_image(files, paths, names=names)
+    raise ValueError(f"it has more than {MAX_MANIFESTS} manifests")
+
+
+def _saved_image(files: Mapping[str, bytes], paths: Sequence[str], *, names: tuple[str, ...]) -> SavedImage:
+    config_path, *layer_paths = (posixpath.normpath(path) for path in paths)
+    _require(set(layer_paths), files)
+    config = _read(files, config_path)
+    return SavedImage(
+        names=names,
+        id=hashlib.sha256(config).hexdigest(),
+        config=decode_json(config, ImageConfiguration),
+        config_path=config_path,
+        layer_paths=tuple(layer_paths),
+    )
 
 
 def _require(needed: set[str], files: Mapping[str, bytes]) -> None:
     if missing := needed - files.keys():
         raise ValueError(f"it is incomplete: {min(missing)} is missing")
-
-
-def _saved_image(names: tuple[str, ...], config: bytes) -> SavedImage:
-    architecture = decode_json(config, ImageConfig).architecture
-    return SavedImage(names=names, id=hashlib.sha256(config).hexdigest(), architecture=architecture)
 
 
 def _read(files: Mapping[str, bytes], name: str) -> bytes:
