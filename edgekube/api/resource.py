@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from edgekube.api.custom_resources import CustomKind
 
 T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 WRITABLE_METADATA = (
     "labels",

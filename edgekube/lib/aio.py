@@ -6,6 +6,7 @@ helpers delete their variables for tasks before they raise, so that this does no
 
 import asyncio
 import contextlib
+import socket
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
@@ -38,6 +39,25 @@ async def run_until_event(event: asyncio.Event, work: Coroutine[Any, Any, T]) ->
     finally:
         await cancel_and_wait(task, event_task)
         del task
+
+
+async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
+    """Wait at most `seconds` for an event, and return whether it is set. None means no limit."""
+    with contextlib.suppress(TimeoutError):
+        async with time_limit(seconds):
+            await event.wait()
+    return event.is_set()
+
+
+async def wait_until_readable(sock: socket.socket) -> None:
+    """Wait until a socket has data, or a connection to accept."""
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    loop.add_reader(sock, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(sock)
 
 
 async def cancel_and_wait(*tasks: "asyncio.Task[Any]") -> None:

@@ -109,15 +109,6 @@ def new_key() -> bytes:
     )
 
 
-def public_key(key: bytes) -> bytes:
-    """Return the PEM public key of a PEM private key."""
-    return (
-        _private(key)
-        .public_key()
-        .public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
-    )
-
-
 def key_fingerprint(key: bytes) -> str:
     """Return the SHA-256 digest of a PEM private key's public key, in hex.
 

@@ -6,7 +6,6 @@ without a task or queue in between, so messages keep their order of arrival.
 """
 
 import asyncio
-import contextlib
 import logging
 import math
 import random
@@ -21,7 +20,7 @@ from paho.mqtt.client import MQTT_CLEAN_START_FIRST_ONLY, MQTTv5
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from edgekube.lib.aio import race
+from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.net.tls import ignore_dates, verifying_context
@@ -131,9 +130,7 @@ class MqttTransport:
                 self._backoff.forget("connect")
             if attempt % len(self._addresses) == 0 or loop.time() - started >= STABLE_SECONDS:
                 delay = self._backoff.next("connect")
-                with contextlib.suppress(TimeoutError):
-                    async with time_limit(delay * (0.5 + self._jitter())):
-                        await self._reconnect_requested.wait()
+                await wait_for_event(self._reconnect_requested, delay * (0.5 + self._jitter()))
             addresses = self._addresses
             address = addresses[
                 (addresses.index(address) + 1) % len(addresses) if address in addresses else 0

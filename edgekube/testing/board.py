@@ -1,8 +1,9 @@
 """A fake of a node's hardware for tests, which reports the values that the test sets."""
 
 import asyncio
+import time
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from edgekube.api.edge.labels import BOARD_MODEL
@@ -98,3 +99,23 @@ class FakeBoard:
     def set_preflight_failures(self, failures: Sequence[PreflightFailure]) -> None:
         """Set the failed checks of the host's prerequisites that the fake board reports."""
         self._failures = tuple(failures)
+
+
+@dataclass(slots=True, kw_only=True)
+class FakeClock:
+    """A fake clock that is `offset` seconds ahead of the real one."""
+
+    offset: float = 0.0
+    synchronized: bool = False
+
+    def now(self) -> float:
+        """Return the real time plus this fake clock's offset, in Unix seconds."""
+        return time.time() + self.offset
+
+    def is_synchronized(self) -> bool:
+        """Return whether this fake clock was configured to appear synchronized."""
+        return self.synchronized
+
+    def step(self, seconds: float) -> None:
+        """Move the fake clock by adding `seconds` to its offset from the real time."""
+        self.offset += seconds

@@ -18,9 +18,10 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.host.network import netns, sysctl
 from edgekube.host.network.neighbors import arp, ndp
 from edgekube.host.network.neighbors.address_claims import PacketKind
-from edgekube.host.network.neighbors.announce import AddressAnnouncer, MemoryLan
+from edgekube.host.network.neighbors.announce import AddressAnnouncer
 from edgekube.host.network.neighbors.packet_socket import DualStackSocket, dual_stack_socket
 from tests.support import waiting
+from tests.support.memory_lan import MemoryLan
 from tests.support.network.interfaces import wait_for_carrier
 
 ADDRESS = "192.0.2.200"

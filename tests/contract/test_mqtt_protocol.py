@@ -21,13 +21,13 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.node.identity import node_user
 from edgekube.client.control.informer import Informers
 from edgekube.client.typed import Client
-from edgekube.host.board.clock import FakeClock
 from edgekube.protocol import tunnel_messages, wire
 from edgekube.protocol.base import Message
 from edgekube.protocol.sequence import encode
 from edgekube.protocol.topics import Topics
 from edgekube.server.broker.mosquitto import HUB, HUB_DOWN
 from edgekube.server.hub.hub import Hub
+from edgekube.testing.board import FakeClock
 from tests.support import independent_node
 from tests.support.independent_node import IndependentNode, Kind, RequestFailed
 from tests.support.mqtt import ONE, MqttLab

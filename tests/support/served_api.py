@@ -7,6 +7,7 @@ import asyncio
 import base64
 import contextlib
 import socket
+import ssl
 import sys
 import time
 from datetime import UTC, datetime
@@ -22,7 +23,6 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
-from edgekube.apiserver.serving.listener import listen_context
 from edgekube.client.control.informer import Informers
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
 from edgekube.lib import pki
@@ -211,3 +211,21 @@ async def _sync_pod(client, pod, addresses):
         await client.patch(
             core.PODS, key_of(pod), {"status": status}, kind=STRATEGIC_MERGE_PATCH, subresource="status"
         )
+
+
+def listen_context(certificate: str, key: str, *, authority: str = "") -> ssl.SSLContext:
+    """Return the TLS context of a server.
+
+    Args:
+        certificate: The path of the server's certificate chain in PEM format.
+        key: The path of its private key.
+        authority: The path of the CA that verifies optional client certificates. If it is empty, the
+            server does not request a client certificate.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.load_cert_chain(certificate, key)
+    if authority:
+        context.load_verify_locations(authority)
+        context.verify_mode = ssl.CERT_OPTIONAL
+    return context

@@ -27,7 +27,6 @@ from edgekube.apiserver.node.identity import node_user
 from edgekube.client.control.informer import Informers
 from edgekube.client.typed import Client
 from edgekube.config.kubelet import KubeletConfig
-from edgekube.host.board.clock import FakeClock
 from edgekube.host.runtime.base import ContainerPhase
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.protocol.base import Message
@@ -39,7 +38,7 @@ from edgekube.server.health.boards import BoardController
 from edgekube.server.health.history import UsageHistory
 from edgekube.server.hub.hub import Hub
 from edgekube.server.scheduler.scheduler import Scheduler
-from edgekube.testing.board import FakeBoard
+from edgekube.testing.board import FakeBoard, FakeClock
 from edgekube.testing.network import MemoryPodNetwork
 from edgekube.testing.runtime import FakeMachine, FakeRuntime
 from edgekube.testing.transport import MemoryBroker, MemoryTransport

@@ -14,7 +14,6 @@ order, and start again after the boot.
 """
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -28,6 +27,7 @@ from edgekube.agent.kubelet.pod.state import TerminationReason
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.api.edge.node_conditions import SHUTTING_DOWN
 from edgekube.api.types import core_v1
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.process.programs import run_program
 from edgekube.lib.tasks import time_limit
 
@@ -82,9 +82,7 @@ async def wait_for_workers(workers_created: asyncio.Event, *, grace: float) -> f
         return grace
     now = asyncio.get_running_loop().time
     deadline = now() + grace
-    with contextlib.suppress(TimeoutError):
-        async with time_limit(grace / 2):
-            await workers_created.wait()
+    await wait_for_event(workers_created, grace / 2)
     return max(deadline - now(), 0.0)
 
 

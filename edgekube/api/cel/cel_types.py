@@ -51,7 +51,6 @@ class CelType:
 
 UNKNOWN = CelType("?")
 DYN = CelType("dyn")
-NULL = CelType("null")
 BOOL, INT, UINT, DOUBLE, STRING, BYTES = map(CelType, ("bool", "int", "uint", "double", "string", "bytes"))
 DURATION = CelType("duration")
 TIMESTAMP = CelType("timestamp")

@@ -20,7 +20,7 @@ from typing import TypeVar
 import msgspec
 
 from edgekube.api.edge.budgets import parse_hours
-from edgekube.api.helpers.conditions import find_condition, has_condition
+from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
 
 UPDATE_ANNOTATION = "edgekube.io/update"
@@ -183,11 +183,6 @@ def update_condition(pod: core_v1.Pod) -> core_v1.PodCondition | None:
 def in_place_condition(pod: core_v1.Pod) -> core_v1.PodCondition | None:
     """Return a pod's `SWITCHED` condition, or None unless it answers the pod's current in-place update."""
     return _answer(pod, SWITCHED, in_place_update_of(pod))
-
-
-def is_committed(pod: core_v1.Pod) -> bool:
-    """Return whether a successor has passed its trial."""
-    return has_condition(pod.status.conditions, SWITCHED)
 
 
 def _answer(

@@ -7,7 +7,6 @@ from typing import NamedTuple
 import msgspec
 
 META = "k8s.io.apimachinery.pkg.apis.meta.v1"
-UNKNOWN = "k8s.io.apimachinery.pkg.runtime.Unknown"
 TYPE_META = "k8s.io.apimachinery.pkg.runtime.TypeMeta"
 
 

@@ -54,9 +54,6 @@ CLEANUP_SECONDS = 1.0
 MAX_CLEANUP_SECONDS = 15.0
 """The interval between checks of a deleted definition that still has objects grows up to this time."""
 
-Compile = Callable[[JsonObject], Mapping[str, Rules]]
-"""A function that compiles a definition's CEL rules and returns them by version name."""
-
 
 def compile_rules(definition: JsonObject) -> Mapping[str, Rules]:
     """Compile a CustomResourceDefinition's CEL validation rules, and return them by version name."""
@@ -92,14 +89,12 @@ class CrdController:
         *,
         workers: WorkerThreads,
         errors: ObjectErrors,
-        compile_rules: Compile = compile_rules,
         converter: Converter | None = None,
     ) -> None:
         self._scheme = scheme
         self._caches = caches
         self._versions = versions
         self._registry = registry
-        self._compile = compile_rules
         self._converter = converter
         self._workers = workers
         self._errors = LoopErrors(errors, caches, resource=DEFINITIONS)
@@ -196,7 +191,7 @@ class CrdController:
             return
         offload = Offload(self._workers, SERVER_USER.name)
         offload.note_stored(msgspec.json.encode(definition))
-        rules = await offload.run(self._compile, definition)
+        rules = await offload.run(compile_rules, definition)
         resources = await offload.run(served_resources, definition, rules=rules)
         if "deletionTimestamp" in definition["metadata"]:
             resources = [

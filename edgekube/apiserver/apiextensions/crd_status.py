@@ -75,9 +75,7 @@ def is_established(definition: JsonObject) -> bool:
     return is_condition_true(definition, ESTABLISHED)
 
 
-def terminating_status(
-    status: JsonObject, reason: str, message: str, now: str, *, done: bool = False
-) -> JsonObject:
+def terminating_status(status: JsonObject, reason: str, message: str, now: str) -> JsonObject:
     """Return a copy of a CustomResourceDefinition's status with the Terminating condition set.
 
     Args:
@@ -85,10 +83,9 @@ def terminating_status(
         reason: The condition's reason.
         message: The condition's message.
         now: The current time as an RFC 3339 string.
-        done: Whether all of the definition's custom resources are deleted, which sets the condition to False.
     """
     conditions = list(status.get("conditions") or ())
-    _set_condition(conditions, TERMINATING, ("False" if done else "True", reason, message), now)
+    _set_condition(conditions, TERMINATING, ("True", reason, message), now)
     return {**status, "conditions": conditions}
 
 

@@ -20,6 +20,7 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
+from edgekube.lib.aio import wait_until_readable
 from edgekube.lib.tasks import TaskGroup, time_limit
 
 log = logging.getLogger(__name__)
@@ -76,7 +77,7 @@ class Listener:
                     task = group.create_task(self._admit(sock, context, owner=owner))
                     task.add_done_callback(partial(_close_if_canceled, sock))
             except (BlockingIOError, ConnectionAbortedError):
-                await _wait_until_readable(listening)
+                await wait_until_readable(listening)
             except OSError as error:
                 log.warning("cannot accept connections, retrying: %s", error.strerror)
                 await asyncio.sleep(ACCEPT_RETRY_SECONDS)
@@ -150,34 +151,6 @@ async def _wait_for_client_hello(sock: socket.socket) -> None:
 async def _peek(sock: socket.socket, count: int) -> bytes:
     """Wait for `count` bytes and return them without consuming them. Return fewer if the stream ends."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
-    await _wait_until_readable(sock)
+    await wait_until_readable(sock)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
     return sock.recv(count, socket.MSG_PEEK)
-
-
-async def _wait_until_readable(sock: socket.socket) -> None:
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(sock, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(sock)
-
-
-def listen_context(certificate: str, key: str, *, authority: str = "") -> ssl.SSLContext:
-    """Return the TLS context of a server.
-
-    Args:
-        certificate: The path of the server's certificate chain in PEM format.
-        key: The path of its private key.
-        authority: The path of the CA that verifies optional client certificates. If it is empty, the
-            server does not request a client certificate.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.load_cert_chain(certificate, key)
-    if authority:
-        context.load_verify_locations(authority)
-        context.verify_mode = ssl.CERT_OPTIONAL
-    return context

@@ -7,12 +7,11 @@ on request, so an idle and healthy cluster writes nothing.
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from edgekube.api.resource import Durability
 from edgekube.apiserver.store.base import Record, RecordPage, Store, StoreError, StoreEvent, StoreUnavailable
-from edgekube.lib.aio import DaemonThreads, SharedCall
+from edgekube.lib.aio import DaemonThreads, SharedCall, wait_for_event
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.tasks import time_limit
 
@@ -75,9 +74,7 @@ class WriteMonitor:
         next_disk_probe = 0.0
         try:
             while True:
-                with suppress(TimeoutError):
-                    async with time_limit(0 if self._error else POLL_SECONDS):
-                        await self._write_failed.wait()
+                await wait_for_event(self._write_failed, 0 if self._error else POLL_SECONDS)
                 if self.failure:
                     await self.probe()
                 elif now() >= next_disk_probe and await self._is_disk_suspect() and not await self.probe():

@@ -15,9 +15,8 @@ from edgekube.api.errors import InternalError
 from edgekube.apiserver.streams import spdy
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport, handle_events
 from edgekube.apiserver.streams.websocket_channels import SUCCESS, failure_text
-from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.aio import cancel_and_wait, wait_for_event
 from edgekube.lib.problems import EXPECTED
-from edgekube.lib.tasks import time_limit
 from edgekube.protocol.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Stream, StreamClosed, StreamRequest
 
 log = logging.getLogger(__name__)
@@ -98,9 +97,7 @@ class RemoteCommand:
         Raises:
             ConnectionResetError: The client disconnected.
         """
-        with contextlib.suppress(TimeoutError):
-            async with time_limit(OPEN_TIMEOUT_SECONDS):
-                await self._opened.wait()
+        await wait_for_event(self._opened, OPEN_TIMEOUT_SECONDS)
         if self._missing:
             log.info(
                 "closing an exec or attach request because the client did not open all SPDY streams in time"

@@ -15,11 +15,9 @@ VERSION = 3
 SYN_STREAM = 1
 SYN_REPLY = 2
 RST_STREAM = 3
-SETTINGS = 4
 PING = 6
 GOAWAY = 7
 HEADERS = 8
-WINDOW_UPDATE = 9
 FIN = 1
 MAX_FRAME_BYTES = 16 << 20
 """The maximum size of an accepted frame."""

@@ -3,7 +3,6 @@
 import ctypes
 import errno
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -74,23 +73,3 @@ class LinuxClock:
                 "cannot set the clock from a container, because that would change the host's clock",
             )
         time.clock_settime(time.CLOCK_REALTIME, time.time() + seconds)
-
-
-@dataclass(slots=True, kw_only=True)
-class FakeClock:
-    """A fake clock that is `offset` seconds ahead of the real one."""
-
-    offset: float = 0.0
-    synchronized: bool = False
-
-    def now(self) -> float:
-        """Return the real time plus this fake clock's offset, in Unix seconds."""
-        return time.time() + self.offset
-
-    def is_synchronized(self) -> bool:
-        """Return whether this fake clock was configured to appear synchronized."""
-        return self.synchronized
-
-    def step(self, seconds: float) -> None:
-        """Move the fake clock by adding `seconds` to its offset from the real time."""
-        self.offset += seconds

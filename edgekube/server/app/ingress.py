@@ -6,7 +6,6 @@ controller, because its owner could then receive the requests for all hosts.
 """
 
 import asyncio
-import contextlib
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol, TypeVar
@@ -21,8 +20,7 @@ from edgekube.client.control.informer import Informer, Informers
 from edgekube.client.typed import Client
 from edgekube.config.options import ServerOptions
 from edgekube.host.network.pods.interfaces import GATEWAY_INTERFACE
-from edgekube.lib.aio import race
-from edgekube.lib.tasks import time_limit
+from edgekube.lib.aio import race, wait_for_event
 from edgekube.server.ingress.controller import Proxy, ensure_class, withdraw_address
 from edgekube.server.ingress.plan import CONTROLLER, is_for_this_controller
 from edgekube.server.ingress.port_users import pod_needs_ports, service_needs_ports, service_needs_ports_at
@@ -117,9 +115,7 @@ class IngressSupervisor:
 
     async def _wait_until(self, address: Callable[[], str], *, should_serve: bool) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with time_limit(POLL_SECONDS if self._warnings else None):
-                    await self._changed.wait()
+            await wait_for_event(self._changed, POLL_SECONDS if self._warnings else None)
             await asyncio.sleep(DEBOUNCE_SECONDS)
             if await self._should_serve(address()) == should_serve:
                 return

@@ -3,13 +3,12 @@
 import asyncio
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 
 from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.api.errors import StatusError
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
-from edgekube.lib.tasks import time_limit
 from edgekube.server.backups.destination import DestinationConnection, Repositories
 from edgekube.server.backups.records import Record, seconds_until_due
 from edgekube.server.backups.settings import Settings
@@ -68,7 +67,7 @@ class ServerSchedule:
                         self._report(await self._maintain(repositories, configuration))
                 except StatusError as error:
                     self._report(f"the backup of the server failed: {error}")
-                    await self._sleep(backoff.next(FAILED))
+                    await wait_for_event(self._wake, backoff.next(FAILED))
                 else:
                     backoff.forget(FAILED)
                     await self._wait_until_due(configuration.schedule, last)
@@ -77,12 +76,7 @@ class ServerSchedule:
 
     async def _wait_until_due(self, schedule: str, last: float) -> None:
         while not self._wake.is_set() and (wait := seconds_until_due(schedule, last=last, now=time.time())):
-            await self._sleep(wait)
-
-    async def _sleep(self, seconds: float) -> None:
-        with suppress(TimeoutError):
-            async with time_limit(seconds):
-                await self._wake.wait()
+            await wait_for_event(self._wake, wait)
 
     async def _back_up(self, repositories: Repositories, configuration: BackupConfiguration) -> int:
         """Upload a snapshot if one is due, and return the time of the newest one."""

@@ -15,16 +15,14 @@ import logging
 import shutil
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 from typing import NoReturn
 
 from edgekube.apiserver.store.etcd import members
-from edgekube.lib.aio import race
+from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.problems import Problem, Problems
-from edgekube.lib.tasks import time_limit
 from edgekube.server.ha.etcd_process import EtcdExited, EtcdOptions, run_once
 from edgekube.server.ha.state import MemberState, Phase
 
@@ -141,9 +139,7 @@ class EtcdSupervisor:
     async def wait_verified(self) -> None:
         """Wait until a majority has confirmed this member's data, but at most VERIFICATION_SECONDS."""
         if self._membership().phase is Phase.MEMBER:
-            with suppress(TimeoutError):
-                async with time_limit(VERIFICATION_SECONDS):
-                    await self._verified.wait()
+            await wait_for_event(self._verified, VERIFICATION_SECONDS)
 
     async def run(self) -> None:
         """Run etcd until the task is canceled. etcd has stopped when this method raises an error.

@@ -4,7 +4,6 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 
 from edgekube.api.edge.pushed_images import PushedImage
@@ -14,9 +13,9 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Component, supervise
-from edgekube.lib.tasks import time_limit
 from edgekube.server.images.deltas import DeltaCache
 from edgekube.server.images.gateway import RegistryGateway
 from edgekube.server.images.process import DATA, RegistryProcess
@@ -126,6 +125,4 @@ class ImageRegistry:
                     await self._storage.run(self._storage.collect_garbage, needed_digests(self._images))
                 except OSError as error:
                     log.warning("cannot delete the unused layers of pushed images: %s", error)
-            with suppress(TimeoutError):
-                async with time_limit(COLLECTION_PERIOD_SECONDS):
-                    await self._spec_changed.wait()
+            await wait_for_event(self._spec_changed, COLLECTION_PERIOD_SECONDS)

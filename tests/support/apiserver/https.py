@@ -14,9 +14,9 @@ from edgekube.apiserver.base.routes import (
     Audience,
     Route,
 )
-from edgekube.apiserver.serving.listener import listen_context
 from edgekube.client.kubeconfig import ClientConfig, render
 from edgekube.lib import pki
+from tests.support.served_api import listen_context
 
 KUBECTL = Path(sys.executable).parent / "kubectl"
 

@@ -8,7 +8,7 @@ import json
 import socket
 from pathlib import Path
 
-from edgekube.lib.aio import race
+from edgekube.lib.aio import race, wait_until_readable
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.lib.process.children import (
@@ -83,7 +83,7 @@ async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Pat
         with socket.create_server(("127.0.0.1", 0)) as listener:
             write_unsynced(run_dir / KUBECONFIG, kubeconfig(listener.getsockname()[1], credentials))
             while True:
-                await _until_readable(listener)
+                await wait_until_readable(listener)
                 await run_process(listener)
 
     await supervisor.run(run_until_failure)
@@ -95,13 +95,3 @@ def _is_intact(credentials: Path) -> bool:
     except (OSError, DamagedFile):
         return False
     return True
-
-
-async def _until_readable(sock: socket.socket) -> None:
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(sock, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(sock)

@@ -21,12 +21,11 @@ from edgekube.agent.kubelet.local_volumes.plan import (
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.api.edge.local_volumes import LocalVolume, placement_of
-from edgekube.lib.aio import DaemonThreads, Loop, Signal, run_until_event
+from edgekube.lib.aio import DaemonThreads, Loop, Signal, run_until_event, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.disk_usage import disk_usage
 from edgekube.lib.supervisor import Component, LoopGroup
-from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
@@ -128,9 +127,7 @@ class VolumeWorker:
                 if (current := self.refusal()) != self._last_refusal:
                     self._last_refusal = current
                     self._users.retry(self.handle.volume)
-                with suppress(TimeoutError):
-                    async with time_limit(delay):
-                        await self.handle.needs_check.wait()
+                await wait_for_event(self.handle.needs_check, delay)
             self._checked.notify()
             await group.stop(*self._tasks.values())
 

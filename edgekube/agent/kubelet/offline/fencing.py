@@ -9,7 +9,6 @@ disappear at a reboot.
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,9 +20,9 @@ from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.api.edge.offline_pods import lease_seconds
 from edgekube.api.edge.offline_policy import STOP, WHEN_OFFLINE
 from edgekube.client.control.object_errors import ObjectErrors
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.lib.supervisor import Component, supervise
-from edgekube.lib.tasks import time_limit
 from edgekube.protocol.base import Disconnected
 
 HOLDER = "fence"
@@ -186,6 +185,4 @@ def _deadline(worker: PodWorker, requested_at: float) -> float:
 
 
 async def _wait(event: asyncio.Event, timeouts: Iterable[float]) -> None:
-    with suppress(TimeoutError):
-        async with time_limit(min(timeouts, default=None)):
-            await event.wait()
+    await wait_for_event(event, min(timeouts, default=None))

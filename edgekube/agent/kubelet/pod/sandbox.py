@@ -37,11 +37,11 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, PodNetwork
-from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.aio import cancel_and_wait, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.tasks import gather, time_limit
+from edgekube.lib.tasks import gather
 
 HEAD_START_SECONDS = 0.03
 """The longest time for which network setup waits so that other work can use the event loop first.
@@ -217,9 +217,7 @@ class SandboxNetwork:
         return reserved
 
     async def _when_idle(self, attach: Callable[[], Awaitable[Attachment]]) -> Attachment:
-        with contextlib.suppress(TimeoutError):
-            async with time_limit(HEAD_START_SECONDS):
-                await self.may_attach.wait()
+        await wait_for_event(self.may_attach, HEAD_START_SECONDS)
         return await attach()
 
     async def finish_attaching(self, pod: core_v1.Pod) -> None:

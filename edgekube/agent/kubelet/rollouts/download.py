@@ -1,7 +1,6 @@
 """Pulls the images of a pod's next version while its current version keeps running."""
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -20,7 +19,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.host.runtime.base import ContainerRuntimeError, PullTooLarge, RegistryUnavailable
-from edgekube.lib.tasks import time_limit
+from edgekube.lib.aio import wait_for_event
 from edgekube.protocol.wire import MAX_MESSAGE_LENGTH
 
 CONFIRMATION_SECONDS = 2.0
@@ -149,9 +148,7 @@ class ImageDownload:
                 reported = progress
                 self._set_progress(progress)
             was_refused = is_refused
-            with contextlib.suppress(TimeoutError):
-                async with time_limit(delay):
-                    await self._retry.wait()
+            await wait_for_event(self._retry, delay)
         if reported is not None and len(self.image_ids) < len(self.request.images):
             self._set_progress(DownloadProgress(DOWNLOADING, "The node is downloading the remaining images."))
 

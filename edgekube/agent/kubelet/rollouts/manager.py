@@ -5,7 +5,6 @@ new pod worker runs, so the wrong version of a pod never starts, not even direct
 """
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -61,9 +60,9 @@ from edgekube.api.edge.pod_rollouts import (
 )
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.clock import Clock
 from edgekube.lib.supervisor import Component, supervise
-from edgekube.lib.tasks import time_limit
 from edgekube.protocol.wire import MAX_MESSAGE_LENGTH
 
 HOLDER = "switch"
@@ -197,9 +196,7 @@ class PodRollouts:
                 continue
             if self._records.write_error:
                 timeout = min(self.sync() or IDLE_CHECK_SECONDS, IDLE_CHECK_SECONDS)
-            with contextlib.suppress(TimeoutError):
-                async with time_limit(timeout):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, timeout)
 
     def sync(self) -> float | None:
         """Bring all downloads and pod workers in line with the annotations and the records.

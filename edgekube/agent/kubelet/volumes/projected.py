@@ -65,12 +65,8 @@ async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles
 async def _source(
     context: VolumeContext, volume: str, source: core_v1.VolumeProjection, *, mode: int | None
 ) -> ProjectedFiles:
-    if (config_map := source.config_map) is not None:
-        return config_map_files(
-            context, config_map.name, config_map.items, mode=mode, optional=bool(config_map.optional)
-        )
-    if (secret := source.secret) is not None:
-        return secret_files(context, secret.name, secret.items, mode=mode, optional=bool(secret.optional))
+    if (projection := source.config_map or source.secret) is not None:
+        return _object_files(context, projection, mode=mode)
     if source.downward_api is not None:
         return downward_files(context, source.downward_api.items, mode=mode)
     if source.service_account_token is not None:
@@ -176,40 +172,34 @@ async def fill_config_map(context: VolumeContext, volume: core_v1.Volume) -> Pro
     """
     source = volume.config_map
     assert source is not None
-    return config_map_files(
-        context, source.name, source.items, mode=source.default_mode, optional=bool(source.optional)
-    )
+    projection = core_v1.ConfigMapProjection(name=source.name, items=source.items, optional=source.optional)
+    return _object_files(context, projection, mode=source.default_mode)
 
 
-def config_map_files(
+def _object_files(
     context: VolumeContext,
-    name: str,
-    items: tuple[core_v1.KeyToPath, ...],
+    source: core_v1.ConfigMapProjection | core_v1.SecretProjection,
     *,
     mode: int | None,
-    optional: bool,
 ) -> ProjectedFiles:
-    """Return the selected entries of a ConfigMap as files.
-
-    Args:
-        name: The name of a ConfigMap in the pod's namespace.
-        items: The keys to select and their file paths. If empty, all keys are selected.
-        mode: The default file mode. None means 0644.
-        optional: Whether to ignore a missing ConfigMap or key.
+    """Return the selected entries of a ConfigMap or Secret in the pod's namespace as files.
 
     Raises:
-        VolumeError: A required ConfigMap or key does not exist, or the files are too large.
+        VolumeError: A required object or key does not exist, or the files are too large.
     """
-    config_map = context.config_map(Key(context.namespace, name))
-    if config_map is None:
-        if optional:
+    key = Key(context.namespace, source.name)
+    if isinstance(source, core_v1.SecretProjection):
+        kind = "secret"
+        data = secret_data(secret) if (secret := context.secret(key)) else None
+    else:
+        kind = "configmap"
+        data = config_map_data(config_map) if (config_map := context.config_map(key)) else None
+    if data is None:
+        if source.optional:
             return ProjectedFiles({})
-        raise VolumeError(f'configmap "{name}" not found')
-    return ProjectedFiles(
-        context.budget.spend(
-            select_files(config_map_data(config_map), items, mode, what="configmap", optional=optional)
-        )
-    )
+        raise VolumeError(f'{kind} "{source.name}" not found')
+    files = select_files(data, source.items, mode, what=kind, optional=bool(source.optional))
+    return ProjectedFiles(context.budget.spend(files))
 
 
 async def fill_secret(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles:
@@ -220,35 +210,7 @@ async def fill_secret(context: VolumeContext, volume: core_v1.Volume) -> Project
     """
     source = volume.secret
     assert source is not None
-    return secret_files(
-        context, source.secret_name, source.items, mode=source.default_mode, optional=bool(source.optional)
+    projection = core_v1.SecretProjection(
+        name=source.secret_name, items=source.items, optional=source.optional
     )
-
-
-def secret_files(
-    context: VolumeContext,
-    name: str,
-    items: tuple[core_v1.KeyToPath, ...],
-    *,
-    mode: int | None,
-    optional: bool,
-) -> ProjectedFiles:
-    """Return the selected entries of a Secret as files.
-
-    Args:
-        name: The name of a Secret in the pod's namespace.
-        items: The keys to select and their file paths. If empty, all keys are selected.
-        mode: The default file mode. None means 0644.
-        optional: Whether to ignore a missing Secret or key.
-
-    Raises:
-        VolumeError: A required Secret or key does not exist, or the files are too large.
-    """
-    secret = context.secret(Key(context.namespace, name))
-    if secret is None:
-        if optional:
-            return ProjectedFiles({})
-        raise VolumeError(f'secret "{name}" not found')
-    return ProjectedFiles(
-        context.budget.spend(select_files(secret_data(secret), items, mode, what="secret", optional=optional))
-    )
+    return _object_files(context, projection, mode=source.default_mode)

@@ -9,7 +9,6 @@ import asyncio
 import logging
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 
 from edgekube.agent.network.routing.blocking_chains import BlockingChain, SamplePacket, find_blocking_chains
 from edgekube.host.network.base import NetworkError
@@ -23,8 +22,8 @@ from edgekube.host.network.foreign_rules import (
     RuleChange,
     Verdict,
 )
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.problems import READ_LOG, Problem, Problems
-from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
@@ -140,9 +139,7 @@ class FirewallKeeper:
         while True:
             self._changed.clear()
             await self.check_once()
-            with suppress(TimeoutError):
-                async with time_limit(_CHECK_SECONDS):
-                    await self._changed.wait()
+            await wait_for_event(self._changed, _CHECK_SECONDS)
             await asyncio.sleep(_SETTLE_SECONDS)
 
     async def check_once(self) -> None:

@@ -15,8 +15,8 @@ from typing import Protocol
 from edgekube.agent.network.sites.tunnel_state import TunnelState
 from edgekube.host.network.base import NetworkError, Peer
 from edgekube.host.network.wireguard.base import Tunnel, TunnelPeer
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.rate_limit import TokenBucket
-from edgekube.lib.tasks import time_limit
 from edgekube.protocol.base import Disconnected
 from edgekube.protocol.tunnel_messages import MAX_WANTED, TunnelGrant, TunnelRequest
 
@@ -208,9 +208,7 @@ class TunnelLoop:
         )
 
     async def _wait(self, seconds: float | None) -> None:
-        with suppress(TimeoutError):
-            async with time_limit(seconds):
-                await self._wake.wait()
+        await wait_for_event(self._wake, seconds)
         self._wake.clear()
 
 

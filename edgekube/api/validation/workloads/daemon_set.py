@@ -26,16 +26,6 @@ def daemon_set(tree: JsonObject, errors: FieldErrors) -> None:
         _rolling_update(strategy.get("rollingUpdate", {}), "spec.updateStrategy.rollingUpdate", errors)
 
 
-def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the selector of a DaemonSet.
-
-    Args:
-        tree: The updated DaemonSet.
-        old: The stored DaemonSet.
-    """
-    errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")
-
-
 def _rolling_update(rolling: JsonObject, path: str, errors: FieldErrors) -> None:
     unavailable = rolling.get("maxUnavailable", 0)
     surge = rolling.get("maxSurge", 0)

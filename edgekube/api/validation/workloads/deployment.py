@@ -20,16 +20,6 @@ def deployment(tree: JsonObject, errors: FieldErrors) -> None:
     _strategy(spec.get("strategy", {}), errors)
 
 
-def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
-    """Check that an update does not change the selector of a Deployment.
-
-    Args:
-        tree: The updated Deployment.
-        old: The stored Deployment.
-    """
-    errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")
-
-
 def int_or_percent(value: int | str, path: str, errors: FieldErrors) -> None:
     """Check that a value is a non-negative integer or a percentage such as "25%".
 

@@ -94,3 +94,13 @@ def pod_template(template: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.forbidden(
             f"{path}.spec.ephemeralContainers", "ephemeral containers not allowed in pod template"
         )
+
+
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check that an update does not change the selector of a Deployment, ReplicaSet or DaemonSet.
+
+    Args:
+        tree: The updated workload.
+        old: The stored workload.
+    """
+    errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")

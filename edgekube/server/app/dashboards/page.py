@@ -37,10 +37,11 @@ from edgekube.client.typed import Client
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import CLUSTER_NAME_PATH, DASHBOARD_LINK_PATH, ServerPaths
 from edgekube.lib import pki
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.net.hosts import socket_family, url_host
 from edgekube.lib.process.machine_memory import machine_memory_bytes
 from edgekube.lib.supervisor import Component, supervise
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.tasks import TaskGroup
 from edgekube.server.dashboards.web.gateway import PageGateway
 from edgekube.server.dashboards.web.stored_sessions import StoredSessions
 from edgekube.server.dashboards.web.upstream import ApiUpstream
@@ -165,7 +166,7 @@ class DashboardPage:
         code = await self._sessions.create_link(
             user.name, user.groups, origin=origin_of(request), namespace=namespace
         )
-        if not await _is_set_within(self._open, OPEN_TIMEOUT_SECONDS):
+        if not await wait_for_event(self._open, OPEN_TIMEOUT_SECONDS):
             raise ServiceUnavailable(
                 "cannot create a dashboard login URL because the server does not listen on "
                 f"--dashboard-port {port}: {self._failure}"
@@ -213,7 +214,7 @@ class DashboardPage:
                         )
                 except OSError as error:
                     self._failure = error.strerror or str(error)
-            await _is_set_within(self._changed, POLL_SECONDS)
+            await wait_for_event(self._changed, POLL_SECONDS)
 
     async def _is_needed(self) -> bool:
         with suppress(StatusError):
@@ -278,10 +279,3 @@ class DashboardPage:
     async def _is_needed_after_delay(self) -> bool:
         await asyncio.sleep(POLL_SECONDS)
         return await self._is_needed()
-
-
-async def _is_set_within(event: asyncio.Event, seconds: float) -> bool:
-    with suppress(TimeoutError):
-        async with time_limit(seconds):
-            await event.wait()
-    return event.is_set()

@@ -11,7 +11,6 @@ import aiohttp
 import pytest
 
 from edgekube.agent.app.kubelet_api.server import KubeletApi
-from edgekube.apiserver.serving.listener import listen_context
 from edgekube.apiserver.store.base import StoreUnavailable
 from edgekube.apiserver.store.etcd.election import ServerIdentity
 from edgekube.client.https import HttpsTransport
@@ -23,7 +22,7 @@ from edgekube.lib.net.metered_server import MeteredServer
 from edgekube.server.ha.peer_service import PeerService
 from edgekube.server.security import credentials
 from tests.support.ports import free_port
-from tests.support.served_api import serving, tasks_of
+from tests.support.served_api import listen_context, serving, tasks_of
 
 pytestmark = pytest.mark.attack("user", "keeps using an expired client certificate")
 

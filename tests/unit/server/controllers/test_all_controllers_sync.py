@@ -3,11 +3,11 @@
 from edgekube.client.control.informer import Informer, Informers
 from edgekube.client.control.object_cache import Subset
 from edgekube.client.control.reconcile import Controller
-from edgekube.host.board.clock import FakeClock
 from edgekube.protocol.topics import Topics
 from edgekube.server.controllers.all_controllers import build_controllers
 from edgekube.server.controllers.context import ControllerOptions
 from edgekube.server.hub.hub import Hub
+from edgekube.testing.board import FakeClock
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
 
 

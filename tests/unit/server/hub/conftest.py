@@ -13,12 +13,12 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.node.identity import node_user
 from edgekube.client.control.informer import Informers
 from edgekube.client.typed import Client
-from edgekube.host.board.clock import FakeClock
 from edgekube.lib import pki
 from edgekube.protocol.base import Message
 from edgekube.protocol.sequence import decode
 from edgekube.protocol.wire import MessageKind, Objects
 from edgekube.server.hub.hub import Hub
+from edgekube.testing.board import FakeClock
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from tests.support.hub.topics import TOPICS
 from tests.support.pods import build_pod

@@ -42,7 +42,6 @@ from edgekube.apiserver.base.routes import (
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.identity import node_user
 from edgekube.apiserver.server import ApiServer
-from edgekube.apiserver.serving.listener import listen_context
 from edgekube.cli import main
 from edgekube.cli.parsing import UsageError
 from edgekube.client.control.events import EventBroadcaster
@@ -75,6 +74,7 @@ from edgekube.server.joining.quota import MAX_WAITING_PER_ADDRESS
 from edgekube.server.security import ca_rotation, credentials
 from tests.support.controllers.certificates import CLIENT, SignerHarness, request
 from tests.support.joining import FACTS
+from tests.support.served_api import listen_context
 
 pytestmark = pytest.mark.attack("joining host", "joins the cluster without authorization")
 

@@ -6,8 +6,8 @@ import time
 import pytest
 
 from edgekube.agent.link.time_sync import TimeSync, plan
-from edgekube.host.board.clock import FakeClock
 from edgekube.protocol.wire import ServerTime
+from edgekube.testing.board import FakeClock
 from tests.support.file_damage import flip_bit
 from tests.support.tasks import running
 from tests.support.waiting import until
