@@ -266,9 +266,11 @@ def parse_request(text: str) -> CertificateRequestInfo | None:
     except (ValueError, binascii.Error):
         return None
     uids, serials = (_attributes(csr.subject, oid) for oid in (USER_UID, NameOID.SERIAL_NUMBER))
+    # A subject may repeat an attribute. The API server authenticates a client by the last name and UID, as
+    # Kubernetes does, so a signer must check the same ones.
     return CertificateRequestInfo(
-        name=next(iter(_attributes(csr.subject, NameOID.COMMON_NAME)), ""),
-        uid=next(iter(uids), ""),
+        name=next(reversed(_attributes(csr.subject, NameOID.COMMON_NAME)), ""),
+        uid=next(reversed(uids), ""),
         serial=next(iter(serials), ""),
         key=_key_digest(csr) if csr.is_signature_valid else "",
         organizations=_attributes(csr.subject, NameOID.ORGANIZATION_NAME),
