@@ -1,0 +1,77 @@
+"""Tests of the servers whose approval a board without a join token accepts."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from edgekube.agent.joining import enrollment
+from edgekube.api.edge.join_codes import pin_of, pin_proof
+from edgekube.config.joining.join_tokens import JoinToken
+from edgekube.config.joining.messages import JoinAnswer, JoinPending
+from edgekube.config.paths import AgentPaths
+from edgekube.lib import pki
+from edgekube.protocol.coap.protocol import ServerOffer
+from tests.support.join_objects import AUTHORITY, NOW, PRIVATE_KEY
+
+AUTHORITIES = {"home": AUTHORITY.certificate, "neighbor": pki.new_authority("neighbor", NOW).certificate}
+HASHES = {name: pki.fingerprint(certificate) for name, certificate in AUTHORITIES.items()}
+
+
+@pytest.fixture
+def lan(tmp_path, monkeypatch):
+    """Return a LAN with the servers in `offered`. Only `home` approves the board."""
+    lan = Mock(offered=["home"], proof="")
+    lan.board = Mock(paths=AgentPaths(tmp_path), key=PRIVATE_KEY, is_member=False, member=None)
+    lan.coap.return_value = None
+    lan.fetch.side_effect = lambda url, _expected: AUTHORITIES[url]
+
+    def send(url, _authority, *, request):
+        return (
+            JoinAnswer("pi", "", "", None, (), pin_proof=lan.proof) if url == "home" else JoinPending("", "")
+        )
+
+    def find_servers(_interfaces):
+        return {ServerOffer(name, HASHES[name], name, ()): name for name in lan.offered}
+
+    monkeypatch.setattr("edgekube.host.board.interfaces.lan_interfaces", dict)
+    monkeypatch.setattr("edgekube.protocol.coap.search.find_servers", find_servers)
+    monkeypatch.setattr(enrollment, "fetch_authority", lan.fetch)
+    monkeypatch.setattr(enrollment, "send_request", send)
+    monkeypatch.setattr(enrollment, "_request_over_coap", lan.coap)
+    return lan
+
+
+def test_only_cluster_on_the_lan_is_trusted_after_three_searches(lan):
+    joining = enrollment.Enrollment(lan.board, [], searches=True)
+    assert [joining.attempt(None) is None for _ in range(3)] == [False, False, True]
+    lan.board.save.assert_called_once()
+
+
+@pytest.mark.parametrize("urls", [[], ["home"]])
+def test_board_that_has_seen_two_clusters_needs_the_proof_of_its_pin_for_that_ca(lan, urls):
+    joining = enrollment.Enrollment(lan.board, urls, searches=True)
+    lan.offered = ["home", "neighbor"]
+    pin = pin_of(PRIVATE_KEY)
+    for proof in ("", "", "", pin_proof("wrong", HASHES["home"]), pin_proof(pin, HASHES["neighbor"])):
+        lan.proof = proof
+        assert "--pin" in joining.attempt(None).text
+        lan.offered = ["home"]
+    lan.board.save.assert_not_called()
+    lan.proof = pin_proof(pin, HASHES["home"])
+    assert joining.attempt(None) is None
+
+
+@pytest.mark.parametrize("urls", [[], ["home"]])
+def test_token_is_sent_only_over_tls_to_a_server_with_its_ca(lan, urls):
+    lan.offered = ["home", "neighbor"]
+    token = JoinToken.new(HASHES["home"])
+    assert enrollment.Enrollment(lan.board, urls, searches=True).attempt(token) is None
+    lan.fetch.assert_called_once_with("home", HASHES["home"])
+    lan.coap.assert_not_called()
+
+
+def test_offer_that_claims_a_ca_rotation_is_verified_with_the_ca_of_the_token(lan, monkeypatch):
+    offer = ServerOffer("neighbor", HASHES["neighbor"], "neighbor", (HASHES["home"],))
+    monkeypatch.setattr("edgekube.protocol.coap.search.find_servers", lambda _interfaces: {offer: "neighbor"})
+    enrollment.Enrollment(lan.board, [], searches=True).attempt(JoinToken.new(HASHES["home"]))
+    lan.fetch.assert_called_once_with("neighbor", HASHES["home"])

@@ -1,0 +1,53 @@
+"""Tests that damage never enters a snapshot, and that acknowledged data reaches the disk."""
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from edgekube.api.resource import Durability
+from edgekube.apiserver.store.base import Record, StoreDamaged
+from edgekube.apiserver.store.sqlite import SqliteStore, backup, schema
+
+
+def copy(path):
+    backup.copy_to(schema.open_read_only(path), path.with_name("copy"), source_path=path)
+
+
+@pytest.mark.parametrize("use", [copy, backup.verify, lambda path: backup.read(path, "/a/b")])
+@pytest.mark.parametrize("damage", ["value", "row"])
+def test_damaged_database_is_not_copied_verified_or_read(tmp_path, use, damage):
+    path = tmp_path / "state.db"
+    backup.write_new(path, [Record("/a/b", b"precious", 2, 2)], 2)
+    use(path)
+    if damage == "value":
+        path.write_bytes(path.read_bytes().replace(b"precious", b"previous"))
+    else:
+        with closing(sqlite3.connect(path)) as connection, connection:
+            connection.execute("DELETE FROM kv")
+    with pytest.raises(StoreDamaged):
+        use(path)
+
+
+def test_new_file_is_synced_before_its_rename_and_its_folder_afterward(tmp_path, monkeypatch):
+    path = tmp_path / "state.db"
+    synced = []
+    monkeypatch.setattr(
+        os, "fsync", lambda file: synced.append((Path(f"/proc/self/fd/{file}").is_dir(), path.exists()))
+    )
+    backup.write_new(path, [], 2)
+    assert synced == [(False, False), (True, True)]
+
+
+async def test_sqlite_syncs_a_durable_write_whichever_write_came_before(tmp_path):
+    store = SqliteStore(tmp_path / "state.db")
+    try:
+        for number, durability in enumerate((Durability.DURABLE, *Durability)):
+            await store.put(f"/earlier/{number}", b"", expected=0, durability=durability)
+            await store.put(f"/durable/{number}", b"", expected=0)
+            # SQLite reports FULL as 2.
+            assert store._writer.connection.execute("PRAGMA synchronous").fetchone() == (2,)
+    finally:
+        await store.close()

@@ -1,0 +1,98 @@
+"""Tests that only the current leader changes the keys in memory, and that a new leader finds them."""
+
+from contextlib import contextmanager
+
+import pytest
+
+from edgekube.api.resource import Durability
+from edgekube.apiserver.store.base import Record, StoreUnavailable
+from edgekube.apiserver.store.etcd.election import Term
+from edgekube.apiserver.store.etcd.store import RESERVED_REVISIONS_KEY
+from edgekube.apiserver.store.memory import MemoryStore
+from edgekube.apiserver.store.volatile import VolatileKeys, VolatilePrimary, VolatileWrite
+
+KEY = "/leases/a"
+TOKEN = Record("/servers/leader", b"", 1, 1)
+
+
+class Etcd(MemoryStore):
+    """A store that requires the leader's token for `KEY`. It calls `after_write` before it responds."""
+
+    token = None
+
+    def after_write(self):
+        pass
+
+    async def highest_revision(self):
+        reserved = await self.get(RESERVED_REVISIONS_KEY)
+        return int(reserved.value) if reserved else 1
+
+    @contextmanager
+    def fenced(self, token):
+        self.token = token
+        yield
+        self.token = None
+
+    def apply(self, event):
+        assert event.record.key != KEY or self.token == TOKEN
+        super().apply(event)
+        self.after_write()
+
+
+class Leader:
+    @classmethod
+    async def elected(cls, etcd):
+        leader = cls()
+        leader.has_lease = True
+        leader.memory = MemoryStore()
+        leader.primary = VolatilePrimary(leader.memory, etcd, term=Term(TOKEN, lambda: leader.has_lease))
+        await leader.primary.begin(VolatileKeys(prefixes=("/leases/",)))
+        return leader
+
+    async def write(self, value, durability=Durability.VOLATILE):
+        current = await self.memory.get(KEY)
+        return await self.primary.write(
+            VolatileWrite(KEY, value, current.revision if current else 0, durability)
+        )
+
+
+async def test_next_leader_finds_durable_writes_and_deletions_at_higher_revisions():
+    etcd = Etcd()
+    first = await Leader.elected(etcd)
+    await first.write(b"holder", Durability.DURABLE)
+    renewed = await first.write(b"renewed")
+    assert not (await first.primary.write(VolatileWrite(KEY, b"rival", 0, Durability.DURABLE))).is_written
+    second = await Leader.elected(etcd)
+    found = await second.memory.get(KEY)
+    assert found.value == b"holder"
+    assert found.revision > renewed.record.revision
+    await second.write(None)
+    assert await etcd.get(KEY) is None
+    await second.write(b"holder", Durability.DURABLE)
+    await second.write(None)
+    assert await etcd.get(KEY) is None
+
+
+async def test_leader_acknowledges_no_write_during_or_after_which_its_lease_ended():
+    etcd = Etcd()
+    leader = await Leader.elected(etcd)
+    await leader.write(b"first")
+    etcd.after_write = lambda: setattr(leader, "has_lease", False)
+    for durability in (Durability.DURABLE, Durability.VOLATILE):
+        with pytest.raises(StoreUnavailable, match="no longer the leader"):
+            await leader.write(b"late", durability)
+    assert (await leader.memory.get(KEY)).value == b"first"
+
+
+async def test_renewal_overwrites_a_write_whose_response_was_lost():
+    def lose_response():
+        raise StoreUnavailable("timeout")
+
+    etcd = Etcd()
+    leader = await Leader.elected(etcd)
+    etcd.after_write = lose_response
+    with pytest.raises(StoreUnavailable, match="timeout"):
+        await leader.write(b"rival", Durability.DURABLE)
+    del etcd.after_write
+    await leader.write(b"holder")
+    assert (await etcd.get(KEY)).value == b"holder"

@@ -1,0 +1,32 @@
+"""Tests that a watch never skips a change silently."""
+
+import asyncio
+
+import pytest
+
+from edgekube.apiserver.store.base import Compacted, Record, StoreEvent
+from edgekube.apiserver.store.watch_history import WatchHistory
+
+
+def publish(history, *revisions):
+    history.publish([StoreEvent(Record("/a/b", b"", each, 1), None) for each in revisions], revisions[-1])
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    "lose_changes", [lambda history: history.restart(9), lambda history: publish(history, 4, 5, 6)]
+)
+async def test_lost_changes_end_open_watches_and_refuse_old_revisions(lose_changes):
+    history = WatchHistory(1, changes=2)
+    watch = history.watch("/a/", after=2)
+    loop = asyncio.get_running_loop()
+    loop.call_later(1, publish, history, 2, 3)
+    assert [event.record.revision for event in await anext(watch)] == [3]
+    loop.call_later(1, lose_changes, history)
+    for each in (watch, history.watch("/a/", after=3)):
+        with pytest.raises(Compacted):
+            await asyncio.wait_for(anext(each), 5)
+    with pytest.raises(Compacted):
+        history.check(3)
+    with pytest.raises(Compacted):
+        history.list_at([], "/a/", current_revision=6, target_revision=3)

@@ -1,0 +1,113 @@
+"""Tests that adding and removing servers never endangers the majority or a running server."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from edgekube.api.errors import StatusError
+from edgekube.apiserver.store.base import StoreUnavailable
+from edgekube.apiserver.store.etcd.election import ServerIdentity
+from edgekube.apiserver.store.etcd.members import Member
+from edgekube.config.options import ServerOptions
+from edgekube.server.ha import member_manager
+from edgekube.server.ha.joining import ServerJoinRequest
+
+SERVERS = {name: ServerIdentity(name, f"192.0.2.{number}") for number, name in enumerate("abc", 1)}
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    """Return a function that builds the roster of server `a`. Each letter of its arguments is a server."""
+
+    def build(*, running="ab", etcd_running="", learners="", store="", has_quorum=True):
+        etcd = AsyncMock()
+        etcd.list_members.return_value = [
+            Member(
+                id=ord(name),
+                name=name,
+                peer_url=f"https://{each.address}:2380",
+                client_url="",
+                is_learner=name in learners,
+            )
+            for name, each in SERVERS.items()
+        ]
+        etcd.add_learner.return_value = []
+        etcd.probe.side_effect = lambda _client, member: member.name in running + etcd_running
+        etcd.revision.side_effect = None if has_quorum else StoreUnavailable("no quorum")
+        monkeypatch.setattr(member_manager, "members", etcd)
+        monkeypatch.setattr(member_manager, "read_file", lambda *_: b"")
+        election = SimpleNamespace(
+            identity=SERVERS["a"],
+            known=list(SERVERS.values()),
+            alive=[SERVERS[name] for name in running],
+            forget=etcd.forget,
+            remember=etcd.remember,
+        )
+        options = ServerOptions(data_dir=tmp_path, advertise="192.0.2.1", store=store)
+        return member_manager.Roster(options, etcd, election=election, generation=1), etcd
+
+    return build
+
+
+def changes_of(etcd):
+    return [name for name, *_ in etcd.mock_calls if name in {"remove", "add_learner", "forget", "remember"}]
+
+
+def join_request(**changes):
+    return ServerJoinRequest(
+        **{"name": "c", "address": "192.0.2.9", "settings": {}, "is_external": False} | changes
+    )
+
+
+async def test_offline_server_can_be_removed_or_replaced(cluster):
+    roster, etcd = cluster()
+    await roster.remove("c")
+    assert changes_of(etcd) == ["remove", "forget"]
+    roster, etcd = cluster()
+    await roster.admit(join_request())
+    assert changes_of(etcd) == ["remove", "add_learner", "forget", "remember"]
+
+
+@pytest.mark.parametrize(
+    ("name", "state", "reason"),
+    [
+        ("b", {}, "no majority"),
+        ("c", {"running": "bc", "learners": "b"}, "no majority"),
+        ("a", {"running": "abc"}, "cannot be removed"),
+        ("b", {"store": "etcd://external"}, "Stop it before"),
+        ("d", {}, "there is no server"),
+        ("c", {"has_quorum": False}, "no quorum"),
+    ],
+)
+async def test_unsafe_removal_changes_nothing(cluster, name, state, reason):
+    roster, etcd = cluster(**state)
+    with pytest.raises((StatusError, StoreUnavailable), match=reason):
+        await roster.remove(name)
+    assert changes_of(etcd) == []
+
+
+async def test_learner_does_not_count_toward_the_majority(cluster):
+    roster, etcd = cluster(learners="c")
+    await roster.remove("b")
+    assert changes_of(etcd) == ["remove", "forget"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "state", "reason"),
+    [
+        ({"name": "b"}, {}, "the server b"),
+        ({"address": "192.0.2.2"}, {}, "the server b"),
+        ({}, {"etcd_running": "c"}, "the etcd member c"),
+        ({}, {"has_quorum": False}, "no quorum"),
+        ({"address": "127.0.0.1"}, {}, "loopback"),
+        ({"address": "host"}, {}, "--advertise"),
+        ({"is_external": True}, {}, "--store"),
+        ({"settings": {"service_cidr": "10.9.0.0/16"}}, {}, "Omit the flag"),
+    ],
+)
+async def test_unsafe_join_changes_nothing(cluster, changes, state, reason):
+    roster, etcd = cluster(**state)
+    with pytest.raises((StatusError, StoreUnavailable), match=reason):
+        await roster.admit(join_request(**changes))
+    assert changes_of(etcd) == []

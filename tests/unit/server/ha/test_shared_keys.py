@@ -1,0 +1,70 @@
+"""Tests that every server can decrypt every Secret at each step of a key rotation."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from edgekube.apiserver.store.base import Record, StoreUnavailable
+from edgekube.apiserver.store.etcd.election import ServerIdentity, Term
+from edgekube.config.paths import ServerPaths
+from edgekube.server.ha.shared_keys import SharedSecretsEncryption
+from edgekube.server.security.secrets_encryption import encode_configuration
+from edgekube.server.security.server_files import write_file
+
+SERVERS = [ServerIdentity("a", ""), ServerIdentity("b", "")]
+TOKEN = Record("/servers/leader", b"", 7, 7)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    steps = []
+
+    async def call(server, _method, *, argument, returns):
+        steps.append(f"{server.name}: {' '.join(name if name == 'old' else 'new' for name in argument[1])}")
+
+    write_file(tmp_path, "encryption-config.json", encode_configuration({"old": bytes(32)}))
+    store = AsyncMock(durable=MagicMock())
+    store.leader.return_value = Term(TOKEN, lambda: True)
+    store.get.return_value = TOKEN
+    election = SimpleNamespace(known=SERVERS, alive=SERVERS)
+    keys = SharedSecretsEncryption(
+        store, ServerPaths(tmp_path), election=election, peers=SimpleNamespace(call=call)
+    )
+    keys.store.reencrypt = AsyncMock(side_effect=lambda: steps.append("reencrypt"))
+    return SimpleNamespace(keys=keys, election=election, steps=steps, store=store)
+
+
+async def test_all_servers_get_the_new_key_before_one_uses_it_and_lose_the_old_key_last(cluster):
+    await cluster.keys.rotate()
+    assert cluster.steps == [
+        "a: old new",
+        "b: old new",
+        "a: new old",
+        "b: new old",
+        "reencrypt",
+        "a: new",
+        "b: new",
+    ]
+    cluster.store.durable.fenced.assert_called_once_with(TOKEN)
+
+
+async def test_rotation_stops_for_an_offline_or_a_new_server(cluster):
+    cluster.election.alive = SERVERS[:1]
+    with pytest.raises(StoreUnavailable, match="must be running"):
+        await cluster.keys.rotate()
+    cluster.election.known = SERVERS[:1]
+    cluster.store.revision.side_effect = lambda: setattr(cluster.election, "known", SERVERS)
+    with pytest.raises(StoreUnavailable, match="joined or left"):
+        await cluster.keys.rotate()
+    assert cluster.steps == []
+
+
+async def test_only_the_current_leader_sets_the_keys(cluster):
+    _, set_keys = cluster.keys.methods["set-keys"]
+    keys = {"old": bytes(32), "new": bytes(range(32))}
+    with pytest.raises(StoreUnavailable, match="became the leader"):
+        await set_keys(None, (6, keys))
+    assert list(cluster.keys.keys) == ["old"]
+    await set_keys(None, (7, keys))
+    assert cluster.keys.keys == keys
