@@ -20,6 +20,8 @@ from tools.mutation.runner import Runner
 AREAS = Path(__file__).with_name("areas.toml")
 SURVIVORS = Path(__file__).with_name("survivors.toml")
 FAST_TESTS = "not extended and not e2e and not root"
+# These tests would start an etcd for each mutant.
+WITHOUT_ETCD = "not (test_store.py and etcd)"
 
 
 def expand(folder: str, patterns: list[str]) -> list[Path]:
@@ -88,6 +90,8 @@ def run_area(paths: list[Path], tests: list[Path], *, options) -> None:
             f"--basetemp={folder}/t",
             "-m",
             FAST_TESTS,
+            "-k",
+            WITHOUT_ETCD,
         ]
         status = pytest.main(
             [*arguments, *map(str, tests)], [Runner(switches, judge, deadline=options.deadline)]

@@ -46,6 +46,8 @@ class Runner:
             if time.monotonic() > self._deadline:
                 break
             self._observe(item)
+            if session.testsfailed:
+                raise session.Failed("the tests must pass without a mutant")
         gc.collect()
         gc.freeze()
         self._judge(self)
@@ -84,15 +86,13 @@ class Runner:
     def _observe(self, item: pytest.Item) -> None:
         self._switches.reached.clear()
         self._switches.raised.clear()
-        failures = item.session.testsfailed
         started = time.monotonic()
         cpu_started = time.process_time()
         run_test(item)
         cpu_seconds = time.process_time() - cpu_started
         test = Test(item, time.monotonic() - started, cpu_seconds, frozenset(self._switches.raised))
-        if item.session.testsfailed == failures:
-            for number in self._switches.reached.copy():
-                self._tests[number].append(test)
+        for number in self._switches.reached.copy():
+            self._tests[number].append(test)
 
     def _first_failure(self, tests: list[Test], number: int | None) -> Test | None:
         with mmap.mmap(-1, 4) as position, tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
