@@ -21,7 +21,7 @@ from edgekube.cli.commands import (
     is_supported,
     subcommands_of,
 )
-from edgekube.cli.parsing import add_api_options, describe, split_command_name
+from edgekube.cli.parsing import add_api_options, arguments_of, describe, split_command_name
 
 SHELLS = ("bash", "zsh", "fish", "powershell")
 
@@ -121,7 +121,7 @@ def _add_arguments(command: Command, parser: argparse.ArgumentParser) -> None:
 
 def _complete_names(parser: argparse.ArgumentParser) -> None:
     """Attach completers to the arguments that take resource, pod or namespace names."""
-    for action in parser._actions:  # noqa: SLF001 - argcomplete expects the completer as an attribute of the action
+    for action in arguments_of(parser):
         if action.dest in {"what", "pod"}:
             action.completer = _names  # type: ignore[attr-defined]
         elif action.dest == "namespace":

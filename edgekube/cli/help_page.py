@@ -7,10 +7,10 @@ reference of the documentation. Their layout follows kubectl's help.
 import argparse
 import re
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from edgekube.cli.parsing import BriefTitle, Parser
+from edgekube.cli.parsing import BriefTitle, Parser, arguments_of, groups_of, is_repeatable
 from edgekube.lib.formats.duration import format_short_duration
 
 WIDTH = 80
@@ -104,11 +104,10 @@ def page_of(parser: Parser) -> Page:
         Section(title, [Entry((name,), sentence(text)) for name, text in rows], lists_commands=True)
         for title, rows in parser.listed_commands
     ]
-    for group in parser._action_groups:  # noqa: SLF001 - argparse has no public list
-        title = group.title or ""
+    for title, actions in groups_of(parser):
         entries = [
-            entry_of(action)
-            for action in group._group_actions  # noqa: SLF001
+            _entry_of(action)
+            for action in actions
             if action.help != argparse.SUPPRESS and action.dest != "help"
         ]
         if entries:
@@ -126,14 +125,12 @@ def page_of(parser: Parser) -> Page:
     )
 
 
-def entry_of(action: argparse.Action) -> Entry:
+def _entry_of(action: argparse.Action) -> Entry:
     """Describe one argument. A default that its help text states replaces the one that argparse knows."""
     text = (action.help or "").replace("%(default)s", str(action.default)).replace("%%", "%")
     stated = _STATED_DEFAULT.search(text)
-    text = sentence(_STATED_DEFAULT.sub("", text))
+    text = sentence(_STATED_DEFAULT.sub("", text), action.choices)
     placeholder = _placeholder(action)
-    if action.choices:
-        text += f" Values: {', '.join(f'`{each}`' for each in action.choices)}."
     default = stated[1] if stated else _default(action)
     if not action.option_strings:
         return Entry((placeholder,), text, default=default)
@@ -142,14 +139,15 @@ def entry_of(action: argparse.Action) -> Entry:
         text,
         value="" if action.nargs == 0 else placeholder,
         default=default,
-        is_repeatable=isinstance(action, argparse._AppendAction),  # noqa: SLF001
+        is_repeatable=is_repeatable(action),
         is_required=action.required,
     )
 
 
-def sentence(text: str) -> str:
-    """Capitalize a help text and end it with a period."""
-    return f"{text[0].upper()}{text[1:].removesuffix('.')}." if text else ""
+def sentence(text: str, choices: Iterable[object] | None = None) -> str:
+    """Capitalize a help text, end it with a period, and list the allowed values if there are any."""
+    text = f"{text[0].upper()}{text[1:].removesuffix('.')}." if text else ""
+    return f"{text} Values: {', '.join(f'`{each}`' for each in choices)}." if choices else text
 
 
 def _placeholder(action: argparse.Action) -> str:
@@ -174,7 +172,7 @@ def _default(action: argparse.Action) -> str:
 
 def _usage(parser: Parser) -> str:
     words = [parser.prog, *(["SUBCOMMAND"] if parser.listed_commands else [])]
-    for action in parser._actions:  # noqa: SLF001
+    for action in arguments_of(parser):
         name = _placeholder(action)
         if not action.option_strings:
             shapes: dict[object, str] = {"?": f"[{name}]", "*": f"[{name}...]", "+": f"{name}..."}

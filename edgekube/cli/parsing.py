@@ -1,11 +1,13 @@
 """Parse command lines with kubectl's rules, and provide shared argument types.
 
 Options may come before or after the command, and anywhere between positional arguments.
+
+argparse has no public way to list the arguments of a parser, which the help pages and the shell completion
+need. This is the only module that uses its private names.
 """
 
 import argparse
 import math
-import re
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -58,6 +60,8 @@ FLAGS_WITH_VALUE = frozenset(
 )
 """The kubectl flags that take a value and may come before the command."""
 CONNECTION_OPTIONS = "Connection options"
+ArgumentGroup = argparse._ActionsContainer  # noqa: SLF001
+"""A parser, or a group of its arguments."""
 
 
 class UsageError(EdgekubeError):
@@ -150,7 +154,7 @@ class Parser(argparse.ArgumentParser):
             if not option:
                 self.error(f"unexpected arguments: {' '.join(unknown)}")
             name = option.partition("=")[0]
-            hint = suggestion(name, list(self._option_string_actions))
+            hint = suggestion(name, list(self.flags))
             raise NotSupported(f"unknown option: {name}{hint}\nSee '{self.prog} --help' for usage.")
         options.command = command
         return options
@@ -158,14 +162,29 @@ class Parser(argparse.ArgumentParser):
     def _to_argparse_syntax(self, word: str) -> Sequence[str]:
         """Translate one word from kubectl's flag syntax to argparse's."""
         name, equals, value = word.partition("=")
-        action = self._option_string_actions.get(name)
+        action = self.flags.get(name)
         if isinstance(action, OptionalValue) and not equals:
             return (f"{name}={action.const}",)
         if not equals or action is None or action.nargs != 0 or value not in {"true", "false"}:
             return (word,)
         if value == "true":
             return (name,)
-        return (f"--no-{name[2:]}",) if f"--no-{name[2:]}" in self._option_string_actions else ()
+        return (f"--no-{name[2:]}",) if f"--no-{name[2:]}" in self.flags else ()
+
+
+def arguments_of(parser: argparse.ArgumentParser) -> Sequence[argparse.Action]:
+    """Return the flags and positional arguments of a parser, in the order in which they were added."""
+    return parser._actions  # noqa: SLF001
+
+
+def groups_of(parser: argparse.ArgumentParser) -> list[tuple[str, Sequence[argparse.Action]]]:
+    """Return the title and the arguments of each group of a parser."""
+    return [(group.title or "", group._group_actions) for group in parser._action_groups]  # noqa: SLF001
+
+
+def is_repeatable(action: argparse.Action) -> bool:
+    """Return True if a flag collects its values in a list."""
+    return isinstance(action, argparse._AppendAction)  # noqa: SLF001
 
 
 def split_command_name(
@@ -191,7 +210,7 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
     return list(words[:index]), list(words[index + 1 :])
 
 
-def add_kubeconfig_options(parser: argparse._ActionsContainer) -> None:
+def add_kubeconfig_options(parser: ArgumentGroup) -> None:
     """Add the `--kubeconfig` and `--context` options to `parser`."""
     parser.add_argument(
         "--kubeconfig",
@@ -210,7 +229,7 @@ def add_kubeconfig_options(parser: argparse._ActionsContainer) -> None:
     )
 
 
-def add_namespace(parser: argparse._ActionsContainer, text: str) -> None:
+def add_namespace(parser: ArgumentGroup, text: str) -> None:
     """Add `--namespace` with the given help text."""
     parser.add_argument("-n", "--namespace", default="", metavar="NAME", help=text)
 
@@ -269,73 +288,6 @@ def add_api_options(parser: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="the timeout for a single request",
     )
-
-
-LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
-NODE_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]{0,61}[a-z0-9])?")
-
-
-def ip_address_text(text: str) -> str:
-    """Parse an IP address argument and return its standard form. Reject 0.0.0.0 and `::`."""
-    from ipaddress import ip_address  # noqa: PLC0415 - most commands do not need this module
-
-    try:
-        address = ip_address(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{text!r} is not an IP address") from error
-    if address.is_unspecified:
-        raise argparse.ArgumentTypeError(
-            f"{text} is a wildcard address, which clients cannot connect to. Use a specific IP address."
-        )
-    return str(address)
-
-
-def port_number(text: str) -> int:
-    """Parse a TCP port argument."""
-    if not (text.isascii() and text.isdecimal() and 0 < int(text) < 1 << 16):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a port number between 1 and 65535")
-    return int(text)
-
-
-def port_range(text: str) -> str:
-    """Validate an argument of the form FIRST-LAST, and return it unchanged."""
-    first, dash, last = text.partition("-")
-    if not dash or port_number(first) > port_number(last):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a range of ports, such as 30000-32767")
-    return text
-
-
-def cidr_list(text: str) -> str:
-    """Validate a comma-separated list of IP addresses and CIDRs, and return it as a list of CIDRs."""
-    from ipaddress import ip_network  # noqa: PLC0415 - most commands do not need this module
-
-    try:
-        # The zone of an IPv6 address, which follows "%", could be any text.
-        entries = text.replace(",", " ").split()
-        return ",".join(str(ip_network(entry.partition("%")[0], strict=False)) for entry in entries)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{error}. Use a list such as 192.168.1.5,10.244.0.0/14") from error
-
-
-def dns_label(text: str) -> str:
-    """Validate a cluster name argument, which must be a DNS label or empty.
-
-    The name becomes part of MQTT topics, cgroup names and directory names.
-    """
-    if text and LABEL.fullmatch(text) is None:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not a valid name. Use at most 63 lowercase letters, digits and '-'"
-        )
-    return text
-
-
-def node_name(text: str) -> str:
-    """Validate a node name argument. An empty string is accepted."""
-    if text and NODE_NAME.fullmatch(text) is None:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not a valid node name. Use at most 63 lowercase letters, digits, '-' and '.'"
-        )
-    return text
 
 
 def argument_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable
 
+from edgekube.lib.errors import EdgekubeError
+
 INGRESS = "traefik"
 LOAD_BALANCER = "servicelb"
 LOCAL_STORAGE = "local-storage"
@@ -13,9 +15,9 @@ def parse_components(values: Iterable[str]) -> tuple[str, ...]:
     """Return the sorted component names in the values of `--disable`, which are comma-separated lists.
 
     Raises:
-        ValueError: A name is not that of a component that can be disabled.
+        EdgekubeError: A name is not that of a component that can be disabled.
     """
     names = {name.strip() for value in values for name in value.split(",")} - {""}
     for name in sorted(names.difference(COMPONENTS)):
-        raise ValueError(f"{name} cannot be disabled. Choose from {', '.join(COMPONENTS)}")
+        raise EdgekubeError(f"--disable: {name} cannot be disabled. Choose from {', '.join(COMPONENTS)}")
     return tuple(sorted(names))

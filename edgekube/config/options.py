@@ -38,12 +38,11 @@ BROKER_PORT = 8883
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    """The options of `edgekube server`."""
+    """The options of `edgekube server`. `settings.server` describes those that a user can set."""
 
     data_dir: Path = DEFAULT / "server"
     cluster: str = "edgekube"
     bind: tuple[str, ...] = ("0.0.0.0",)
-    """The addresses on which the API server listens."""
     port: int = API_PORT
     listen_fd: int = -1
     """The file descriptor of a listening socket inherited from the supervisor, or -1 for none.
@@ -51,18 +50,12 @@ class ServerOptions:
     It is used in addition to `bind`.
     """
     advertise: str = "127.0.0.1"
-    """The address at which nodes and pods reach this server."""
     is_advertise_fixed: bool = True
     """Whether `advertise` was set explicitly. If not, it follows the machine's current address."""
     external: str = "127.0.0.1"
-    """The server address that is written to the administrator's kubeconfig."""
     external_port: int | None = None
     """The port that is written to the administrator's kubeconfig, if it differs from `port`."""
     published_address: str = ""
-    """The IP address of a proxy that forwards ports to the nodes.
-
-    It is reported in place of the nodes' addresses.
-    """
     broker: str = ""
     """An external MQTT broker to use instead of starting one, as `mqtts://host:port`.
 
@@ -70,14 +63,10 @@ class ServerOptions:
     """
     broker_port: int = BROKER_PORT
     dashboard_port: int = DASHBOARD
-    """The port of the web dashboard. 0 disables the dashboard."""
     dashboard_broker_port: int = DASHBOARD_BROKER
     store: str = ""
-    """The URL of the store. "" selects the embedded store in `data_dir`."""
     scheduler_config: Path | None = None
-    """A KubeSchedulerConfiguration file that defines the scheduler's profiles."""
     token_auth_file: Path | None = None
-    """A file of static bearer tokens. Each line has the form `token,user,uid,"group1,group2"`."""
     anonymous_auth: bool = True
     """Whether requests without credentials are treated as anonymous instead of being rejected."""
     discovery: bool = True
@@ -89,16 +78,12 @@ class ServerOptions:
     pod_security_exempt_namespaces: str | None = None
     """The comma-separated namespaces that are exempt from Pod Security. See `pod_security_exempt`."""
     audit_policy_file: Path | None = None
-    """A file that contains an audit.k8s.io/v1 Policy."""
     audit_log_path: Path | None = None
     """The path of the audit log. None disables audit logging."""
     audit_log_maxsize: int = 100 << 20
     """The size in bytes at which the audit log is rotated."""
     audit_log_maxbackup: int = 10
-    """The number of rotated audit logs to keep."""
     cluster_init: bool = False
-    """Whether to store the cluster state in a local etcd, which other servers can then join."""
-    cluster_reset: bool = False
     server: str = ""
     """An existing server to join, as `https://host:6443`.
 
@@ -106,9 +91,7 @@ class ServerOptions:
     """
     token_file: Path | None = None
     node_name: str = ""
-    """The name of this server within the control plane. "" means the host name."""
     virtual_ip: str = ""
-    """A virtual IP address for a control plane with several servers. The current leader holds it."""
     tls_san: tuple[str, ...] = ()
     etcd_port: int = ETCD
     is_replicated: bool = False
@@ -116,21 +99,15 @@ class ServerOptions:
     snapshot_schedule_cron: str = "0 */6 * * *"
     snapshot_retention: int = 5
     cluster_cidr: str = _POD_CIDRS["IPv4"]
-    """The pod CIDR. A dual-stack cluster has one CIDR of each IP family, separated by a comma."""
     service_cidr: str = "10.96.0.0/16"
-    """The Service CIDR, in the same format as `cluster_cidr` and with the same IP family first."""
     service_node_port_range: str = "30000-32767"
     external_ip_cidr: str = ""
-    """Comma-separated CIDRs from which Services may use externalIPs. "" allows none."""
     cluster_domain: str = "cluster.local"
     network: str = "auto"
-    """The routing mode for pod traffic between nodes: `auto`, `routes` or `vxlan`."""
     disable: tuple[str, ...] = ()
     """The built-in components that are turned off. `edgekube.config.components` lists their names."""
     ingress_trusted_proxies: str = ""
-    """The comma-separated CIDRs of the proxies whose forwarding headers the built-in ingress accepts."""
     cloud: str = "edge://"
-    """The URL of the cloud provider, or "" for none."""
 
     @property
     def cloud_url(self) -> str:
@@ -265,18 +242,16 @@ def _text(network: object) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentOptions:
-    """The options of `edgekube agent`."""
+    """The options of `edgekube agent`. `settings.agent` describes those that a user can set."""
 
     data_dir: Path = DEFAULT / "agent"
     server: str = ""
     """The server to join, as `https://host:6443`. With "" or AUTO, the agent searches the LAN."""
     token_file: Path | None = None
     insecure_join: bool = False
-    """Whether the node may join without a token, and therefore without verifying the server."""
     await_token_file: bool = False
     """Whether to wait for the token file, because a server that is also starting will write it."""
     node_name: str = ""
-    """The name of the node. "" means the machine's host name."""
     node_ip: str = ""
     """The node's IP address.
 
@@ -284,16 +259,9 @@ class AgentOptions:
     The agent then follows changes of that address.
     """
     node_interface: str = ""
-    """The network interface from which the node's IP address is taken."""
     network: str = ""
-    """The routing mode for pod traffic between nodes: `auto`, `routes` or `vxlan`.
-
-    "" uses the server's setting.
-    """
     runtime: str = ""
-    """The URL of the container runtime. "" starts a private podman instance in `data_dir`."""
     run_dir: Path = NODE_RUN
-    """The directory for files that do not survive a reboot, such as sockets."""
     cgroup_root: str = "/edgekube"
     profile: str = ""
     """The name of a set of defaults in `edgekube.config.profiles`, or "" if the user chose none."""

@@ -1,10 +1,9 @@
-"""Read and validate the settings file, /etc/edgekube/config.yaml.
+"""Read the settings file, /etc/edgekube/config.yaml.
 
 The file contains the machine's role and the flags of `edgekube server` and `edgekube agent`, without their
 leading dashes.
 """
 
-import difflib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,52 +24,10 @@ BOTH = "both"
 SANDBOX = "sandbox"
 ROLES = {SERVER: (SERVER,), AGENT: (AGENT,), BOTH: (SERVER, AGENT), SANDBOX: (SANDBOX,)}
 """The services of each role, in the order in which they start."""
-K3S_SETTING_HINTS = {
-    "disable-agent": "use the role server",
-    "flannel-backend": "see --network",
-    "flannel-iface": "use --node-interface",
-    "https-listen-port": "use --port",
-    "kubelet-arg": "pass the kubelet flag directly, such as --max-pods 20",
-    "write-kubeconfig-mode": "to get a kubeconfig for your user, run: sudo edgekube kubeconfig --merge",
-}
-"""Advice for k3s settings for which suggesting a similar name would be misleading."""
 _HEADER = """\
 # The keys are the flags of `edgekube server` and `edgekube agent`.
 # After a change run `sudo edgekube install`: it restarts what the change concerns.
 """
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Flag:
-    """A command line flag of a service.
-
-    A `switch` takes no value. `negation` is the flag that turns it off, if there is one.
-    """
-
-    name: str
-    switch: bool = False
-    negation: str = ""
-    repeated: bool = False
-
-    def words(self, value: Any) -> list[str]:
-        """Convert a setting's value to command line arguments.
-
-        Raises:
-            ValueError: The value has the wrong type.
-        """
-        if self.switch:
-            if not isinstance(value, bool):
-                raise ValueError("must be true or false")
-            return list(filter(None, [self.name if value else self.negation]))
-        values = value if isinstance(value, list) else [value]
-        if not all(type(each) in {str, int, float} for each in values):
-            raise ValueError("must be a string, a number, or a list of those")
-        texts = list(map(str, values))
-        return [f"{self.name}={text}" for text in (texts if self.repeated else [",".join(texts)])]
-
-
-FlagTable = Mapping[str, Mapping[str, Flag]]
-"""The flags of each service, keyed by service name and then by setting name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,52 +100,6 @@ def in_effect(root: Path = Path("/")) -> Settings:
     """
     written = load(root)
     return Settings(written.role, fixed_settings.applied_to(written.values, below(root, fixed_settings.FILE)))
-
-
-def check_keys(settings: Settings, flags: FlagTable) -> None:
-    """Raise ProvisionError if a setting is unknown or the data directory is invalid."""
-    known = {key for table in flags.values() for key in table}
-    for key in sorted(settings.values.keys() - known):
-        if key in K3S_SETTING_HINTS:
-            raise ProvisionError(
-                f"{key} is a setting of k3s; {K3S_SETTING_HINTS[key]}", problem_reason="InvalidSettings"
-            )
-        near = difflib.get_close_matches(key, known, 1)
-        raise ProvisionError(
-            f"unknown setting {key}; "
-            + (f"did you mean {near[0]}?" if near else "see edgekube install --help"),
-            problem_reason="InvalidSettings",
-        )
-    if not settings.data_dir.is_absolute() or not settings.data_dir.name:
-        raise ProvisionError(
-            f"data-dir: {settings.data_dir} must be the absolute path of a dedicated folder",
-            problem_reason="InvalidSettings",
-        )
-
-
-def arguments(settings: Settings, service: str, *, flags: FlagTable, has_token: bool) -> list[str]:
-    """Return the command line arguments of a service.
-
-    Args:
-        service: The name of the service, such as "server" or "agent".
-        has_token: Whether TOKEN_FILE exists.
-
-    Raises:
-        ProvisionError: A setting has the wrong type.
-    """
-    values = {**settings.values, "data-dir": str(settings.data_dir / service)}
-    if has_token and (service == AGENT or "server" in values):
-        values.setdefault("token-file", str(TOKEN_FILE))
-    if (service, settings.role) == (AGENT, BOTH):
-        token = settings.data_dir / SERVER / "node-token"
-        values |= {"server": local_url(settings), "token-file": str(token), "await-token-file": True}
-    words = []
-    for key in sorted(values.keys() & flags[service].keys()):
-        try:
-            words += flags[service][key].words(values[key])
-        except ValueError as error:
-            raise ProvisionError(f"setting {key}: {error}", problem_reason="InvalidSettings") from error
-    return words
 
 
 def local_url(settings: Settings) -> str:

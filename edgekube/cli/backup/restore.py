@@ -24,9 +24,10 @@ from edgekube.cli.cluster.volume_requests import (
 )
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.output import print_table
-from edgekube.cli.parsing import UsageError, add_namespace, deadline_after, describe, duration, node_name
+from edgekube.cli.parsing import UsageError, add_namespace, argument_type, deadline_after, describe, duration
 from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.terminal import escape_controls
+from edgekube.config.values import node_name
 from edgekube.lib.clock import parse_datetime, parse_time
 
 WARNING = "The pods of these claims will stop, and the backups will replace their data and standby copies."
@@ -77,7 +78,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--to",
-        type=node_name,
+        type=argument_type(node_name),
         default="",
         metavar="NODE",
         help="the node on which pods use the volumes afterward (default: the server selects one)",

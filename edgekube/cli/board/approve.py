@@ -16,9 +16,10 @@ from edgekube.cli.board.join_requests import (
 )
 from edgekube.cli.board.stranded_volumes import find_stranded, stranded_table
 from edgekube.cli.cluster.token import authority_hash
-from edgekube.cli.parsing import UsageError, describe, duration, node_name
+from edgekube.cli.parsing import UsageError, argument_type, describe, duration
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session, open_server_session
+from edgekube.config.values import node_name
 
 SIGNING_TIMEOUT_SECONDS = 15.0
 POLL_SECONDS = 0.25
@@ -65,7 +66,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--name",
-        type=node_name,
+        type=argument_type(node_name),
         default="",
         help="the node name to give to the board (default: the name in `edgekube board list`)",
     )

@@ -9,8 +9,9 @@ import re
 import sys
 from pathlib import Path
 
-from edgekube.cli.parsing import UsageError, node_name
+from edgekube.cli.parsing import UsageError, argument_type
 from edgekube.cli.progress import Progress
+from edgekube.config.values import node_name
 from edgekube.install import bundle
 from edgekube.install.firmware.card import CardSettings
 from edgekube.install.firmware.wifi import Wifi
@@ -39,7 +40,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--name",
         nargs="+",
-        type=_names,
+        type=argument_type(_names),
         action="extend",
         help=(
             "the host name and node name. Pass several names, or a range such as `pi-{01..10}`, to "

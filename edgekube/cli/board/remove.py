@@ -12,8 +12,9 @@ from edgekube.api.errors import Forbidden, NotFound
 from edgekube.cli.board.stranded_volumes import find_stranded, stranded_table
 from edgekube.cli.cluster.token import SECRETS
 from edgekube.cli.confirmation import confirm
-from edgekube.cli.parsing import UsageError, describe, node_name
+from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.session import Session, open_server_session
+from edgekube.config.values import node_name
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -36,7 +37,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         """,
     )
     parser.add_argument(
-        "names", nargs="+", type=node_name, metavar="NAME", help="the names of the nodes to remove"
+        "names",
+        nargs="+",
+        type=argument_type(node_name),
+        metavar="NAME",
+        help="the names of the nodes to remove",
     )
     parser.add_argument(
         "--ignore-not-found", action="store_true", help="succeed even if the board does not exist"

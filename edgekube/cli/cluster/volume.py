@@ -17,9 +17,10 @@ from edgekube.cli.cluster.volume_requests import (
 )
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.output import TABLE, as_json, print_table, table_rows
-from edgekube.cli.parsing import add_namespace, describe, duration, node_name
+from edgekube.cli.parsing import add_namespace, argument_type, describe, duration
 from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.terminal import escape_controls
+from edgekube.config.values import node_name
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -116,7 +117,7 @@ def _add_request_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("claim", metavar="CLAIM", help="the name of the PersistentVolumeClaim")
     parser.add_argument(
         "--to",
-        type=node_name,
+        type=argument_type(node_name),
         default="",
         metavar="NODE",
         help="the node on which pods use the volume afterward (default: the server selects one)",

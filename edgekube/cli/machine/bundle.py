@@ -4,8 +4,9 @@ import argparse
 import shlex
 from pathlib import Path
 
-from edgekube.cli.parsing import UsageError, describe, dns_label
+from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.progress import Progress
+from edgekube.config.values import dns_label
 from edgekube.install import bundle
 
 
@@ -38,7 +39,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         ),
         (
             "--release",
-            dns_label,
+            argument_type(dns_label),
             "NAME",
             f"the Debian release that the boards run (default: {' and '.join(bundle.RELEASES)})",
         ),

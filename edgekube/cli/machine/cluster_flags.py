@@ -5,9 +5,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgekube.cli.machine.host import add_network
-from edgekube.cli.parsing import UsageError, dns_label, ip_address_text, node_name, port_number
+from edgekube.cli.parsing import UsageError, argument_type
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.config.values import dns_label, ip_address_text, node_name, port_number
 
 if TYPE_CHECKING:
     from edgekube.install.settings import Settings
@@ -37,7 +38,7 @@ def add_cluster(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--name",
-        type=dns_label,
+        type=argument_type(dns_label),
         default="",
         help=(
             f"the cluster's name, which cannot be changed later (default: {default.name}, or a name "
@@ -45,11 +46,13 @@ def add_cluster(parser: argparse.ArgumentParser) -> None:
         ),
     )
     parser.add_argument(
-        "--port", type=port_number, help=f"the API server's port on 127.0.0.1 (default: {default.port})"
+        "--port",
+        type=argument_type(port_number),
+        help=f"the API server's port on 127.0.0.1 (default: {default.port})",
     )
     parser.add_argument(
         "--node-name",
-        type=node_name,
+        type=argument_type(node_name),
         default="",
         metavar="NAME",
         help=f"the name of the node (default: {default.node_name})",
@@ -72,7 +75,7 @@ def add_cluster(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--publish-address",
-        type=ip_address_text,
+        type=argument_type(ip_address_text),
         metavar="ADDRESS",
         help=(
             "with --sandbox: the address of this machine on which the cluster's node ports, load "

@@ -1,28 +1,53 @@
 """Provide shared code for the commands that run edgekube on this machine.
 
-It checks for root privileges, sets up logging and defines the network flags.
+It checks for root privileges, sets up logging and turns settings into flags.
 """
 
 import argparse
 import logging
 import os
 import sys
+from typing import Any
 
 from edgekube.cli.hints import repeat_with_sudo
-from edgekube.cli.parsing import UsageError
-from edgekube.config.components import parse_components
+from edgekube.cli.parsing import ArgumentGroup, UsageError, argument_type
 from edgekube.config.options import FAMILIES
-from edgekube.config.profiles import PROFILES
-
-NETWORKS = ("auto", "routes", "vxlan")
-NETWORK_HELP = (
-    "how pods reach pods on other nodes. `auto` uses plain routes on a shared LAN, VXLAN through routers, "
-    "and WireGuard if the nodes cannot reach each other directly, such as behind NAT. `routes` uses only "
-    "plain routes, so the nodes must share a LAN. `vxlan` uses VXLAN even on a shared LAN"
-)
+from edgekube.config.settings.shared import NETWORK
+from edgekube.config.settings.table import SWITCH, Setting, Table
 
 
-def add_network(parser: argparse._ActionsContainer, *, use_saved: bool = False) -> None:
+def add_setting(parser: ArgumentGroup, setting: Setting, *, default_text: str, **overrides: Any) -> None:
+    """Add the flag of a setting, which is None if it is omitted. `overrides` are passed to argparse."""
+    keywords: dict[str, Any] = {"default": None, "help": argparse.SUPPRESS}
+    if setting.help:
+        keywords["help"] = f"{setting.help} (default: {default_text})".replace("%", "%%")
+    if setting.syntax is SWITCH:
+        keywords["action"] = argparse.BooleanOptionalAction if setting.is_negatable else "store_true"
+    else:
+        keywords |= {
+            "action": "append" if setting.is_repeatable else "store",
+            "type": argument_type(setting.syntax.parse),
+            "metavar": setting.syntax.placeholder,
+            "choices": setting.choices or None,
+        }
+    parser.add_argument(*filter(None, (setting.short_flag, *setting.flags)), **keywords | overrides)
+
+
+def add_settings(parser: argparse.ArgumentParser, table: Table) -> None:
+    """Add the flags of all settings of a service."""
+    for title, settings in table.groups.items():
+        group = parser.add_argument_group(title)
+        for setting in settings:
+            add_setting(group, setting, default_text=table.default_of(setting))
+
+
+def given_settings(options: argparse.Namespace, table: Table) -> dict[str, Any]:
+    """Return the parsed values of the settings that appear on the command line, by key."""
+    found = {setting.key: getattr(options, setting.key.replace("-", "_")) for setting in table}
+    return {key: value for key, value in found.items() if value is not None}
+
+
+def add_network(parser: ArgumentGroup, *, use_saved: bool = False) -> None:
     """Add the flags that configure the cluster's pod network.
 
     Args:
@@ -48,30 +73,7 @@ def add_network(parser: argparse._ActionsContainer, *, use_saved: bool = False) 
         const="IPv4,IPv6",
         help="short for --ip-families IPv4,IPv6",
     )
-    parser.add_argument(
-        "--network",
-        choices=NETWORKS,
-        default=None if use_saved else NETWORKS[0],
-        metavar="MODE",
-        help=f"{NETWORK_HELP} (default: `auto`)",
-    )
-
-
-def own_address(*, ipv6: bool = False) -> str:
-    """Return this machine's IP address, which is the one that the agent would select.
-
-    The result is a loopback address if the machine has no other address.
-    """
-    import asyncio  # noqa: PLC0415
-
-    from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses  # noqa: PLC0415 - imported on use
-    from edgekube.host.network.node_address import AddressPreference, choose_address  # noqa: PLC0415
-
-    async def read() -> str:
-        async with LinuxHostAddresses() as host:
-            return choose_address(await host.addresses(), AddressPreference(), ipv6=ipv6)
-
-    return asyncio.run(read())
+    add_setting(parser, NETWORK, default_text="`auto`", default=None if use_saved else "auto")
 
 
 def need_root(*words: str) -> None:
@@ -80,45 +82,9 @@ def need_root(*words: str) -> None:
         raise UsageError(f"{' '.join(words)} needs root: {repeat_with_sudo()}", problem_reason="NotRoot")
 
 
-def add_profile(parser: argparse._ActionsContainer) -> None:
-    """Add the flag `--profile`, which the server and the agent share."""
-    parser.add_argument(
-        "--profile",
-        choices=PROFILES,
-        default="",
-        help=(
-            "a set of security defaults. With `hardened`, a server enforces the restricted Pod Security "
-            "level, writes an audit log and requires join tokens, and an agent applies seccomp and a "
-            "process limit to pods (default: `default`)"
-        ),
-    )
-
-
 def start_logging(*, verbose: bool) -> None:
     """Send the log to standard error."""
     level = logging.DEBUG if verbose else logging.INFO
     logging.basicConfig(
         stream=sys.stderr, level=level, format="%(asctime)s %(levelname).1s %(name)s: %(message)s"
     )
-
-
-def add_disable(parser: argparse._ActionsContainer) -> None:
-    """Add the `--disable` flag to `parser`."""
-    parser.add_argument(
-        "--disable",
-        action="append",
-        default=[],
-        metavar="NAME[,NAME]",
-        help=(
-            "turn off a built-in component, so that an add-on can replace it: `traefik` (the ingress), "
-            "`servicelb` (the load balancer), `local-storage` or `metrics-server` (default: none)"
-        ),
-    )
-
-
-def disabled_components(options: argparse.Namespace) -> tuple[str, ...]:
-    """Return the components that `--disable` names. Raise UsageError if a name is unknown."""
-    try:
-        return parse_components(options.disable)
-    except ValueError as error:
-        raise UsageError(f"--disable: {error}") from error

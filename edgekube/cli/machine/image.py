@@ -31,8 +31,9 @@ from edgekube.agent.kubelet.images.protocol import (
 from edgekube.cli.hints import pasteable
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.output import print_table
-from edgekube.cli.parsing import UsageError, describe, dns_label
+from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.progress import Progress
+from edgekube.config.values import dns_label
 from edgekube.install import settings
 from edgekube.lib.architecture import architecture_mismatch, goarch
 from edgekube.lib.filesystem.files import private_folder, sync_folder
@@ -161,7 +162,9 @@ def _add_node_selection(parser: argparse.ArgumentParser) -> None:
         "--lab", action="store_true", help="act on all nodes of the test cluster that `edgekube lab` runs"
     )
     parser.add_argument(
-        "--name", type=dns_label, help="the name of the lab that `--lab` selects (default: `lab`)"
+        "--name",
+        type=argument_type(dns_label),
+        help="the name of the lab that `--lab` selects (default: `lab`)",
     )
 
 

@@ -4,10 +4,11 @@ import argparse
 from ipaddress import ip_network
 from pathlib import Path
 
-from edgekube.cli.machine.host import own_address
-from edgekube.cli.parsing import UsageError, cidr_list, describe
+from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.session import load_client_config
 from edgekube.client.kubeconfig import ClientConfig
+from edgekube.config.values import cidr_list
+from edgekube.host.network.own_address import own_address
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -69,7 +70,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--trusted-proxies",
-        type=cidr_list,
+        type=argument_type(cidr_list),
         default="",
         metavar="CIDR[,CIDR]",
         help="the proxies in front of this one, whose X-Forwarded-* headers are accepted (default: none)",

@@ -7,15 +7,16 @@ import time
 from pathlib import Path
 
 from edgekube.cli.hints import sudo_command_line
-from edgekube.cli.machine import apply_steps, server_ha_flags, service_flags
+from edgekube.cli.machine import apply_steps, service_flags
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.cli.progress import Progress
 from edgekube.config.joining import trust
 from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.options import UpOptions
+from edgekube.config.settings.server import TOKEN_WITHOUT_SERVER
 from edgekube.host.board.base import PreflightFailure
-from edgekube.install import installed_trust, settings, systemd, units
+from edgekube.install import installed_trust, service_settings, settings, systemd, units
 from edgekube.install.install import plan_install
 from edgekube.install.local import installation, preflight, sandbox, up
 from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
@@ -106,7 +107,9 @@ def run(options: argparse.Namespace) -> int:
     new_settings, new_token = _take_token(_requested_settings(options, root))
     removes_token = new_token is None and "token-file" in options.unset
     keeps_token = not removes_token and below(root, TOKEN_FILE).exists()
-    arguments = service_flags.checked_arguments(new_settings, has_token=new_token is not None or keeps_token)
+    arguments = service_settings.checked_arguments(
+        new_settings, has_token=new_token is not None or keeps_token
+    )
     if live:
         _check_machine(new_settings)
     token = new_token or (installed_trust.stored_token(new_settings, root) if keeps_token else None)
@@ -148,15 +151,14 @@ def _requested_settings(options: argparse.Namespace, root: Path) -> Settings:
     if not role:
         raise UsageError("nothing is installed yet. Specify a role: server, agent or both")
     flag_values = service_flags.settings_from_flags(options)
-    flags = service_flags.flag_table()
-    settings.check_keys(
-        Settings(role, dict.fromkeys({*options.unset, *flag_values} - set(base.values), "/any")), flags
+    service_settings.check_keys(
+        Settings(role, dict.fromkeys({*options.unset, *flag_values} - set(base.values), "/any"))
     )
     # When an agent is promoted to a server, it keeps its `server` setting only if the flag is passed again.
     promoted = options.config is None and base.role == AGENT and role != AGENT
     dropped = {*options.unset, *(["server"] if promoted else [])}
     for key in flag_values:
-        if not any(key in flags[service] for service in settings.ROLES[role]):
+        if not any(key in service_settings.keys_of(service) for service in settings.ROLES[role]):
             raise UsageError(f"--{key} does not apply to the role {role}")
     return Settings(
         role, {key: value for key, value in base.values.items() if key not in dropped} | flag_values
@@ -208,7 +210,7 @@ def _check_token_usage(
             )
     elif "server" not in new_settings.values:
         if is_new:
-            raise UsageError(server_ha_flags.TOKEN_WITHOUT_SERVER)
+            raise UsageError(TOKEN_WITHOUT_SERVER)
     elif not (token or is_member):
         raise UsageError(
             "--server needs --token-file with the output of `edgekube token create --role server`"

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING
 from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine.host import add_network, need_root
 from edgekube.cli.output import print_table
-from edgekube.cli.parsing import UsageError, argument_type, describe, dns_label, ip_address_text, port_number
+from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.progress import Progress
+from edgekube.config.values import dns_label, ip_address_text, port_number
 from edgekube.lib.formats.duration import parse_option_duration
 
 if TYPE_CHECKING:
@@ -108,7 +109,9 @@ def add_up(parser: argparse.ArgumentParser) -> None:
             "private CIDR (requires nftables)"
         ),
     )
-    group.add_argument("--port", type=port_number, default=16443, help="the API server's port on 127.0.0.1")
+    group.add_argument(
+        "--port", type=argument_type(port_number), default=16443, help="the API server's port on 127.0.0.1"
+    )
     group.add_argument(
         "--online",
         action="store_true",
@@ -119,7 +122,7 @@ def add_up(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--publish-address",
-        type=ip_address_text,
+        type=argument_type(ip_address_text),
         metavar="ADDRESS",
         help=(
             "the address of this machine on which node ports, load balancers and Ingresses are "
@@ -264,7 +267,10 @@ def _add_lab_selection(parser: argparse.ArgumentParser, action: str) -> None:
     parser.set_defaults(action=action)
     fallback = "" if action in DEFAULT_LAB_ACTIONS else ", or the only existing lab"
     parser.add_argument(
-        "--name", type=dns_label, default="", help=f"the name of the lab (default: `{NAME}`{fallback})"
+        "--name",
+        type=argument_type(dns_label),
+        default="",
+        help=f"the name of the lab (default: `{NAME}`{fallback})",
     )
     parser.add_argument(
         "--directory",

@@ -5,10 +5,9 @@ import contextlib
 import os
 import sys
 
-from edgekube.cli.machine import service_flags
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, describe
-from edgekube.install import settings
+from edgekube.install import service_settings, settings
 from edgekube.install.local import installation
 from edgekube.install.settings import AGENT, SANDBOX, SERVER
 from edgekube.install.steps import ProvisionError
@@ -51,18 +50,17 @@ def run(options: argparse.Namespace) -> int:
         stop_pods(current)
         return 0
     current = settings.in_effect()
-    flags = service_flags.flag_table()
     if options.name not in current.services:
         raise UsageError(
             f"cannot start the {options.name} service, because the role in {settings.CONFIG_FILE} does not "
             "include it. To update the systemd services to match the role, run: sudo edgekube install"
         )
     try:
-        settings.check_keys(current, flags)
+        service_settings.check_keys(current)
     except ProvisionError as error:
         # A typo in the settings must not prevent a remote node from starting.
         print(f"warning: {settings.CONFIG_FILE}: {error}", file=sys.stderr, flush=True)
-    arguments = settings.arguments(current, options.name, flags=flags, has_token=settings.TOKEN_FILE.exists())
+    arguments = service_settings.arguments(current, options.name, has_token=settings.TOKEN_FILE.exists())
     installation.record_start(options.name, arguments)
     if options.name == SANDBOX:
         from edgekube.cli.machine.cluster_flags import saved_cluster  # noqa: PLC0415

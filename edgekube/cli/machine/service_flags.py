@@ -1,34 +1,20 @@
-"""Derive the keys of the settings file from the flags of `server` and `agent`.
-
-A flag that is added to either command automatically becomes a setting and a flag of `edgekube install`.
-"""
+"""Provide the settings of the server and the agent as flags of `edgekube install`."""
 
 import argparse
 import contextlib
-from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from edgekube.cli.help_page import entry_of
-from edgekube.cli.machine import agent, server
-from edgekube.cli.machine.host import NETWORK_HELP
-from edgekube.cli.parsing import BriefTitle, Parser, UsageError
+from edgekube.cli.help_page import sentence
+from edgekube.cli.machine.host import add_setting
+from edgekube.cli.parsing import ArgumentGroup, BriefTitle
+from edgekube.config.settings.shared import NETWORK
+from edgekube.config.settings.table import SWITCH, Setting, Table
 from edgekube.install import fixed_settings
-from edgekube.install.settings import (
-    AGENT,
-    K3S_SETTING_HINTS,
-    SANDBOX,
-    SERVER,
-    Flag,
-    FlagTable,
-    Settings,
-    arguments,
-    check_keys,
-)
+from edgekube.install.service_settings import K3S_SETTING_HINTS, TABLES
 
-SERVICE_MODULES = {SERVER: server, AGENT: agent}
-ONE_START_ONLY = frozenset({"--listen-fd", "--cluster-reset"})
-"""Flags that cannot be settings, because repeating them at every start would do harm."""
 COMMON_SETTINGS = (
     "server",
     "token-file",
@@ -43,16 +29,11 @@ COMMON_SETTINGS = (
 """The settings that `edgekube install --help` describes. It only names the others."""
 _PREFIX = "setting:"
 _HELP = {
-    "pod-manifest-path": "the directory with static pod manifests (default: `DATA_DIR/agent/manifests`)",
-    "audit-log-path": (
-        "the file to write the audit log to (default: none, or `DATA_DIR/server/logs/audit.log` with the "
-        "hardened profile)"
-    ),
     "data-dir": (
         "the directory that contains server/ and agent/. It cannot be changed later (default: "
         "/var/lib/edgekube)"
     ),
-    "network": f"{NETWORK_HELP} (default: `auto` on a server, and the server's setting on an agent)",
+    "network": f"{NETWORK.help} (default: `auto` on a server, and the server's setting on an agent)",
     "server": (
         "the server to join, as https://HOST:6443. With the role `server` or `both`, this machine becomes "
         "another server of that cluster (default: an agent searches the LAN for the cluster that issued its "
@@ -64,38 +45,7 @@ _HELP = {
         "during installation (default: the stored token)"
     ),
 }
-
-
-def _parser(service: str) -> Parser:
-    parser = Parser(prog="edgekube install", add_help=False)
-    SERVICE_MODULES[service].add(parser)
-    return parser
-
-
-def _actions(service: str) -> Iterator[tuple[list[str], Flag, argparse.Action]]:
-    """Yield a tuple for each command-line flag of `service`.
-
-    The tuple holds the flag's keys in the settings file (including aliases), its `Flag` description and its
-    argparse action.
-    """
-    for action in _parser(service)._actions:  # noqa: SLF001 - argparse has no public list
-        names = [
-            name for name in action.option_strings if name.startswith("--") and name not in ONE_START_ONLY
-        ]
-        if names:
-            negation = names.pop() if isinstance(action, argparse.BooleanOptionalAction) else ""
-            repeated = isinstance(action, argparse._AppendAction)  # noqa: SLF001
-            flag = Flag(name=names[0], switch=action.nargs == 0, negation=negation, repeated=repeated)
-            yield [name[2:] for name in names], flag, action
-
-
-def flag_table() -> FlagTable:
-    """Return a table that maps each service's settings file keys to its command-line flags."""
-    table = {
-        service: {key: flag for keys, flag, _ in _actions(service) for key in keys}
-        for service in SERVICE_MODULES
-    }
-    return table | {SANDBOX: {"data-dir": Flag(name="--data-dir")}}
+"""The help of the keys that have a different meaning or default in each service."""
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -105,31 +55,28 @@ def add(parser: argparse.ArgumentParser) -> None:
     """
     declared: set[str] = set()
     common = parser.add_argument_group("Common settings")
-    for service in (AGENT, SERVER):
-        groups: dict[str, Any] = {}
-        for source in _parser(service)._action_groups:  # noqa: SLF001 - argparse has no public list
-            copy = parser.add_argument_group(BriefTitle(f"{source.title} ({service})"))
-            groups |= {each.option_strings[-1]: copy for each in source._group_actions}  # noqa: SLF001
-        for keys, flag, action in _actions(service):
-            if declared & set(keys):
-                continue
-            declared.update(keys)
-            entry = entry_of(action)
-            note = " It cannot be changed later." if keys[0] in fixed_settings.KEYS else ""
-            text = f"{entry.text}{note} (default: {entry.default})".replace("%", "%%")
-            if action.help == argparse.SUPPRESS:
-                text = argparse.SUPPRESS
-            group = common if keys[0] in COMMON_SETTINGS else groups[action.option_strings[-1]]
-            shape: dict[str, Any] = {
-                "action": argparse.BooleanOptionalAction if flag.negation else "store_true"
-            }
-            if not flag.switch:
-                shape = {"action": "append" if flag.repeated else "store", "metavar": entry.value}
-                shape["type"] = lambda text, convert=action.type: _value(text, convert)
-            names = (f"--{key}" for key in keys)
-            group.add_argument(
-                *names, dest=_PREFIX + keys[0], default=None, help=_HELP.get(keys[0], text), **shape
-            )
+    for service, table in TABLES.items():
+        for title, settings in table.groups.items():
+            group = parser.add_argument_group(BriefTitle(f"{title} ({service})"))
+            for setting in settings:
+                if not setting.is_flag_only and setting.key not in declared:
+                    declared.add(setting.key)
+                    _add_flag(common if setting.key in COMMON_SETTINGS else group, setting, table=table)
+
+
+def _add_flag(group: ArgumentGroup, setting: Setting, *, table: Table) -> None:
+    overrides: dict[str, Any] = {"dest": _PREFIX + setting.key}
+    if setting.key in _HELP:
+        overrides["help"] = _HELP[setting.key]
+    if setting.syntax is not SWITCH:
+        overrides["type"] = partial(_value, setting)
+    note = " It cannot be changed later." if setting.key in fixed_settings.KEYS else ""
+    unchecked = replace(
+        setting, help=sentence(setting.help, setting.choices) + note, choices=(), short_flag=""
+    )
+    add_setting(
+        group, unchecked, default_text=setting.default_in_file or table.default_of(setting), **overrides
+    )
 
 
 def add_k3s_flags(parser: argparse.ArgumentParser) -> None:
@@ -141,13 +88,13 @@ def add_k3s_flags(parser: argparse.ArgumentParser) -> None:
         parser.add_argument(f"--{key}", dest=_PREFIX + key, nargs="?", const="", help=argparse.SUPPRESS)
 
 
-def _value(text: str, convert: Any) -> str | int:
+def _value(setting: Setting, text: str) -> str | int:
     """Convert a flag's value for the settings file, keeping integers and making paths absolute.
 
-    The argument parser of `edgekube server` or `edgekube agent` validates the value later.
+    The value is validated later, together with the rest of the file.
     """
-    with contextlib.suppress(ValueError, argparse.ArgumentTypeError):
-        value = convert(text) if convert else text
+    with contextlib.suppress(ValueError):
+        value = setting.syntax.parse(text)
         if isinstance(value, Path):
             return str(value.absolute())
         if isinstance(value, int) and str(value) == text:
@@ -163,23 +110,3 @@ def settings_from_flags(options: argparse.Namespace) -> dict[str, Any]:
         for name, value in pairs
         if name.startswith(_PREFIX) and value is not None
     }
-
-
-def checked_arguments(settings: Settings, *, has_token: bool) -> dict[str, list[str]]:
-    """Return the command-line arguments of each service, after validating them.
-
-    Raises:
-        UsageError: A service would reject its arguments at startup.
-        ProvisionError: The settings contain an invalid key.
-    """
-    flags = flag_table()
-    check_keys(settings, flags)
-    found = {each: arguments(settings, each, flags=flags, has_token=has_token) for each in settings.services}
-    for service in found.keys() & SERVICE_MODULES.keys():
-        try:
-            SERVICE_MODULES[service].options_of(_parser(service).parse(found[service]))
-        except UsageError as error:
-            raise UsageError(
-                f"invalid settings of the {service}: {error}", problem_reason="InvalidSettings"
-            ) from error
-    return found

@@ -13,12 +13,15 @@ from typing import TYPE_CHECKING
 from edgekube.cli.hints import command_line, ssh_tunnel_advice, sudo_command_line
 from edgekube.cli.machine import agent, up_services
 from edgekube.cli.machine.cluster_flags import add_cluster, up_options
-from edgekube.cli.machine.host import add_disable, disabled_components, need_root, own_address
+from edgekube.cli.machine.host import add_setting, need_root
 from edgekube.cli.parsing import Parser, UsageError, describe, duration
 from edgekube.cli.progress import Progress
 from edgekube.client.errors import KubeconfigError
+from edgekube.config.components import parse_components
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.config.settings import server
+from edgekube.host.network.own_address import own_address
 
 if TYPE_CHECKING:
     from edgekube.lab.demo import DemoEndpoint
@@ -54,7 +57,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="FLAG",
         help="an option for the node's agent, such as `--agent-flag=--max-pods=20` (default: none)",
     )
-    add_disable(parser)
+    add_setting(parser, server.TABLE.by_key()["disable"], default_text="none", default=[])
     parser.add_argument("--demo", action="store_true", help="deploy a small web server and print its URL")
     parser.add_argument(
         "--timeout",
@@ -81,7 +84,7 @@ def run(options: argparse.Namespace) -> int:
         cluster,
         timeout_seconds=options.timeout_seconds,
         agent_flags=tuple(options.agent_flag),
-        disable=disabled_components(options),
+        disable=parse_components(options.disable),
     )
     check(print)
     is_default = cluster.data_dir == UpOptions().data_dir

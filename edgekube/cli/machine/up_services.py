@@ -8,12 +8,12 @@ from dataclasses import replace
 from typing import Any
 
 from edgekube.cli.machine import service_flags
-from edgekube.cli.machine.host import own_address
 from edgekube.cli.parsing import Parser, UsageError
 from edgekube.cli.progress import Progress
 from edgekube.config import saved_options
 from edgekube.config.options import UpOptions, family_flags
-from edgekube.install import settings, systemd
+from edgekube.host.network.own_address import own_address
+from edgekube.install import service_settings, settings, systemd
 from edgekube.install.install import plan_install
 from edgekube.install.local import installation, preflight, sandbox, up
 from edgekube.install.settings import BOTH, SANDBOX, Settings
@@ -53,7 +53,7 @@ def start(cluster: UpOptions) -> UpOptions:
         new_settings = Settings(BOTH, {**previous.values, **_agent_settings(cluster)})
     else:
         new_settings = _settings_for(cluster, previous)
-    arguments = service_flags.checked_arguments(new_settings, has_token=settings.TOKEN_FILE.exists())
+    arguments = service_settings.checked_arguments(new_settings, has_token=settings.TOKEN_FILE.exists())
     preflight.raise_if_fatal(preflight.failures_of(new_settings))
     for step in plan_install(
         installation.desired(new_settings, arguments), installation.observe(), root=installation.ROOT

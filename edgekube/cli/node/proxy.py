@@ -15,11 +15,12 @@ from pathlib import Path
 
 from edgekube.api.edge import node_ssh
 from edgekube.api.errors import ServiceUnavailable, Timeout
-from edgekube.cli.parsing import UsageError, describe, duration, port_number
+from edgekube.cli.parsing import UsageError, argument_type, describe, duration
 from edgekube.cli.session import open_server_session
 from edgekube.client.errors import Unreachable
 from edgekube.client.rest import RestClient
 from edgekube.client.websocket import ERROR, STDERR, STDOUT, CommandStream
+from edgekube.config.values import port_number
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.lib.formats.decoding import decode_json
@@ -47,7 +48,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", help="the name of the node")
     parser.add_argument(
         "--port",
-        type=port_number,
+        type=argument_type(port_number),
         default=node_ssh.DEFAULT_PORT,
         metavar="PORT",
         help="the loopback port on the node, which the node's `--ssh-ports` must list",

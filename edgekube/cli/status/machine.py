@@ -4,7 +4,6 @@ import time
 from pathlib import Path
 
 from edgekube import __version__
-from edgekube.cli.machine import service_flags
 from edgekube.cli.machine.cluster_flags import local_installation
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.status.report import Problem, StatusReport
@@ -15,7 +14,7 @@ from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.host.board.base import PreflightFailure
 from edgekube.host.board.preflight import Depth
 from edgekube.host.service import upgrade_status
-from edgekube.install import fixed_settings, installed_trust, settings, systemd, units
+from edgekube.install import fixed_settings, installed_trust, service_settings, settings, systemd, units
 from edgekube.install.install import ObservedServices, outdated_units
 from edgekube.install.local import health, installation, preflight, sandbox, supervisor
 from edgekube.install.settings import AGENT, SANDBOX, SERVER, Settings
@@ -132,7 +131,7 @@ def _add_services(report: StatusReport, installed: Settings) -> None:
 
 def _add_pending(report: StatusReport, installed: Settings, observed: ObservedServices) -> None:
     try:
-        arguments = service_flags.checked_arguments(installed, has_token=settings.TOKEN_FILE.exists())
+        arguments = service_settings.checked_arguments(installed, has_token=settings.TOKEN_FILE.exists())
     except EdgekubeError as error:
         problem = str(error).partition("\n")[0]
         fix = f"correct {settings.CONFIG_FILE}, then run: {INSTALL_COMMAND}"

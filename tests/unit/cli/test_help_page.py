@@ -18,9 +18,9 @@ from edgekube.cli.commands import (
     subcommands_of,
 )
 from edgekube.cli.help_page import as_text, page_of
-from edgekube.cli.machine import service_flags
 from edgekube.cli.main import run
-from edgekube.cli.parsing import Parser, UsageError, describe, split_command_name
+from edgekube.cli.parsing import Parser, UsageError, arguments_of, describe, split_command_name
+from edgekube.install import service_settings
 from tests.support.paths import REPO_ROOT
 from tools.generate import commands as reference
 
@@ -94,13 +94,13 @@ def test_check_of_help_pages_reports_each_kind_of_omission():
 def test_every_command_either_runs_or_has_subcommands_and_none_has_an_action_argument():
     for command in ALL.values():
         assert subcommands_of(command) or callable(function_of(command, "run"))
-        assert [each for each in parser_of(command.name)._actions if each.dest == "action"] == []
+        assert [each for each in arguments_of(parser_of(command.name)) if each.dest == "action"] == []
 
 
 def test_every_duration_and_size_flag_has_the_same_syntax():
     seen = set()
     for name in ALL.keys() - {"install"}:
-        for action in parser_of(name)._actions:
+        for action in arguments_of(parser_of(name)):
             flag = "".join(action.option_strings[-1:])
             is_time = re.search(r"timeout|period|ttl|-age$|since|overlap|settle|-duration", flag)
             if action.metavar == "DURATION" or (is_time and "SIGNAL" not in str(action.metavar)):
@@ -121,11 +121,6 @@ def test_every_duration_and_size_flag_has_the_same_syntax():
                 ):
                     action.type(text)
     assert {"--ttl", "--wait", "--grace-period", "--audit-log-maxsize", "--container-log-max-size"} <= seen
-
-
-@pytest.mark.parametrize(("flags", "size"), [([], 104857600), (["--audit-log-maxsize=20"], 20971520)])
-def test_audit_log_size_without_a_unit_means_mebibytes(flags, size):
-    assert parser_of("server").parse(flags).audit_log_maxsize == size
 
 
 def help_text(line, capsys):
@@ -151,7 +146,7 @@ def test_install_help_names_every_setting_and_the_full_page_describes_them(capsy
     assert "--max-pods" in short
     assert "Default: 110." not in short
     assert "Default: 110." in full
-    settings = {key for table in service_flags.flag_table().values() for key in table}
+    settings = {key for table in service_settings.TABLES.values() for key in table.by_key()}
     assert {key for key in settings if f"--{key}" not in short} == {
         "await-token-file",
         "external-port",

@@ -10,6 +10,7 @@ from edgekube.cli.hints import pasteable
 from edgekube.cli.machine import lab
 from edgekube.cli.main import format_error, run
 from edgekube.cli.parsing import UsageError, split_command_name
+from edgekube.config.settings.table import InvalidSettings
 from edgekube.lib.errors import leaf_exceptions
 
 EDGEKUBE = Path(sys.executable).with_name("edgekube")
@@ -76,7 +77,7 @@ def test_usage_errors_explain_how_to_correct_the_command_line(line, message, tmp
         "{current-context: a, contexts: [{name: a, context: {cluster: a}}], clusters: [{name: a, "
         "cluster: {server: 'http://127.0.0.1:1'}}]}"
     )
-    with pytest.raises(UsageError) as error:
+    with pytest.raises((UsageError, InvalidSettings)) as error:
         run(line.split())
     assert message in str(error.value)
 

@@ -1,20 +1,19 @@
 """Tests that the setting `profile: hardened` reaches the server and the agent."""
 
-import argparse
 from pathlib import Path
 
 import pytest
 
-from edgekube.cli.machine import agent, server
-from edgekube.cli.machine.service_flags import checked_arguments
-from edgekube.cli.parsing import UsageError
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.config.profiles import with_server_profile
+from edgekube.install.service_settings import checked_arguments
 from edgekube.install.settings import Settings
+from edgekube.install.steps import ProvisionError
 from edgekube.server.app.config import api_config
 from edgekube.server.ha.state import MemberState, Phase, effective_options, settings_of
 from edgekube.server.security import credentials
+from tests.support.service_options import agent_options, server_options
 
 
 def options_from(**settings):
@@ -22,18 +21,13 @@ def options_from(**settings):
     values = {name.replace("_", "-"): value for name, value in settings.items()}
     values |= {"advertise": "127.0.0.1", "node-name": "a"}
     arguments = checked_arguments(Settings("both", values), has_token=False)
-    found = []
-    for name, command in (("server", server), ("agent", agent)):
-        parser = argparse.ArgumentParser()
-        command.add(parser)
-        found.append(command.options_of(parser.parse_args(arguments[name])))
-    return found
+    return server_options(*arguments["server"]), agent_options(*arguments["agent"])
 
 
 def summary(**settings):
-    server_options, agent_options = options_from(**settings)
-    options = with_server_profile(server_options)
-    kubelet = agent_options.node.kubelet
+    server, agent = options_from(**settings)
+    options = with_server_profile(server)
+    kubelet = agent.node.kubelet
     return (
         options.pod_security_default,
         options.pod_security_exempt,
@@ -88,5 +82,5 @@ def test_joining_server_inherits_the_profile_and_passes_it_to_the_api_server(tmp
     ],
 )
 def test_invalid_settings_are_rejected(settings, message):
-    with pytest.raises(UsageError, match=message):
+    with pytest.raises(ProvisionError, match=message):
         options_from(**settings)

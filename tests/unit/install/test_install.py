@@ -6,8 +6,7 @@ import json
 import pytest
 
 from edgekube.cli import main, session
-from edgekube.cli.machine import service_flags
-from edgekube.install import bundle, fixed_settings, settings, units
+from edgekube.install import bundle, fixed_settings, service_settings, settings, units
 from edgekube.install.install import ObservedServices, fingerprint, outdated_units
 from edgekube.install.local import installation
 from edgekube.install.settings import Settings
@@ -97,7 +96,7 @@ def test_install_rejects_invalid_settings_and_changes_nothing(install, root, tmp
 )
 def test_install_restarts_only_the_services_affected_by_a_setting(values, restarted):
     old, new = (
-        installation.desired(each, service_flags.checked_arguments(each, has_token=False))
+        installation.desired(each, service_settings.checked_arguments(each, has_token=False))
         for each in (Settings("both"), Settings("both", values))
     )
     texts = units.render(old.settings, old.program)

@@ -14,8 +14,8 @@ import pytest
 import yaml
 
 import edgekube
-from edgekube.cli.machine import service_flags
 from edgekube.config.joining.authority_history import history_file
+from edgekube.install import service_settings
 from tests.support.paths import REPO_ROOT
 
 COLLECTION = REPO_ROOT / "ansible"
@@ -69,7 +69,15 @@ def test_every_setting_converted_from_k3s_flags_exists_in_edgekube():
         *(name for name, _ in tables["REPLACED"].values()),
         *tables["REPEATED"],
     }
-    assert names.difference(*service_flags.flag_table().values()) == {"role"}
+    assert names.difference(*map(service_settings.keys_of, ("server", "agent"))) == {"role"}
+
+
+def test_ansible_accumulates_exactly_the_repeatable_settings():
+    tables = load("filter/settings")
+    declared = {
+        each.key for table in service_settings.TABLES.values() for each in table if each.is_repeatable
+    }
+    assert tables["REPEATED"] | tables["COMMA_SEPARATED"] == declared
 
 
 def test_ansible_copies_only_the_requested_edgekube_version_and_missing_or_outdated_packages(tmp_path):

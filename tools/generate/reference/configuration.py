@@ -1,17 +1,13 @@
-"""Generate the tables of settings from the flags of `edgekube server` and `edgekube agent`."""
+"""Generate the tables of the configuration reference from the declarations in `edgekube.config.settings`."""
 
 import re
 
-from edgekube.cli.commands import BY_NAME, build_parser
-from edgekube.cli.help_page import Entry, page_of
-from edgekube.cli.machine.service_flags import flag_table
+from edgekube.cli.help_page import sentence
+from edgekube.config.settings.table import SWITCH, Setting
 from edgekube.install import fixed_settings
-from edgekube.install.settings import AGENT, DATA_DIR, K3S_SETTING_HINTS, SERVER
+from edgekube.install.service_settings import K3S_SETTING_HINTS, TABLES
+from edgekube.install.settings import AGENT, DATA_DIR, SERVER
 from tools.generate.reference.pages import code, table
-from tools.generate.reference.source import IncompleteReference
-
-INTERNAL = frozenset({"await-token-file", "external-port"})
-"""The hidden flags, which only edgekube itself passes to its services."""
 
 
 def _with_code(text: str) -> str:
@@ -26,50 +22,27 @@ def _default(text: str) -> str:
     return code(text) if is_literal else _with_code(text)
 
 
-def _row(keys: list[str], entry: Entry, service: str) -> tuple[str, ...]:
-    if not entry.text:
-        raise IncompleteReference(f"The flag --{keys[0]} has no help text.")
-    if keys == ["data-dir"]:
+def _row(setting: Setting, service: str) -> tuple[str, ...]:
+    default = setting.default_in_file or TABLES[service].default_of(setting)
+    text = _with_code(sentence(setting.help, setting.choices))
+    if setting.key == "data-dir":
         # The flag names the directory of one service, but the setting names the parent of both.
-        entry = entry._replace(
-            default=str(DATA_DIR), text="The directory that contains `server/` and `agent/`."
-        )
-    value = code(entry.value) if entry.value else "Switch"
-    if entry.is_repeatable:
-        value = f"List of {value}"
-    # The flag `--data-dir` is the service's subdirectory of the setting `data-dir`.
-    default = re.sub(
-        r"`?([\w./]+)`? in `?--data-dir`?",
-        rf"`DATA_DIR/{service}/\1`",
-        entry.default.replace("store in `--data-dir`", f"store in `DATA_DIR/{service}`"),
-    )
-    text = _with_code(entry.text)
-    if keys[0].startswith("shutdown-"):
+        default = str(DATA_DIR)
+        text = "The directory that contains `server/` and `agent/`."
+    if setting.key.startswith("shutdown-"):
         text += " See [Shutdown](services.md#shutdown)."
-    return code(*keys), value, _default(default), text
+    value = "Switch" if setting.syntax is SWITCH else code(setting.syntax.placeholder)
+    if setting.is_repeatable:
+        value = f"List of {value}"
+    return code(setting.key, *setting.aliases), value, _default(default), text
 
 
 def _settings(service: str) -> str:
     """Return a heading and a table for each group of a service's settings."""
-    settings = flag_table()[service]
     parts = []
-    listed = set()
-    for section in page_of(build_parser(BY_NAME[service])).sections:
-        rows = [
-            _row(keys, entry, service)
-            for entry in section.entries
-            if (keys := [name[2:] for name in entry.names if name[2:] in settings])
-        ]
-        listed |= {name[2:] for entry in section.entries for name in entry.names}
-        if rows:
-            parts += [
-                f"### {service.title()}: {section.title}",
-                table(("Key", "Value", "Default", "Description"), rows),
-            ]
-    if missing := settings.keys() - listed - INTERNAL:
-        raise IncompleteReference(
-            f"These settings of the {service} have no help text: {', '.join(sorted(missing))}"
-        )
+    for title, settings in TABLES[service].groups.items():
+        rows = [_row(each, service) for each in settings if each.help and not each.is_flag_only]
+        parts += [f"### {service.title()}: {title}", table(("Key", "Value", "Default", "Description"), rows)]
     return "\n\n".join(parts)
 
 

@@ -8,11 +8,12 @@ import pytest
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
 from edgekube.agent.kubelet.volumes.etc import parse, resolv_conf
 from edgekube.api.types import core_v1
-from edgekube.cli.machine import node_flags
-from edgekube.cli.parsing import Parser, UsageError
+from edgekube.cli.parsing import UsageError
+from edgekube.config.node_options import KUBELET_DEFAULTS
 from edgekube.lib.supervisor import Component, Restart, supervise
 from edgekube.server.hub.uplink.mirror_pods import mirror_pod
 from tests.support.kubelet.streams import Pipe, serve
+from tests.support.service_options import agent_options
 
 pytestmark = pytest.mark.looptime
 
@@ -20,10 +21,8 @@ FORWARDING = {"securityContext": {"sysctls": [{"name": "net.ipv4.ip_forward", "v
 
 
 def parse_flags(*args):
-    parser = Parser(prog="agent")
-    node_flags.add(parser)
-    options = node_flags.pop_node_options(vars(parser.parse(args))).kubelet
-    return {name: value for name, value in options.items() if name not in node_flags.DEFAULT.kubelet}
+    options = agent_options(*args).node.kubelet
+    return {name: value for name, value in options.items() if name not in KUBELET_DEFAULTS}
 
 
 async def run_until_phase(harness, pod, phase):

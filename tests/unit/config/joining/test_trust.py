@@ -14,7 +14,6 @@ from edgekube.agent.joining.enroll_process import ensure_member, warn_of_ignored
 from edgekube.agent.joining.enrollment import Enrollment
 from edgekube.agent.joining.identity import Applicant
 from edgekube.cli import main
-from edgekube.cli.machine import service_flags
 from edgekube.config import membership
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.joining.messages import JoinAnswer
@@ -22,7 +21,7 @@ from edgekube.config.membership import ClusterFacts, Membership, NotJoined
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.host.board.system_files import SystemFiles
-from edgekube.install import installed_trust, settings
+from edgekube.install import installed_trust, service_settings, settings
 from edgekube.install.settings import Settings
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
@@ -179,7 +178,7 @@ def test_install_requires_a_join_token_or_the_insecure_join_flag(install, root, 
 
 
 def test_installed_agent_receives_token_file_flag_even_without_a_server_setting():
-    arguments = service_flags.checked_arguments(Settings("agent"), has_token=True)
+    arguments = service_settings.checked_arguments(Settings("agent"), has_token=True)
     assert "--token-file=/etc/edgekube/token" in arguments["agent"]
 
 

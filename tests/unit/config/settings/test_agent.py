@@ -1,22 +1,20 @@
 """Tests the parsing and validation of the agent's resource flags, which use the kubelet's syntax."""
 
-import argparse
-
 import pytest
 
-from edgekube.cli.machine import node_flags
 from edgekube.cli.parsing import UsageError
 from edgekube.config.eviction_settings import EvictionSettings
+from edgekube.config.node_options import NodeOptions
+from edgekube.config.settings.table import InvalidSettings
+from tests.support.service_options import agent_options
 
 
 def options(*args):
-    parser = argparse.ArgumentParser()
-    node_flags.add(parser)
-    return node_flags.pop_node_options(vars(parser.parse_args(args)))
+    return agent_options(*args).node
 
 
 def test_node_options_default_to_the_kubelet_defaults():
-    assert options() == node_flags.DEFAULT
+    assert options() == NodeOptions()
     assert options().eviction == EvictionSettings()
 
 
@@ -73,10 +71,9 @@ def test_node_flags_accept_the_kubelet_syntax():
         (["--shutdown-grace-period", "soon"], "not a valid duration"),
     ],
 )
-def test_invalid_node_flag_value_is_rejected_with_an_explanation(args, message, capsys):
-    with pytest.raises(SystemExit):
+def test_invalid_node_flag_value_is_rejected_with_an_explanation(args, message):
+    with pytest.raises(UsageError, match=message):
         options(*args)
-    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -88,5 +85,5 @@ def test_invalid_node_flag_value_is_rejected_with_an_explanation(args, message, 
     ],
 )
 def test_inconsistent_node_flags_are_rejected(args):
-    with pytest.raises(UsageError):
+    with pytest.raises(InvalidSettings):
         options(*args)

@@ -1,23 +1,16 @@
 """Test that the flags of `edgekube server` reach the components that use them."""
 
-import argparse
-
 import pytest
 
-from edgekube.cli.machine import server
+from edgekube.cli.parsing import UsageError
 from edgekube.config.paths import ServerPaths
 from edgekube.server.app.config import api_config
 from edgekube.server.security import credentials
-
-
-def options_of(*flags):
-    parser = argparse.ArgumentParser(exit_on_error=False)
-    server.add(parser)
-    return server.options_of(parser.parse_args(["--advertise=127.0.0.1", *flags]))
+from tests.support.service_options import server_options
 
 
 def test_port_flags_reach_the_kubeconfig_and_the_api_server(tmp_path):
-    options = options_of("--port=7443", "--bind=127.0.0.5", "--service-node-port-range=20-9000")
+    options = server_options("--port=7443", "--bind=127.0.0.5", "--service-node-port-range=20-9000")
     paths = ServerPaths(tmp_path)
     config = api_config(options, credentials.prepare(options, paths), paths)
     assert "https://127.0.0.5:7443" in paths.kubeconfig.read_text()
@@ -26,7 +19,7 @@ def test_port_flags_reach_the_kubeconfig_and_the_api_server(tmp_path):
 
 
 def test_trusted_proxies_are_converted_to_cidrs():
-    options = options_of("--ingress-trusted-proxies=192.168.1.5, fd00::1/64")
+    options = server_options("--ingress-trusted-proxies=192.168.1.5, fd00::1/64")
     assert options.ingress_trusted_proxies == "192.168.1.5/32,fd00::/64"
 
 
@@ -35,5 +28,16 @@ def test_trusted_proxies_are_converted_to_cidrs():
     ["--service-node-port-range=9-8", "--service-node-port-range=80", "--ingress-trusted-proxies=a.lan"],
 )
 def test_invalid_value_is_rejected_with_an_example(flag):
-    with pytest.raises(argparse.ArgumentError, match="such as"):
-        options_of(flag)
+    with pytest.raises(UsageError, match="such as"):
+        server_options(flag)
+
+
+@pytest.mark.parametrize(("flags", "size"), [([], 104857600), (["--audit-log-maxsize=20"], 20971520)])
+def test_audit_log_size_without_a_unit_means_mebibytes(flags, size):
+    assert server_options(*flags).audit_log_maxsize == size
+
+
+def test_negative_switches_turn_their_features_off():
+    assert (server_options().anonymous_auth, server_options().discovery) == (True, True)
+    assert not server_options("--no-anonymous-auth").anonymous_auth
+    assert not server_options("--no-discovery").discovery

@@ -1,0 +1,340 @@
+"""Declare the settings of the server. Those for several servers and snapshots have the names of k3s."""
+
+import ipaddress
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from edgekube.api import cron
+from edgekube.api.quantity import format_binary, parse_size
+from edgekube.config import values
+from edgekube.config.components import parse_components
+from edgekube.config.options import ServerOptions
+from edgekube.config.settings.shared import NETWORK, PROFILE, VERBOSE
+from edgekube.config.settings.table import (
+    ADDRESS,
+    DIR,
+    FILE,
+    NAME,
+    NUMBER,
+    PORT,
+    PORT_OR_ZERO,
+    SWITCH,
+    URL,
+    InvalidSettings,
+    Setting,
+    Syntax,
+    Table,
+)
+from edgekube.host.network.own_address import own_address
+from edgekube.lib.net.hosts import local_address
+
+TOKEN_WITHOUT_SERVER = (
+    "--token-file needs --server https://HOST:6443 on a server. "  # noqa: S105 - not a secret
+    "Without --server, this machine would ignore the token and create a separate cluster"
+)
+_GROUPS = {
+    "General": (
+        Setting("data-dir", DIR, help="the directory for the server's persistent data"),
+        Setting("cluster", Syntax("NAME", values.dns_label), help="the cluster's name"),
+        Setting(
+            "store",
+            URL,
+            help="an external etcd, as `etcd://a,b,c?cacert=FILE&cert=FILE&key=FILE`",
+            default="an embedded store in `--data-dir`",
+            default_in_file="an embedded store in `DATA_DIR/server`",
+        ),
+        VERBOSE,
+    ),
+    "Addresses and ports": (
+        Setting(
+            "bind",
+            ADDRESS,
+            help=(
+                "an IP address for the API server, the dashboard and the MQTT brokers to listen on. The "
+                "brokers also listen on 127.0.0.1, and on all addresses with `--virtual-ip`"
+            ),
+            default="all addresses",
+            is_repeatable=True,
+        ),
+        Setting("port", PORT, help="the API server's HTTPS port"),
+        Setting("listen-fd", NUMBER, is_flag_only=True),
+        Setting(
+            "advertise",
+            ADDRESS,
+            help="the address at which nodes and pods reach this server",
+            default="this machine's current address",
+        ),
+        Setting(
+            "external",
+            ADDRESS,
+            help="the server address for the kubeconfig",
+            default="127.0.0.1, unless --bind excludes it",
+        ),
+        Setting(
+            "published-address",
+            Syntax("ADDRESS", values.ip_address_text),
+            help=(
+                "the address of a proxy that forwards ports to the nodes. It is reported as the external "
+                "address of nodes, load balancers and Ingresses"
+            ),
+        ),
+        Setting("external-port", PORT),
+        Setting(
+            "broker-port",
+            PORT,
+            help=(
+                "the TCP port of this server's MQTT broker. The UDP port with the same number relays pod "
+                "traffic between nodes on separate networks"
+            ),
+        ),
+        Setting(
+            "dashboard-port",
+            PORT_OR_ZERO,
+            help=(
+                "the port of the web dashboard, or 0 to disable it. The port is open only while a login link "
+                "or browser session from `edgekube dashboard --phone` is active"
+            ),
+        ),
+        Setting(
+            "dashboard-broker-port",
+            PORT,
+            help=(
+                "the port of the MQTT broker for dashboards. The port is open only if a user has been added "
+                "with `edgekube mqtt add-user`"
+            ),
+        ),
+    ),
+    "Pod and Service network": (
+        Setting(
+            "cluster-cidr",
+            Syntax("CIDR[,CIDR]"),
+            help=(
+                "the IPv4 or IPv6 CIDR for pod addresses. Add a CIDR of the other family for dual-stack pods"
+            ),
+        ),
+        Setting(
+            "service-cidr",
+            Syntax("CIDR[,CIDR]"),
+            help=(
+                "the CIDR for Service addresses, starting with the same family as --cluster-cidr. Add a "
+                "second CIDR for dual-stack Services"
+            ),
+        ),
+        Setting(
+            "service-node-port-range",
+            Syntax("FIRST-LAST", values.port_range),
+            help="the ports that Services can use as node ports",
+        ),
+        Setting(
+            "external-ip-cidr",
+            Syntax("CIDR[,CIDR]"),
+            help=(
+                "the CIDRs in which Services may have externalIPs. A Service with an external IP intercepts "
+                "the connections to that address on every node"
+            ),
+        ),
+        Setting("cluster-domain", Syntax("DOMAIN"), help="the cluster's DNS domain"),
+        NETWORK,
+    ),
+    "Components": (
+        Setting(
+            "disable",
+            Syntax("NAME[,NAME]"),
+            help=(
+                "turn off a built-in component, so that an add-on can replace it: `traefik` (the ingress), "
+                "`servicelb` (the load balancer), `local-storage` or `metrics-server`"
+            ),
+            is_repeatable=True,
+        ),
+        Setting(
+            "ingress-trusted-proxies",
+            Syntax("CIDR[,CIDR]", values.cidr_list),
+            help=(
+                "the proxies in front of the built-in ingress, such as a Cloudflare tunnel, whose "
+                "X-Forwarded-* headers are accepted"
+            ),
+        ),
+        Setting("scheduler-config", FILE, help="a KubeSchedulerConfiguration file with scheduler profiles"),
+        Setting(
+            "cloud",
+            URL,
+            help=(
+                'the cloud provider, such as `libcloud://ec2?region=eu-west-1`, or "" for none. The built-in '
+                "provider `edge://` needs no cloud, and gives load balancers addresses on your LAN"
+            ),
+        ),
+    ),
+    "Security": (
+        PROFILE,
+        Setting(
+            "token-auth-file",
+            FILE,
+            help="a file of static tokens, with lines of the form token,user,uid,groups",
+        ),
+        Setting("no-anonymous-auth", SWITCH, help="refuse requests without credentials"),
+        Setting(
+            "no-discovery",
+            SWITCH,
+            help=(
+                "do not answer CoAP discovery requests on the LAN, and reject new boards that have no join "
+                "token"
+            ),
+        ),
+        Setting(
+            "pod-security-default",
+            Syntax("LEVEL"),
+            help="the Pod Security level of namespaces that have no label for it",
+            default="`privileged`, or `restricted` with the hardened profile",
+            choices=("privileged", "baseline", "restricted"),
+        ),
+        Setting(
+            "pod-security-exempt-namespaces",
+            Syntax("NAME[,NAME]", values.dns_labels),
+            help="the namespaces in which Pod Security does not apply, even if they have labels",
+            default="kube-system if the default level is baseline or restricted",
+        ),
+    ),
+    "Audit log": (
+        Setting(
+            "audit-policy-file",
+            FILE,
+            help="an audit.k8s.io/v1 Policy that selects the requests to log",
+            default="a built-in policy",
+        ),
+        Setting(
+            "audit-log-path",
+            FILE,
+            help="the file to write the audit log to",
+            default="none, or `logs/audit.log` in `--data-dir` with the hardened profile",
+            default_in_file="none, or `DATA_DIR/server/logs/audit.log` with the hardened profile",
+        ),
+        Setting(
+            "audit-log-maxsize",
+            Syntax("SIZE", partial(parse_size, plain_unit="Mi"), format_binary),
+            help="the size at which the audit log is rotated. As in kube-apiserver, a plain number means MiB",
+        ),
+        Setting("audit-log-maxbackup", NUMBER, help="the number of rotated audit logs to keep"),
+    ),
+    "Several servers": (
+        Setting(
+            "cluster-init",
+            SWITCH,
+            help=(
+                "start the first server of a cluster and store the state in etcd, so that other servers can "
+                "join"
+            ),
+        ),
+        Setting("server", URL, help="an existing server to join, as https://HOST:6443"),
+        Setting(
+            "token-file",
+            FILE,
+            help="a file with the join token, as printed by `edgekube token create --role server`",
+        ),
+        Setting(
+            "node-name",
+            Syntax("NAME", values.node_name),
+            help="this server's name among the servers",
+            default="the host name",
+        ),
+        Setting(
+            "virtual-ip",
+            ADDRESS,
+            help=(
+                "an unused IP address on the servers' LAN at which clients reach the control plane. The "
+                "currently elected leader among the servers assigns this address to itself"
+            ),
+        ),
+        Setting(
+            "tls-san",
+            NAME,
+            help="an additional name or address for the API server's certificate",
+            is_repeatable=True,
+        ),
+        Setting(
+            "etcd-port",
+            PORT,
+            help="the port of this server's etcd member, which also uses the next higher port",
+        ),
+        Setting(
+            "cluster-reset",
+            SWITCH,
+            help=(
+                "make this server the only member of the etcd cluster, and exit. Use this after losing a "
+                "majority of the servers"
+            ),
+            field=None,
+            is_flag_only=True,
+        ),
+    ),
+    "Snapshots": (
+        Setting(
+            "snapshot-schedule-cron",
+            Syntax("SCHEDULE"),
+            help=(
+                "when to take a snapshot if data has changed, as a cron schedule in UTC or `off`. The server "
+                "also checks for changes after each start"
+            ),
+        ),
+        Setting("snapshot-retention", NUMBER, help="the number of intact scheduled snapshots to keep"),
+    ),
+}
+TABLE = Table(ServerOptions(), _GROUPS)
+
+
+def options_of(parsed: Mapping[str, Any]) -> ServerOptions:
+    """Return the server's options, given the parsed value of each key that the user set.
+
+    Raises:
+        InvalidSettings: A setting is invalid or contradicts another one.
+    """
+    options: ServerOptions = TABLE.apply(parsed)
+    advertise = parsed.get("advertise")
+    options = replace(
+        options,
+        advertise=advertise or own_address(ipv6=":" in options.cluster_cidr.partition(",")[0]),
+        is_advertise_fixed=bool(advertise),
+        external=parsed.get("external") or local_address(options.bind),
+        disable=parse_components(options.disable),
+    )
+    _check(options)
+    return options
+
+
+def _check(options: ServerOptions) -> None:
+    is_shared = options.store.startswith("etcd:")
+    problems = {
+        "--cluster-init creates a cluster and --server joins one. Use only one of them": options.cluster_init
+        and options.server,
+        TOKEN_WITHOUT_SERVER: options.token_file and not options.server,
+        "--cluster-init starts its own etcd and cannot be combined with --store": options.cluster_init
+        and options.store,
+        "--server: servers can share a --store only if it is an etcd:// URL": options.server
+        and options.store
+        and not is_shared,
+        f"--server {options.server}: the URL must be https://HOST:6443": options.server
+        and not options.server.startswith("https://"),
+        "--virtual-ip is this server's own address. Choose one that no machine uses": options.virtual_ip
+        == options.advertise,
+        "--snapshot-retention must be at least 1": options.snapshot_retention < 1,
+    }
+    for message, applies in problems.items():
+        if applies:
+            raise InvalidSettings(message)
+    has_peers = options.cluster_init or options.server
+    checks: dict[str, Callable[[], object]] = {
+        "--virtual-ip": lambda: options.virtual_ip and ipaddress.ip_address(options.virtual_ip),
+        "--advertise": lambda: has_peers and ipaddress.ip_address(options.advertise),
+        "--snapshot-schedule-cron": lambda: (
+            options.snapshot_schedule and cron.parse(options.snapshot_schedule)
+        ),
+        "--cluster-cidr": lambda: options.cluster_cidrs,
+        "--service-cidr": lambda: options.service_cidrs,
+        "--external-ip-cidr": lambda: options.external_ip_cidrs,
+    }
+    for flag, check in checks.items():
+        try:
+            check()
+        except ValueError as error:
+            raise InvalidSettings(f"{flag}: {error}") from error

@@ -1,0 +1,44 @@
+"""Test that a setting means the same as a key and as a flag, and that each one reaches a field."""
+
+from dataclasses import fields
+
+import pytest
+
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.config.settings import agent, server
+from edgekube.install import fixed_settings
+from tests.support.service_options import agent_options
+
+
+@pytest.mark.parametrize(
+    ("values", "field", "expected"),
+    [
+        ({"kubelet-port": 0}, "port", 0),
+        ({"system-pods": ["metrics-server", "kube-dns"]}, "system_pods", ("metrics-server", "kube-dns")),
+        ({"ssh-ports": [22, "23,24"]}, "ssh_ports", (22, 23, 24)),
+        ({"ssh-ports": "none"}, "ssh_ports", ()),
+        ({"ssh-ports": []}, "ssh_ports", None),
+        ({"node-label": "a=1", "node-labels": ["b=2", "b=3"]}, "labels", {"a": "1", "b": "3"}),
+        ({"profile": "hardened", "seccomp-default": False}, "seccomp_default", False),
+    ],
+)
+def test_keys_and_their_flags_result_in_the_same_options(values, field, expected):
+    known = agent.TABLE.by_key()
+    values = {"node-name": "a", **values}
+    options = agent.options_of({key: known[key].parse(value) for key, value in values.items()})
+    assert options.node.kubelet.get(field) == expected
+    assert options == agent_options(*(word for key in values for word in known[key].arguments(values[key])))
+
+
+@pytest.mark.parametrize("table", [server.TABLE, agent.TABLE])
+def test_each_setting_changes_its_own_field(table):
+    stored = [each for each in table if each.field is not None]
+    assert len({tuple(each.path) for each in stored}) == len(stored)
+    for setting in stored:
+        assert table.apply({setting.key: ["changed"]}) != table.apply({}), setting.key
+        if "kubelet" in setting.path:
+            assert setting.path[-1] in {each.name for each in fields(KubeletConfig)}
+
+
+def test_fixed_settings_are_declared():
+    assert set(fixed_settings.KEYS) <= {*server.TABLE.by_key(), *agent.TABLE.by_key()}
