@@ -78,3 +78,15 @@ def test_volume_without_reports_shows_why_it_has_no_copy():
     tree = local_volume(copy={}) | {"status": {"message": "No node can hold a copy."}}
     (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW).problems
     assert (problem.type, problem.message) == ("CopyMissing", "No node can hold a copy.")
+
+
+@pytest.mark.parametrize("fault", [{"state": "Missing"}, {"online": {"barn": True, "shed": False}}])
+def test_copy_is_not_current_while_it_cannot_be_checked(fault):
+    assert not summarize(copy=CURRENT | {"time": RECENT}, **fault).copies[0].is_current
+
+
+def test_error_of_a_standby_and_its_set_aside_data_are_shown():
+    tree = local_volume(copy={"time": RECENT})
+    tree["status"]["nodes"][1] |= {"message": "The disk is full.", "setAsidePath": "/aside"}
+    summary = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW)
+    assert ([each.type for each in summary.problems], summary.set_aside) == (["CopyFailed"], ("shed:/aside",))

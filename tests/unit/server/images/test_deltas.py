@@ -1,0 +1,49 @@
+"""Tests that deltas stay in their namespace and cannot fill the server's disk. xdelta3 is simulated."""
+
+import contextlib
+import gzip
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from edgekube.server.images import deltas
+from edgekube.server.images.storage import ImageStorage
+from tests.support.pushed_images import store_layer
+from tests.support.tasks import running
+
+
+@pytest.fixture
+async def cache(tmp_path, monkeypatch):
+    digest, _, _ = store_layer(tmp_path, "shop", gzip.compress(bytes(3000)))
+    layer = deltas.Layer(digest=digest, size=100, diff_id=digest)
+    monkeypatch.setattr(deltas.DeltaCache, "_find_pairs", Mock(return_value=[deltas.LayerPair(layer, layer)]))
+    monkeypatch.setattr(deltas, "require_program", Mock())
+    monkeypatch.setattr(deltas, "create_delta", AsyncMock())
+    monkeypatch.setattr(deltas, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr("shutil.disk_usage", lambda _path: Mock(total=0, free=10**6))
+    with contextlib.closing(ImageStorage(tmp_path)) as storage:
+        cache = deltas.DeltaCache(storage, tmp_path / "deltas")
+        async with running(cache.run()):
+            yield cache
+
+
+async def test_delta_is_created_and_served_only_for_the_namespace_of_its_layers(cache):
+    (delta,) = (await cache.list_deltas("shop", "", bases=[])).deltas
+    assert not (await cache.list_deltas("other", "", bases=[])).deltas
+    assert cache.find("shop", delta.layer, digest=delta.digest)
+    assert not cache.find("other", delta.layer, digest=delta.digest)
+    assert not cache.find("shop", "another layer", digest=delta.digest)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "reason"),
+    [
+        ("edgekube.server.images.deltas.MAX_LAYER_BYTES", 1500, "too large"),
+        ("shutil.disk_usage", lambda _path: Mock(total=0, free=999), "cannot create"),
+    ],
+)
+async def test_layer_is_not_expanded_beyond_its_limit_or_the_free_space(
+    cache, monkeypatch, name, value, reason
+):
+    monkeypatch.setattr(name, value)
+    assert reason in (await cache.list_deltas("shop", "", bases=[])).reasons[0]
