@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from edgekube.lib.oci.saved_images import read_images
 from tests.support.image_layouts import LAYERS, build, layers_of
 from tests.support.layered_images import configuration, digest, tar, write_image
 
@@ -54,6 +55,7 @@ def test_nested_oci_index_keeps_compressed_layers_and_skips_attestations_and_abs
     (tmp_path / "oci.tar").write_bytes(tar(files))
     layout = build(tmp_path / "oci.tar")
     assert (layout.platforms, layers_of(layout)) == (("linux/arm64",), compressed)
+    assert [image.config.architecture for image in read_images(tmp_path / "oci.tar")] == ["arm64", "unknown"]
 
 
 def test_image_is_selected_by_name_and_linked_layer_is_followed(tmp_path, build):
