@@ -115,8 +115,8 @@ class WatchCache:
     cache before that.
 
     `model` is the type as which clients in this process decode the objects. A listed object that does not
-    have this type is quarantined, because it would make their whole list fail. `on_listed` is called after
-    each list, which is the only time when `quarantined` changes.
+    have this type is quarantined, because it would make their whole list fail. `on_quarantine_change` is
+    called after a list that has changed `quarantined`.
     """
 
     def __init__(
@@ -126,7 +126,7 @@ class WatchCache:
         decode: Decode,
         *,
         model: type = dict,
-        on_listed: Callable[[], None] = lambda: None,
+        on_quarantine_change: Callable[[], None] = lambda: None,
         window: int = HISTORY_EVENTS,
         window_bytes: int = HISTORY_BYTES,
         buffer: int = WATCHER_QUEUE_LIMIT,
@@ -147,7 +147,7 @@ class WatchCache:
         """The stored objects that cannot be read. The `damage` of each record gives the reason."""
         self._store = store
         self._model = model
-        self._on_listed = on_listed
+        self._on_quarantine_change = on_quarantine_change
         self._decode = decode
         self._window = window
         self._window_bytes = window_bytes
@@ -442,9 +442,11 @@ class WatchCache:
                 quarantined[self._key(record)] = msgspec.structs.replace(record, value=b"", damage=str(error))
             else:
                 entries[entry.path] = entry
+        has_changed = quarantined != self.quarantined
         self.quarantined = quarantined
         self._replace_contents(entries, page.revision)
-        self._on_listed()
+        if has_changed:
+            self._on_quarantine_change()
 
     def _replace_contents(self, entries: dict[str, CacheEntry], revision: int) -> None:
         """Replace the contents of the cache with a fresh list from the store.

@@ -130,7 +130,7 @@ class WatchCaches:
             prefix_of(resource),
             decoders.decoder(resource),
             model=resource.type,
-            on_listed=self._collect_quarantined,
+            on_quarantine_change=self._collect_quarantined,
         )
         return cache
 

@@ -6,7 +6,7 @@ waits in a queue or is rejected.
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 import msgspec
@@ -217,8 +217,8 @@ class FlowDispatcher:
         return RequestSeat(schema, priority, level, f"{schema.name}/{schema.flow(user, access)}", headers)
 
     def _load(self) -> None:
-        levels = _with_mandatory(self._trees(PRIORITY_LEVELS), list(bootstrap.levels()))
-        schemas = _with_mandatory(self._trees(FLOW_SCHEMAS), list(bootstrap.schemas()))
+        levels = _with_mandatory(self._trees(PRIORITY_LEVELS), bootstrap.levels())
+        schemas = _with_mandatory(self._trees(FLOW_SCHEMAS), bootstrap.schemas())
         old = self._priorities
         self._priorities = {}
         for priority in priority_levels_of(levels, self._seats):
@@ -235,8 +235,8 @@ class FlowDispatcher:
         return [msgspec.json.decode(entry.raw) for entry in self._caches.of(resource).page().entries]
 
 
-def _with_mandatory(found: list[JsonObject], desired: list[JsonObject]) -> list[JsonObject]:
-    """Return a copy of `found` that also has the mandatory `exempt` and `catch-all` objects.
+def _with_mandatory(found: list[JsonObject], desired: Iterable[JsonObject]) -> list[JsonObject]:
+    """Return `found` together with the mandatory `exempt` and `catch-all` objects.
 
     Args:
         found: The stored FlowSchemas or PriorityLevelConfigurations.
@@ -244,6 +244,8 @@ def _with_mandatory(found: list[JsonObject], desired: list[JsonObject]) -> list[
     """
     names = {tree["metadata"]["name"] for tree in found}
     missing = MANDATORY - names
+    if not missing:
+        return found
     return [*found, *(tree for tree in desired if tree["metadata"]["name"] in missing)]
 
 

@@ -10,6 +10,7 @@ The next request comes from the queue that has received the least service, regar
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from hashlib import blake2b
 from typing import Generic, TypeVar
 
@@ -60,9 +61,13 @@ class QueueSet(Generic[T]):
         self.queuing = queuing
         self.running = 0
         self.waiting = 0
-        self._queues: list[_Queue[T]] = [_Queue() for _ in range(queuing.queues)]
         self._virtual_time = 0.0
         self._hands: dict[str, tuple[int, ...]] = {}
+
+    @cached_property
+    def _queues(self) -> list[_Queue[T]]:
+        """The queues. They are created on demand, because no request ever waits in most priority levels."""
+        return [_Queue() for _ in range(self.queuing.queues)]
 
     def try_start(self) -> bool:
         """Take a seat (concurrency slot) for a request, and return whether that succeeded.
