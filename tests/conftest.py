@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import gc
 import itertools
 import os
@@ -10,12 +11,14 @@ import re
 import shlex
 import sys
 import uuid
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+from pytest_asyncio import is_async_test
 
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
@@ -101,8 +104,7 @@ def pytest_runtestloop(session: pytest.Session) -> None:
 def pytest_sessionstart() -> None:
     # Test collection creates only long-lived objects, so garbage collection would only slow it down.
     gc.disable()
-    # looptime requests the current event loop for synchronous tests too. Without this call, asyncio would
-    # create a loop that is never closed, and Python 3.12 and later would warn about it.
+    # Without this call, a request for the current event loop would create a loop that is never closed.
     asyncio.set_event_loop(None)
 
 
@@ -110,20 +112,26 @@ def pytest_asyncio_loop_factories() -> dict[str, type[SteadyLoop]]:
     return {"steady": SteadyLoop}
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Make virtual time advance without delay.
-
-    By default, looptime runs 42 idle event loop iterations before each jump, which took half of these tests'
-    run time.
-    """
-    if item.get_closest_marker("looptime"):
-        item.add_marker(pytest.mark.looptime(noop_cycles=0))
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
+    """Run an async test in virtual time if it has the `looptime` marker."""
+    if not (is_async_test(pyfuncitem) and pyfuncitem.get_closest_marker("looptime")):
+        return (yield)
+    with asyncio.get_event_loop().virtual_time():
+        return (yield)
 
 
 def pytest_collection_finish() -> None:
     """Enable garbage collection again, and exclude the collected modules and tests from it."""
     gc.freeze()
+    # Most tests stay below this threshold, so their objects are scanned only once, when the test has ended.
+    gc.set_threshold(50_000)
     gc.enable()
+
+
+def pytest_runtest_logfinish() -> None:
+    """Free the objects of a test before they move to an older generation."""
+    gc.collect(0)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -163,6 +171,16 @@ def no_fsync_on_the_host_disk(tmp_path_factory) -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def followed_cluster_logs(tmp_path_factory) -> None:
     cluster_logs.CHECK.follow_clusters(tmp_path_factory.getbasetemp())
+
+
+@pytest.fixture(scope="session", autouse=True)
+def cached_entry_points() -> Iterator[None]:
+    """Search for plugins only once. Each search reads the metadata of all installed packages."""
+    cached = functools.cache(entry_points)
+    with pytest.MonkeyPatch.context() as patch:
+        for module in ("apiserver.store.open", "server.cloud.open", "server.scheduler.plugins"):
+            patch.setattr(f"edgekube.{module}.entry_points", cached)
+        yield
 
 
 class RecordingTransport:

@@ -20,4 +20,5 @@ async def harness(tmp_path):
     yield simulated
     await simulated.stop()
     simulated.machine.power_off()
-    await asyncio.sleep(0.1)
+    with asyncio.get_running_loop().virtual_time():
+        await asyncio.sleep(0.1)

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.client.control.queue import WorkQueue
+from tests.support.steady_loop import loop_time
 
 
 async def test_work_queue_deduplicates_keys():
@@ -31,24 +32,24 @@ async def test_work_queue_requeues_a_key_added_during_processing_once_processing
 
 
 @pytest.mark.looptime
-async def test_work_queue_uses_the_earliest_of_several_delays(looptime):
+async def test_work_queue_uses_the_earliest_of_several_delays():
     queue = WorkQueue[str]()
     queue.add_after("a", 60)
     queue.add_after("a", 10)
     queue.add_after("a", 30)
     assert await queue.get() == "a"
-    assert looptime == 10
+    assert loop_time() == 10
 
 
 @pytest.mark.looptime
-async def test_adding_a_work_queue_key_immediately_cancels_its_pending_delayed_add(looptime):
+async def test_adding_a_work_queue_key_immediately_cancels_its_pending_delayed_add():
     queue = WorkQueue[str]()
     queue.add_after("a", 60)
     queue.add("a")
     queue.done(await queue.get())
     await asyncio.sleep(100)
     assert len(queue) == 0
-    assert looptime == 100
+    assert loop_time() == 100
 
 
 async def test_work_queue_wakes_every_waiting_worker():

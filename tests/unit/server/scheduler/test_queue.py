@@ -9,6 +9,7 @@ from edgekube.lib.metrics import exposition
 from edgekube.server.scheduler import metrics
 from edgekube.server.scheduler.plugins import ClusterEvent, FilterPlugin, Plugins
 from edgekube.server.scheduler.queue import MAX_UNSCHEDULABLE_SECONDS, SchedulingQueue
+from tests.support.steady_loop import loop_time
 
 pytestmark = pytest.mark.looptime
 
@@ -26,7 +27,7 @@ async def test_scheduling_queue_orders_pods_by_priority_then_age(make, queue):
     assert [(await queue.get()).key.name for _ in range(3)] == ["high", "low", "late"]
 
 
-async def test_unschedulable_pod_is_retried_only_after_relevant_cluster_event(make, queue, looptime):
+async def test_unschedulable_pod_is_retried_only_after_relevant_cluster_event(make, queue):
     queue.set(make.pod("p"))
     info = await queue.get()
     queue.mark_unschedulable(info.uid, FIT)
@@ -34,7 +35,7 @@ async def test_unschedulable_pod_is_retried_only_after_relevant_cluster_event(ma
     await asyncio.sleep(60)
     queue.on_cluster_event(ClusterEvent.POD_GONE)
     assert (await queue.get()).uid == info.uid
-    assert looptime == 61
+    assert loop_time() == 61
 
 
 class CountingEventSet(frozenset):
@@ -61,33 +62,33 @@ async def test_cluster_event_is_checked_once_per_plugin_not_once_per_waiting_pod
     assert queue.depths() == {"active": 0, "backoff": 1000, "unschedulable": 0}
 
 
-async def test_cluster_event_during_scheduling_attempt_requeues_pod(make, queue, looptime):
+async def test_cluster_event_during_scheduling_attempt_requeues_pod(make, queue):
     queue.set(make.pod("p"))
     info = await queue.get()
     queue.on_cluster_event(ClusterEvent.NODE_ADDED)
     queue.mark_unschedulable(info.uid, FIT)
     await queue.get()
-    assert looptime == 1
+    assert loop_time() == 1
 
 
-async def test_unschedulable_pod_is_retried_after_maximum_wait(make, queue, looptime):
+async def test_unschedulable_pod_is_retried_after_maximum_wait(make, queue):
     queue.set(make.pod("p"))
     queue.mark_unschedulable((await queue.get()).uid, FIT)
     await queue.get()
-    assert looptime == MAX_UNSCHEDULABLE_SECONDS
+    assert loop_time() == MAX_UNSCHEDULABLE_SECONDS
 
 
-async def test_failed_scheduling_attempts_back_off_exponentially(make, queue, looptime):
+async def test_failed_scheduling_attempts_back_off_exponentially(make, queue):
     queue.set(make.pod("p"))
     times = []
     for _ in range(6):
         info = await queue.get()
-        times.append(float(looptime))
+        times.append(loop_time())
         queue.mark_failed(info.uid)
     assert times == [0, 1, 3, 7, 15, 25]
 
 
-async def test_unschedulable_pod_is_retried_when_its_spec_changes(make, queue, looptime):
+async def test_unschedulable_pod_is_retried_when_its_spec_changes(make, queue):
     pod = make.pod("p", requests={"cpu": "9"})
     queue.set(pod)
     queue.mark_unschedulable((await queue.get()).uid, FIT)
@@ -95,7 +96,7 @@ async def test_unschedulable_pod_is_retried_when_its_spec_changes(make, queue, l
     await asyncio.sleep(30)
     queue.set(msgspec.structs.replace(pod, spec=make.pod("p").spec))
     assert (await queue.get()).requests == {}
-    assert looptime == 31
+    assert loop_time() == 31
 
 
 async def test_pod_removed_from_scheduling_queue_is_not_returned(make, queue):
@@ -109,7 +110,7 @@ async def test_pod_removed_from_scheduling_queue_is_not_returned(make, queue):
     assert len(queue) == 0
 
 
-async def test_scheduling_queue_exports_pending_pod_and_attempt_metrics(make, queue, looptime):
+async def test_scheduling_queue_exports_pending_pod_and_attempt_metrics(make, queue):
     for name in ("a", "b", "c", "d"):
         queue.set(make.pod(name))
     first, second, third = [await queue.get() for _ in range(3)]
