@@ -417,13 +417,17 @@ def prepare(api):
     return known
 
 
-def fuzz(api, *, cases, seed, report=lambda text: None):
-    """Send `cases` random requests, and return the count of each status code and the failures."""
+def fuzz(api, *, cases, seed, minimal_bodies=True, report=lambda text: None):
+    """Send `cases` random requests, and return the count of each status code and the failures.
+
+    Args:
+        minimal_bodies: Whether to call `send_minimal_bodies` first.
+    """
     response = api.send("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", SEEDS[-2])
     assert response.code in {201, 409}, response
     generator = RequestGenerator(seed, prepare(api))
     codes = Counter()
-    failures = send_minimal_bodies(api)
+    failures = send_minimal_bodies(api) if minimal_bodies else []
     for number in range(cases):
         if number % 100 == 99:
             prepare(api)

@@ -424,13 +424,14 @@ def structs(schemas, name, depth):
     return build()
 
 
+@pytest.mark.fuzz
 @pytest.mark.parametrize("resource", RESOURCES, ids=lambda resource: resource.kind)
 def test_normalizing_an_object_that_matches_its_schema_is_idempotent_and_gives_a_decodable_result(
     schemas, resource: Resource
 ):
     name = schemas.definition_of(resource.api_version, resource.kind)
 
-    @settings(max_examples=30)
+    @settings(max_examples=10 if settings().derandomize else 100)
     @given(structs(schemas, name, 4))
     def check(tree):
         once = schemas.normalize(name, {**tree, "apiVersion": resource.api_version, "kind": resource.kind})

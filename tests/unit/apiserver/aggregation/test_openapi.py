@@ -1,14 +1,65 @@
 """Tests of merging the OpenAPI v2 and v3 documents of extension API servers into the server's own."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
 from edgekube.api.openapi import gnostic, v2
-from edgekube.apiserver.aggregation.openapi import _document_url
+from edgekube.apiserver.aggregation.openapi import (
+    InvalidDocument,
+    _document_url,
+    _parse_document,
+    decompress_json,
+)
 from tests.support.apiserver.extension_openapi import (
+    FLUNDER,
+    KIND,
     PATH,
 )
+
+
+def contributed_definitions(document):
+    remote = SimpleNamespace(name="wardle", root=f"/{PATH}", group=KIND["group"], version=KIND["version"])
+    try:
+        parsed = _parse_document(json.dumps(document).encode(), remote, tag="", is_v3=False)
+    except InvalidDocument:
+        return {}
+    return decompress_json(parsed.definitions)
+
+
+DEEP = json.loads("[" * 200 + "]" * 200)
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        [],
+        "text",
+        1,
+        {"definitions": None},
+        {"definitions": {"a": 1}},
+        {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": "x"}}},
+        {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "properties": 3}}},
+        {
+            "definitions": {
+                FLUNDER: {
+                    "x-kubernetes-group-version-kind": [KIND],
+                    "properties": {"a": {"$ref": "#/definitions/none"}},
+                }
+            }
+        },
+        {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "type": DEEP}}},
+        {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "required": 7}}},
+    ],
+)
+def test_malformed_openapi_contributes_no_definitions(document):
+    assert contributed_definitions(document) == {}
+
+
+def test_valid_openapi_contributes_its_kinds():
+    valid = {FLUNDER: {"x-kubernetes-group-version-kind": [KIND]}}
+    assert contributed_definitions({"definitions": valid}) == valid
 
 
 def test_conflicting_openapi_definitions_with_the_same_name_are_renamed():

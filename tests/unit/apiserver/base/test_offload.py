@@ -73,10 +73,11 @@ def requests(name, keys):
 
 
 async def test_large_request_bodies_are_processed_outside_the_event_loop(api, policy):
-    for name in ("first", "second"):  # The first pass loads the lookup tables.
+    # The first pass loads the lookup tables.
+    for name, keys in (("first", SMALL_KEY_COUNT), ("second", LARGE_KEY_COUNT)):
         calls = [
             len(await calls_in_loop(api.send(method, path, body, **headers)))
-            for method, path, body, headers in requests(name, LARGE_KEY_COUNT)
+            for method, path, body, headers in requests(name, keys)
         ]
     assert max(calls) < LARGE_KEY_COUNT, calls
 

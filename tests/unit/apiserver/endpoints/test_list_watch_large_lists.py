@@ -17,6 +17,7 @@ from edgekube.api.resource import Key
 from edgekube.apiserver.base.negotiation import PROTOBUF
 from edgekube.apiserver.cache.entry import entry_decoder
 from edgekube.apiserver.cache.lists import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches
+from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.apiserver.cache.watch_cache import WatchCache
 from edgekube.client.control.informer import Informer, Informers
 from edgekube.client.control.reconcile import Controller
@@ -29,11 +30,20 @@ from tests.support.steady_loop import CHECKS_PER_SLICE
 NAMES = [f"m{number:03}" for number in range(300)]
 
 
-@pytest.fixture(autouse=True)
-async def three_megabytes(api):
+@pytest.fixture
+async def store(store):
+    """Add three megabytes of ConfigMaps. Creating them through the API would take longer than most tests."""
     for name in NAMES:
-        labels = {"app": name, name: "1"}
-        await api.post(MAPS, {"metadata": {"name": name, "labels": labels}, "data": {"x": "y" * 10_000}})
+        metadata = {
+            "name": name,
+            "namespace": "default",
+            "uid": f"uid-{name}",
+            "creationTimestamp": "2026-01-01T00:00:00Z",
+            "labels": {"app": name, name: "1"},
+        }
+        tree = {"kind": "ConfigMap", "apiVersion": "v1", "metadata": metadata, "data": {"x": "y" * 10_000}}
+        await store.put(f"{prefix_of(CONFIG_MAPS)}default/{name}", msgspec.json.encode(tree), expected=0)
+    return store
 
 
 async def max_calls_per_iteration(function, work):

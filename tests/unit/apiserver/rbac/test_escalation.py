@@ -29,7 +29,7 @@ async def bind(api, role, *, user=None, code=201, name="joe"):
     more = {"user": user} if user else {}
     result = await api.post(f"{RBAC}/clusterrolebindings", body, code, **more)
     for kind in ("clusterroles", "clusterrolebindings"):
-        await api.get(f"{RBAC}/{kind}")  # Wait until the caches contain the binding.
+        await api.get(f"{RBAC}/{kind}?limit=1")  # Wait until the caches contain the binding.
     return result
 
 

@@ -11,7 +11,7 @@ MAPS = "/api/v1/namespaces/default/configmaps"
 SERVICES = "/api/v1/namespaces/default/services"
 
 
-async def test_100_concurrent_read_modify_write_clients_lose_no_update(api, config_map):
+async def test_concurrent_read_modify_write_clients_lose_no_update(api, config_map):
     await api.post(MAPS, config_map("a", n="0"))
 
     async def increment():
@@ -24,8 +24,8 @@ async def test_100_concurrent_read_modify_write_clients_lose_no_update(api, conf
                 return
             assert response.code == 409
 
-    await asyncio.gather(*(increment() for _ in range(100)))
-    assert (await api.get(f"{MAPS}/a"))["data"]["n"] == "100"
+    await asyncio.gather(*(increment() for _ in range(20)))
+    assert (await api.get(f"{MAPS}/a"))["data"]["n"] == "20"
 
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite"])

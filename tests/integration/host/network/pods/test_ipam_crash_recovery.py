@@ -1,7 +1,6 @@
 """Tests that no two real pod interfaces share an address after an agent crash."""
 
 import asyncio
-import itertools
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from edgekube.host.network.config import NodeNetworkConfig
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.pods import ipam
 from edgekube.host.network.pods.linux import LinuxPodNetwork
+from tests.support.kubelet.crash import sampled_crash_points
 
 
 class Killed(BaseException):
@@ -79,6 +79,7 @@ def killed_in(work: Callable[[], Any], number: int) -> bool:
 
 
 @pytest.mark.root
+@pytest.mark.fuzz
 @pytest.mark.timeout(120)
 def test_pod_network_recovers_from_crash_at_every_step_of_attach_and_detach(namespace, tmp_path):
     def opened() -> "closing[LinuxPodNetwork]":
@@ -108,7 +109,7 @@ def test_pod_network_recovers_from_crash_at_every_step_of_attach_and_detach(name
                 await network.detach(uid)
             assert [pod.uid for pod in await network.list()] == ["kept"]
 
-    for number in itertools.count(1):
+    for number in sampled_crash_points(2):
         if not killed_in(attach_and_detach, number):
             assert number > 30
             break

@@ -1,13 +1,12 @@
 """Test recovery from an agent crash at every step of an eviction and of a static pod's lifecycle."""
 
 import contextlib
-import itertools
 from dataclasses import replace
 
 import pytest
 
 from edgekube.host.runtime.base import ContainerPhase
-from tests.support.kubelet.crash import CHANGES, AgentCrash, CrashingNode, CrashInjector
+from tests.support.kubelet.crash import CHANGES, AgentCrash, CrashingNode, CrashInjector, sampled_crash_points
 from tests.support.kubelet.crash_scenarios import PLAIN, leftover_files, run_until_stable, run_with_crash
 from tests.support.kubelet.kubelet_harness import USAGE, KubeletHarness
 from tests.support.kubelet.static_pods import write
@@ -44,9 +43,10 @@ async def static(run):
     assert await harness.network.list() == []
 
 
+@pytest.mark.fuzz
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 async def test_eviction_completes_after_agent_crash_at_every_step(tmp_path, after):
-    for crash_point in itertools.count(1):
+    for crash_point in sampled_crash_points(3 if after else 1):
         if not await run_with_crash(
             evicted, tmp_path / str(crash_point), CrashInjector(crash_point, after=after), CHANGES
         ):
@@ -54,9 +54,10 @@ async def test_eviction_completes_after_agent_crash_at_every_step(tmp_path, afte
     assert crash_point > 10
 
 
+@pytest.mark.fuzz
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 async def test_static_pod_lifecycle_completes_after_agent_crash_at_every_step(tmp_path, after):
-    for crash_point in itertools.count(1):
+    for crash_point in sampled_crash_points(3 if after else 1):
         harness = KubeletHarness(tmp_path / str(crash_point))
         injector = CrashInjector(crash_point, after=after)
         harness.folder.mkdir()

@@ -1,5 +1,7 @@
 """Test that ephemeral containers join a running pod, see their target's processes and run once."""
 
+import asyncio
+
 import msgspec
 import pytest
 
@@ -65,7 +67,7 @@ async def test_exited_ephemeral_container_is_reported_and_never_restarted(harnes
     harness.put(
         msgspec.structs.replace(pod, spec=msgspec.structs.replace(pod.spec, active_deadline_seconds=9999))
     )
-    await harness.until(lambda: harness.now() > 1_700_000_700, seconds=900)
+    await asyncio.sleep(700)
     assert len(harness.containers(name="debugger")) == 1
     assert harness.reporter.last().phase == "Running"
 

@@ -1,5 +1,6 @@
 """Test in-place pod resize (KEP-1287), including deferred, infeasible and failed resizes."""
 
+import asyncio
 import json
 
 import msgspec
@@ -148,7 +149,7 @@ async def test_pod_resize_is_deferred_until_the_node_has_free_resources(harness,
     assert (found.reason, found.message) == ("Deferred", text)
     await harness.stop()
     harness.start()
-    await harness.until(lambda: harness.now() > 1_700_000_100, seconds=200)
+    await asyncio.sleep(100)
     assert condition(harness, "PodResizePending").reason == "Deferred"
     assert main(harness).allocated_resources == SMALL["requests"], (
         "the original allocation must be restored from the container's label"
@@ -167,7 +168,7 @@ async def test_pod_resize_does_not_lower_the_memory_limit_below_current_usage(ha
     assert (found.reason, found.message) == ("Error", text)
     assert reported_resources(harness) == SMALL
     assert main(harness).allocated_resources == tiny["requests"]
-    await harness.until(lambda: harness.now() > 1_700_000_400, seconds=900)
+    await asyncio.sleep(400)
     assert harness.reporter.reasons().count("ResizeError") == 1
     harness.put(sized(SMALL, 3))
     await harness.until(lambda: condition(harness, "PodResizeInProgress") is None)
