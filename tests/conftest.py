@@ -36,8 +36,8 @@ from tests.support.apiserver.bootstrapped_store import CONTROLLER_MANAGER, boots
 from tests.support.steady_loop import CHECKS_PER_SLICE, SteadyLoop  # noqa: E402
 from tests.support.tasks import running  # noqa: E402
 
-# By default, every machine generates the same few examples. `make system-test SUITE=fuzz` searches for new
-# ones. A test that sets max_examples itself gets no additional examples in that suite.
+# By default, every machine generates the same few examples. `make system-test SUITE=edge_cases/fuzz` searches
+# for new ones. A test that sets max_examples itself gets no additional examples in that suite.
 NO_TIME_LIMITS = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("repeatable", NO_TIME_LIMITS, derandomize=True, max_examples=40)
 settings.register_profile("search", NO_TIME_LIMITS, max_examples=1000)

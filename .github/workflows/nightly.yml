@@ -16,35 +16,27 @@ jobs:
       matrix:
         target:
           - test
-          - system-test SUITE=adapters
-          - system-test SUITE=ansible
-          - system-test SUITE=ansible_ha
           - system-test SUITE=apps
-          - system-test SUITE=cgroup_v2
-          - system-test SUITE=chaos
-          - system-test SUITE=clients
-          - system-test SUITE=conformance
-          - system-test SUITE=damage
           - system-test SUITE=dashboards
-          - system-test SUITE=debian13
-          - system-test SUITE=emulated_board
-          - system-test SUITE=extended
+          - system-test SUITE=edge_cases
           - system-test SUITE=fleet_updates
-          - system-test SUITE=fuzz
           - system-test SUITE=guides
-          - system-test SUITE=hardware
           - system-test SUITE=high_availability ROUNDS=50
-          - system-test SUITE=homelab
-          - system-test SUITE=install_guide
+          - system-test SUITE=installation DEBIAN_UPGRADE=yes
+          - system-test SUITE=kubernetes
           - system-test SUITE=network
-          - system-test SUITE=offline
-          - system-test SUITE=packages DEBIAN_UPGRADE=yes
-          - system-test SUITE=power_cuts
-          - system-test SUITE=quick_start
-          - system-test SUITE=release
           - system-test SUITE=security
-          - system-test SUITE=validation
           - system-test SUITE=volumes
+          # These suites could exceed the time limit even alone, so each part gets a runner.
+          - system-test SUITE=outages/offline
+          - system-test SUITE=outages/chaos
+          - system-test SUITE=outages/damage
+          - system-test SUITE=outages/power_cuts
+          - system-test SUITE=platforms/debian13
+          - system-test SUITE=platforms/cgroup_v2
+          - system-test SUITE=platforms/adapters
+          - system-test SUITE=platforms/hardware
+          - system-test SUITE=platforms/emulated_board
     uses: ./.github/workflows/make.yml
     with:
       target: ${{ matrix.target }}

@@ -13,7 +13,7 @@ jobs:
     strategy:
       matrix:
         debian: [12, 13]
-        target: [test, system-test SUITE=release]
+        target: [test, system-test SUITE=installation/release]
     uses: ./.github/workflows/make.yml
     with:
       debian: ${{ matrix.debian }}

@@ -29,7 +29,7 @@ import uvloop
 from tests.benchmarks import api_workloads, method
 from tests.support import conda_forge
 from tests.support.ports import free_port
-from tests.system.validation.kube_apiserver import PACKAGE
+from tests.system.kubernetes.validation.kube_apiserver import PACKAGE
 
 ETCD_PACKAGE = "etcd==3.4.16"
 TOKEN = "benchmark"

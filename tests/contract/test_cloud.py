@@ -110,7 +110,7 @@ async def test_instance_of_an_unknown_node_is_missing_in_the_fake_cloud_but_runn
 def disks():
     """Return a provider's volumes interface, a zone, and the provider IDs of two machines in it.
 
-    tests/system/adapters overrides this fixture for the libcloud provider.
+    tests/system/platforms/adapters overrides this fixture for the libcloud provider.
     """
     return open_cloud("fake://").volumes, "a", ("fake://1", "fake://2")
 

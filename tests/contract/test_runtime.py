@@ -1,6 +1,6 @@
 """Contract tests for container runtimes, run against the fake runtime and real Podman.
 
-tests/system/adapters runs the same tests against Docker.
+tests/system/platforms/adapters runs the same tests against Docker.
 """
 
 import asyncio

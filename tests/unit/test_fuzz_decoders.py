@@ -17,7 +17,7 @@ from tests.support.fuzz.decoders import DECODERS
 pytestmark = pytest.mark.timeout(900)
 
 EXAMPLES = max(30, settings.default.max_examples - 100)
-"""The number of examples per decoder. `make system-test SUITE=fuzz` raises it to about 1,000."""
+"""The number of examples per decoder. `make system-test SUITE=edge_cases/fuzz` raises it to about 1,000."""
 LONG_INPUT_BYTES = 40_000
 """The size of the input, in bytes, for measuring memory use."""
 MEMORY_PER_BYTE = 300

@@ -20,7 +20,7 @@ from edgekube.lib.formats import yaml
 from tests.benchmarks.comparison.machines import NODE_NAME, SERVER_ADDRESS, Machine
 from tests.support import conda_forge
 from tests.support.machines.images import cached, run
-from tests.system.validation.kube_apiserver import PACKAGE
+from tests.system.kubernetes.validation.kube_apiserver import PACKAGE
 
 VERSION = PACKAGE.partition("==")[2]
 DEBIAN_PACKAGES = ("containerd", "containernetworking-plugins")

@@ -4,8 +4,8 @@ import subprocess
 import sys
 
 from tests.support.waiting import eventually
-from tests.system.chaos import programs
-from tests.system.chaos.checker import Evidence, read_ledger, violations
+from tests.system.outages.chaos import programs
+from tests.system.outages.chaos.checker import Evidence, read_ledger, violations
 
 
 def test_chaos_test_checker_detects_a_container_that_runs_twice_concurrently(tmp_path):

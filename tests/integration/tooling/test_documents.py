@@ -24,11 +24,15 @@ DOCUMENTS = [
 
 
 def long_suites():
-    """Return the names of the suites that tools/system-test lists in its usage message."""
+    """Return the suites and their parts that tools/system-test lists in its usage message."""
     usage = subprocess.run(
         [REPO_ROOT / "tools/system-test"], capture_output=True, text=True, check=False
     ).stderr
-    return set(re.findall(r"^  (\w+)$", usage, re.MULTILINE)) - {"all"}
+    return set(re.findall(r"^  ([\w/]+)$", usage, re.MULTILINE))
+
+
+def parts_of(name):
+    return {each for each in long_suites() if f"{each}/".startswith(f"{name}/")}
 
 
 def command_lines(name):
@@ -55,7 +59,7 @@ def test_commands_in_the_documentation_are_valid(name):
         if program == "make":
             assert {word for word in words[1:] if "=" not in word} <= set(targets), words
             suites = {word.removeprefix("SUITE=") for word in words if word.startswith("SUITE=")}
-            assert suites <= {*long_suites(), "all"}, words
+            assert all(suite == "all" or parts_of(suite) for suite in suites), words
             checked += 1
         elif program == "edgekube" and len(words) > 1 and "…" not in words:
             command, rest = split_command_name(words[1 : words.index(">") if ">" in words else None])
@@ -124,12 +128,13 @@ def test_every_protection_in_the_security_policy_names_an_existing_test():
 
 def test_every_system_test_suite_has_a_runner_a_nightly_job_and_documentation():
     suites = long_suites()
-    folders = {path.parent.name for path in REPO_ROOT.glob("tests/system/*/test_*.py")}
-    assert suites == folders | {"cgroup_v2", "debian13", "extended", "fuzz"}
+    root = REPO_ROOT / "tests/system"
+    folders = {str(path.parent.relative_to(root)) for path in root.rglob("test_*.py")}
+    assert suites == folders | parts_of("edge_cases") | {"platforms/cgroup_v2", "platforms/debian13"}
     nightly = (REPO_ROOT / ".github/workflows/nightly.yml").read_text()
-    assert set(re.findall(r"SUITE=(\w+)", nightly)) == suites
+    assert {part for name in re.findall(r"SUITE=([\w/]+)", nightly) for part in parts_of(name)} == suites
     guide = (REPO_ROOT / "docs/development/testing.md").read_text()
-    assert set(re.findall(r"^\| `([a-z][a-z_\d]*)` \|", guide, re.MULTILINE)) == suites
+    assert [each for each in suites if f"| `{Path(each).name}` |" not in guide] == []
 
 
 def test_unit_test_folders_mirror_the_package():

@@ -1,6 +1,6 @@
 """Tests tools/install-packages on a system without apt.
 
-`make system-test SUITE=quick_start` tests it with apt.
+`make system-test SUITE=installation/quick_start` tests it with apt.
 """
 
 import subprocess

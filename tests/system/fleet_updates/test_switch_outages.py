@@ -19,8 +19,8 @@ from edgekube.lib.architecture import goarch
 from tests.support.e2e.harness import running_lab
 from tests.support.registry import REGISTRY, REGISTRY_MACHINE, REGISTRY_PORT, Registry
 from tests.support.waiting import eventually
-from tests.system.offline.observations import processes
-from tests.system.power_cuts.images import Image, push_image
+from tests.system.outages.offline.observations import processes
+from tests.system.outages.power_cuts.images import Image, push_image
 
 pytestmark = pytest.mark.timeout(900)
 NODE = "node1"

@@ -11,7 +11,7 @@ from edgekube.config import membership
 from edgekube.config.paths import AgentPaths
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
-from tests.system.offline.observations import processes
+from tests.system.outages.offline.observations import processes
 
 pytestmark = [
     pytest.mark.e2e,

@@ -18,8 +18,8 @@ import pytest
 from tests.support.e2e.harness import running_lab
 from tests.support.registry import REGISTRY, Registry
 from tests.support.waiting import eventually
-from tests.system.apps.images import Contents, Recipe, build_image
-from tests.system.offline.observations import processes
+from tests.system.apps.real_programs.images import Contents, Recipe, build_image
+from tests.system.outages.offline.observations import processes
 
 CUTS = int(os.environ.get("CUTS") or 30)
 INTERVAL_SECONDS = 15

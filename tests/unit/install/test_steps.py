@@ -1,7 +1,7 @@
 """Tests the durability of provisioning steps.
 
-`make system-test SUITE=emulated_board ALLOW=all` also cuts the power to a real FAT partition after these
-steps.
+`make system-test SUITE=platforms/emulated_board ALLOW=all` also cuts the power to a real FAT partition after
+these steps.
 """
 
 import os

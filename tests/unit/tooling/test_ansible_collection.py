@@ -1,6 +1,6 @@
 """Tests the logic of the Ansible collection without running Ansible.
 
-`make system-test SUITE=ansible` runs its playbooks.
+`make system-test SUITE=installation/ansible` runs its playbooks.
 """
 
 import hashlib

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.system.chaos.checker import INVARIANTS, Entry, Evidence, violations
+from tests.system.outages.chaos.checker import INVARIANTS, Entry, Evidence, violations
 
 
 def build_object(kind, name, condition="Ready", **metadata):

@@ -1,6 +1,6 @@
-"""Tests the report of `make system-test SUITE=conformance`, using JUnit files in Ginkgo 2's format."""
+"""Tests the report of the conformance tests, using JUnit files in Ginkgo 2's format."""
 
-from tests.system.conformance import results
+from tests.system.kubernetes.conformance import results
 
 RUN = """<testsuites><testsuite>
 <testcase name="[SynchronizedBeforeSuite]"/>
