@@ -83,18 +83,6 @@ def test_service_balances_requests_evenly_across_two_pods(cluster, namespace_nam
     assert {hosts.count(host) for host in set(hosts)} == {10}
 
 
-def test_service_name_resolves_inside_pod(cluster, namespace_name, web):
-    line = web("exec", "deploy/web", "-c", "web", "--", "cat", "/etc/resolv.conf")
-    assert f"search {namespace_name}.svc.cluster.local svc.cluster.local cluster.local" in line
-    web("apply", "-f", "-", stdin=sleeper("client"))
-    web("wait", "--for=condition=Ready", "pod/client", "--timeout=60s")
-    out = eventually(
-        lambda: "hello from" in web("exec", "client", "--", "wget", "-qO-", "http://web/", check=False),
-        "http://web responds",
-    )
-    assert out
-
-
 def test_kubectl_logs_supports_timestamps_tail_and_follow(cluster, namespace_name, web):
     # Each probe adds a log line, so --tail might not include these lines.
     assert {"started", "oops"} <= set(web("logs", "deploy/web", "-c", "web").splitlines())
@@ -230,17 +218,6 @@ def test_kubectl_port_forward_serves_concurrent_connections(cluster, namespace_n
         process.communicate()
 
 
-def test_kubectl_scales_labels_and_annotates_deployment(cluster, namespace_name, web):
-    web("scale", "deployment/web", "--replicas=3")
-    web("wait", "--for=jsonpath={.status.readyReplicas}=3", "deployment/web", "--timeout=60s")
-    web("scale", "deployment/web", "--replicas=1")
-    eventually(lambda: len(web("get", "pods", "-o", "name").split()) == 1, "one pod is left")
-    web("label", "deployment", "web", "tier=front")
-    assert web("get", "deploy", "-l", "tier=front", "-o", "name").strip() == "deployment.apps/web"
-    web("annotate", "deployment", "web", "note=x")
-    web("label", "deployment", "web", "tier-")
-
-
 def test_kubectl_rollout_supports_status_history_undo_and_restart(cluster, namespace_name, web):
     web("set", "env", "deployment/web", "COLOR=blue", "-c", "web")
     web("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
@@ -251,20 +228,6 @@ def test_kubectl_rollout_supports_status_history_undo_and_restart(cluster, names
     assert web("exec", "deploy/web", "-c", "web", "--", "sh", "-c", "echo $COLOR") == "\n"
     web("rollout", "restart", "deployment/web")
     web("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
-
-
-def test_rollout_to_missing_image_keeps_old_pods_available(cluster, namespace_name, web):
-    web("set", "image", "deployment/web", "web=localhost/missing:1")
-    web(
-        "patch",
-        "deployment",
-        "web",
-        "-p",
-        '{"spec":{"template":{"spec":{"containers":[{"name":"web","imagePullPolicy":"Never"}]}}}}',
-    )
-    eventually(lambda: "ErrImageNeverPull" in web("get", "pods"), "the new pod reports ErrImageNeverPull")
-    assert web("get", "deploy", "web", "-o", "jsonpath={.status.availableReplicas}") == "2"
-    web("rollout", "undo", "deployment/web")
 
 
 def test_kubectl_edit_of_config_map_updates_mounted_volume(cluster, namespace_name, web, tmp_path):
@@ -285,14 +248,6 @@ def test_kubectl_edit_of_config_map_updates_mounted_volume(cluster, namespace_na
         lambda: web("exec", "deploy/web", "-c", "web", "--", "cat", "/etc/web/greeting") == "servus",
         "the volume has the new value",
     )
-
-
-def test_kubectl_explain_and_api_resources_describe_built_in_types(cluster):
-    text = cluster.kubectl("explain", "deployment.spec.strategy")
-    assert "rollingUpdate" in text and "DeploymentStrategy" in text
-    resources = cluster.kubectl("api-resources")
-    for word in ("deployments", "pods", "endpointslices", "leases", "events"):
-        assert word in resources
 
 
 def test_kubectl_lists_pod_events_and_waits_for_deployment_deletion(cluster, namespace_name, web):

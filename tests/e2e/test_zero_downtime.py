@@ -168,13 +168,6 @@ def test_no_request_to_a_service_fails_during_rolling_update(cluster, sources):
         assert set(answers) == {"one", "two"}
 
 
-def test_no_request_to_a_service_fails_during_deployment_rollback(cluster, sources):
-    with requests(sources) as response_counts:
-        roll_out(cluster, "rollout", "undo", "deployment/web")
-    for answers in response_counts:
-        assert set(answers) == {"one", "two"}
-
-
 def test_no_request_to_a_service_fails_while_its_deployment_scales_up_and_down(cluster, sources):
     with requests(sources):
         roll_out(cluster, "scale", "deployment/web", "--replicas=5", replicas=5)

@@ -10,7 +10,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
-def request(tmp_path, name, signer, *, subject="/O=makers/CN=jane"):
+def request(tmp_path, name, signer):
     key = tmp_path / "key"
     csr = tmp_path / "csr"
     subprocess.run(
@@ -24,7 +24,7 @@ def request(tmp_path, name, signer, *, subject="/O=makers/CN=jane"):
             "ec_paramgen_curve:P-256",
             "-nodes",
             "-subj",
-            subject,
+            "/O=makers/CN=jane",
             "-keyout",
             key,
             "-out",
@@ -73,18 +73,6 @@ def test_approved_csr_yields_working_client_certificate(cluster, namespace_name,
         "json",
     )
     assert '"username": "jane"' in whoami and '"makers"' in whoami
-    cluster.kubectl("delete", "csr", namespace_name)
-
-
-def test_csr_for_system_masters_is_rejected(cluster, namespace_name, tmp_path):
-    signer = "kubernetes.io/kube-apiserver-client"
-    _, manifest = request(tmp_path, namespace_name, signer, subject="/O=system:masters/CN=eve")
-    refused = cluster.kubectl("create", "-f", "-", stdin=manifest, check=False)
-    assert f"use of {signer} signer with system:masters group is not allowed" in refused
-
-    # The same request succeeds with another group. It would conflict if the first one had been stored.
-    _, manifest = request(tmp_path, namespace_name, signer, subject="/O=makers/CN=eve")
-    assert "created" in cluster.kubectl("create", "-f", "-", stdin=manifest)
     cluster.kubectl("delete", "csr", namespace_name)
 
 

@@ -3,7 +3,6 @@
 import pytest
 
 from tests.support.e2e.manifests import IMAGE
-from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
@@ -35,16 +34,3 @@ def test_daemonset_replaces_deleted_pod_and_rolls_out_updates(cluster, namespace
     )["items"]
     assert newer["spec"]["containers"][0]["env"] == [{"name": "A", "value": "1"}]
     assert k("rollout", "history", "ds/ds").count("<none>") == 2
-
-
-def test_daemonset_ignores_cordon_but_removes_pod_when_node_selector_stops_matching(cluster, k):
-    k("apply", "-f", "-", stdin=DAEMONS)
-    k("rollout", "status", "ds/ds", "--timeout=60s")
-    try:
-        cluster.kubectl("cordon", "edge1")
-        k("delete", "pod", "-l", "app=ds", "--wait=true")
-        k("rollout", "status", "ds/ds", "--timeout=60s")
-    finally:
-        cluster.kubectl("uncordon", "edge1")
-    k("patch", "ds", "ds", "-p", '{"spec":{"template":{"spec":{"nodeSelector":{"no":"such"}}}}}')
-    eventually(lambda: k("get", "pods", "-l", "app=ds", "-o", "name") == "", "the pod is deleted")

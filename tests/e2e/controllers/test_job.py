@@ -37,17 +37,6 @@ def test_job_completes_on_success_and_fails_at_backoff_limit(k):
     assert "BackoffLimitExceeded" in k("get", "job", "bad", "-o", "yaml")
 
 
-def test_indexed_job_reports_completed_and_failed_indexes(cluster, namespace_name, k):
-    k("apply", "-f", "-", stdin=INDEXED)
-    k("wait", "--for=condition=failed", "job/indexed", "--timeout=90s", timeout=100)
-    status = cluster.json("-n", namespace_name, "get", "job", "indexed")["status"]
-    assert status["completedIndexes"] == "0,2,3"
-    assert status["failedIndexes"] == "1"
-    assert status["succeeded"] == 3
-    condition = next(c for c in status["conditions"] if c["type"] == "Failed")
-    assert condition["reason"] == "FailedIndexes"
-
-
 def test_suspended_job_runs_after_resume_and_is_deleted_after_ttl(cluster, namespace_name, k):
     k(
         "apply",

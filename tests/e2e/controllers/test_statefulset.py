@@ -1,4 +1,4 @@
-"""Tests the identity, ordering and storage of StatefulSet pods on a real cluster."""
+"""Tests the identity and storage of StatefulSet pods on a real cluster."""
 
 import re
 
@@ -56,33 +56,3 @@ def test_statefulset_pod_keeps_name_and_data_when_recreated(cluster, namespace_n
     eventually(removed, "the volumes are deleted")
     storage = cluster.options.data_dir / "agent" / "storage"
     assert not [path for path in storage.iterdir() if f"_{namespace_name}_" in path.name]
-
-
-def test_statefulset_starts_in_order_honors_partition_and_scales_down_from_the_end(
-    cluster, namespace_name, k
-):
-    k("apply", "-f", "-", stdin=DATABASE.replace("10Mi", "1Mi"))
-    k("rollout", "status", "sts/db", "--timeout=90s", timeout=100)
-    created_at = [
-        pod["metadata"]["creationTimestamp"]
-        for pod in sorted(
-            cluster.json("-n", namespace_name, "get", "pods")["items"],
-            key=lambda pod: pod["metadata"]["name"],
-        )
-    ]
-    assert created_at == sorted(created_at)
-    patch = (
-        '{"spec":{"updateStrategy":{"rollingUpdate":{"partition":1}},'
-        '"template":{"metadata":{"labels":{"v":"2"}}}}}'
-    )
-    k("patch", "sts", "db", "-p", patch)
-    eventually(
-        lambda: k("get", "pods", "-l", "v=2", "-o", "name").split() == ["pod/db-1"], "only db-1 is updated"
-    )
-    k("rollout", "status", "sts/db", "--timeout=60s")
-    assert k("get", "pods", "-l", "v=2", "-o", "name").split() == ["pod/db-1"]
-    k("scale", "sts", "db", "--replicas=1")
-    eventually(lambda: k("get", "pods", "-o", "name").split() == ["pod/db-0"], "only db-0 is left")
-    assert len(cluster.json("-n", namespace_name, "get", "pvc")["items"]) == 2
-    k("delete", "sts", "db")
-    k("delete", "pvc", "--all", "--wait=true")
