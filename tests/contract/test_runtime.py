@@ -132,7 +132,10 @@ def machine() -> Iterator[PodmanMachine]:
 async def harness(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[RuntimeHarness]:
     make = {"fake": fake_harness, "podman": podman_harness}[request.param]
     async with make(request, tmp_path) as harness:
-        await harness.runtime.images.load(make_image(tmp_path))
+        try:
+            await harness.runtime.images.inspect(IMAGE)
+        except ImageNotFound:
+            await harness.runtime.images.load(make_image(tmp_path))
         yield harness
 
 

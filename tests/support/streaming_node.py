@@ -8,6 +8,8 @@ import asyncio
 import contextlib
 import json
 
+import yaml
+
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.protocol.base import ERROR, STDERR, STDIN, STDOUT, Message
@@ -20,7 +22,7 @@ TOPICS = Topics("c")
 POD = """
 apiVersion: v1
 kind: Pod
-metadata: {name: p}
+metadata: {name: p, namespace: default}
 spec: {nodeName: pi-1, containers: [{name: main, image: localhost/x, stdin: true}]}
 """
 
@@ -83,8 +85,10 @@ async def connected(handler=serve_stream):
 
 async def start_pod(cluster):
     """Create the pod and set its status to Running."""
-    await cluster.kubectl("create", "serviceaccount", "default")
-    await cluster.kubectl("create", "-f", "-", stdin=POD)
+    await cluster.client.create(
+        core.SERVICE_ACCOUNTS, {"metadata": {"name": "default", "namespace": "default"}}
+    )
+    await cluster.client.create(core.PODS, yaml.safe_load(POD))
     status = {
         "phase": "Running",
         "conditions": [{"type": kind, "status": "True"} for kind in ("Ready", "ContainersReady")],

@@ -56,13 +56,13 @@ async def test_helm_installs_upgrades_rolls_back_and_uninstalls_a_web_app_chart(
     assert await field(controlled_cluster, "job shop-migrate", "{.status.succeeded}") == "1"
     assert await field(controlled_cluster, "cm shop-installed", "{.data.revision}") == "1"
     assert await field(controlled_cluster, "deploy shop", "{.status.readyReplicas}") == "2"
-    for kind in ("ingress", "hpa", "pdb", "role", "rolebinding", "sa", "svc"):
-        assert (
-            await field(
-                controlled_cluster, f"{kind} shop", "{.metadata.labels.app\\.kubernetes\\.io/managed-by}"
-            )
-            == "Helm"
-        )
+    kinds = ("ingress", "hpa", "pdb", "role", "rolebinding", "sa", "svc")
+    managers = await field(
+        controlled_cluster,
+        f"{','.join(kinds)} shop",
+        "{.items[*].metadata.labels.app\\.kubernetes\\.io/managed-by}",
+    )
+    assert managers.split() == ["Helm"] * len(kinds)
 
     first = await field(controlled_cluster, "job shop-migrate", "{.metadata.uid}")
     changes = ("--set", "greeting=bye,replicas=3,tag=2")

@@ -23,9 +23,9 @@ WAIT = 30.0
 NUMBERS = itertools.count(1)
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def cluster(schemas, tmp_path_factory):
-    """Run one cluster for all tests in a background thread.
+    """Run one cluster for the tests of a module, in a background thread.
 
     Tests avoid conflicts by using unique namespaces and names.
     """
