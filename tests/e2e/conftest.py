@@ -19,25 +19,28 @@ CLUSTER_FIXTURES = ("cluster", "policy_lab", "web_lab")
 def pytest_collection_modifyitems(items):
     """Order the tests so that the pytest-xdist workers finish at about the same time.
 
-    Tests that use a module's own cluster run on one worker, and they run first. Tests that use the shared
-    cluster have a namespace each, so any free worker can run them. The longest tests start first.
+    Tests that use the same cluster form a group, which runs on one worker. The longest groups start first.
     """
-    own = {}
+    groups = {}
     rest = []
     for item in items:
-        if Path(__file__).parent in item.path.parents and not uses_shared_cluster(item):
-            variants = (
-                [item.callspec.params.get(name, "") for name in CLUSTER_FIXTURES]
-                if hasattr(item, "callspec")
-                else []
-            )
-            group = " ".join([item.path.stem, *filter(None, variants)])
-            item.add_marker(pytest.mark.xdist_group(group))
-            own.setdefault(group, []).append(item)
+        if Path(__file__).parent in item.path.parents:
+            name = group_name(item)
+            item.add_marker(pytest.mark.xdist_group(name))
+            groups.setdefault(name, []).append(item)
         else:
             rest.append(item)
-    groups = sorted(own.values(), key=lambda group: (sum(map(is_long, group)), len(group)), reverse=True)
-    items[:] = [*itertools.chain(*groups), *sorted(rest, key=is_long, reverse=True)]
+    ordered = sorted(groups.values(), key=lambda group: (sum(map(is_long, group)), len(group)), reverse=True)
+    items[:] = [*itertools.chain(*ordered), *sorted(rest, key=is_long, reverse=True)]
+
+
+def group_name(item):
+    """Return a name for the cluster that a test uses."""
+    if uses_shared_cluster(item):
+        # Each worker starts its own copy of the shared cluster, so only one worker per folder uses it.
+        return f"shared {item.path.parent.name}"
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    return " ".join([item.path.stem, *filter(None, map(parameters.get, CLUSTER_FIXTURES))])
 
 
 def is_long(item):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -31,13 +32,13 @@ spec: {{type: LoadBalancer, selector: {{app: thief}}, ports: [{{port: 8883, targ
 
 
 def test_host_port_and_service_cannot_take_over_control_plane_ports(cluster, k, namespace_name):
-    (node,) = cluster.json("get", "nodes")["items"]
+    (node,) = cluster.items(core.NODES)
     address = next(item["address"] for item in node["status"]["addresses"] if item["type"] == "InternalIP")
     k("apply", "-f", "-", stdin=PORT_HIJACK_MANIFESTS)
     k("wait", "--for=condition=Ready", "pod/thief", "--timeout=60s", timeout=70)
 
     def has_event(reason, text):
-        events = cluster.json("-n", namespace_name, "get", "events")["items"]
+        events = cluster.items(core.EVENTS, namespace=namespace_name)
         return any(event["reason"] == reason and text in event["message"] for event in events)
 
     eventually(

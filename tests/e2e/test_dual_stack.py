@@ -9,6 +9,7 @@ import json
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import NODE_WEB
 from tests.support.e2e.traffic_sources import TrafficSource
@@ -61,7 +62,7 @@ class WebLab:
         self.cluster.kubectl("apply", "-f", "-", stdin=NODE_WEB)
         self.cluster.kubectl("apply", "-f", "-", stdin="\n---\n".join(map(json.dumps, trees)))
         self.cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
-        for pod in self.cluster.json("get", "pods", "-l", "app=web")["items"]:
+        for pod in self.cluster.items(core.PODS, labels="app=web"):
             node = pod["spec"]["nodeName"]
             self.addresses[node] = [entry["ip"] for entry in pod["status"]["podIPs"]]
             self.pods[node] = TrafficSource(self.lab, node, pod["metadata"]["uid"], self.addresses[node][0])
@@ -83,7 +84,7 @@ class WebLab:
         return TrafficSource(self.lab, self.lab.clients[0])
 
     def service(self, name):
-        return self.cluster.json("get", "service", name)
+        return self.cluster.get(core.SERVICES, name)
 
     def ips(self, name):
         return self.service(name)["spec"]["clusterIPs"]
@@ -106,7 +107,7 @@ def test_dual_stack_pods_services_and_nodes_get_addresses_of_requested_families(
     assert {name: families(web_lab.ips(name)) for name in expected} == expected
     assert web_lab.ips("each") == ["None"]
     for name in web_lab.lab.names:
-        node = web_lab.cluster.json("get", "node", name)
+        node = web_lab.cluster.get(core.NODES, name)
         inside = [item["address"] for item in node["status"]["addresses"] if item["type"] == "InternalIP"]
         assert families(inside) == [4, 6]
 
@@ -236,13 +237,12 @@ def test_network_policy_is_enforced_for_ipv4_and_ipv6(web_lab):
     expect((True, True), (True, True))
 
 
-def test_dual_stack_load_balancer_fails_over_when_announcing_node_loses_power(web_lab):
+def wait_for_load_balancer(web_lab):
+    """Wait until the load balancer responds on the LAN at an address of each family."""
+
     def ingress_ips():
         balancer = web_lab.service("lan")["status"]["loadBalancer"]
         return [item["ip"] for item in balancer.get("ingress", ())]
-
-    def announcing_node():
-        return web_lab.service("lan")["metadata"].get("annotations", {}).get("edgekube.io/announced-by")
 
     def responds(address):
         return set(web_lab.client.ask("spread", url(address), 6)) <= set(web_lab.lab.names)
@@ -250,6 +250,18 @@ def test_dual_stack_load_balancer_fails_over_when_announcing_node_loses_power(we
     eventually(lambda: families(ingress_ips()) == [4, 6], "the load balancer has an address of each family")
     for address in ingress_ips():
         eventually(lambda address=address: responds(address), f"{address} responds on the LAN")
+
+
+def test_load_balancer_is_reachable_from_lan_over_ipv4_and_ipv6(web_lab):
+    wait_for_load_balancer(web_lab)
+
+
+@pytest.mark.extended
+def test_dual_stack_load_balancer_fails_over_when_announcing_node_loses_power(web_lab):
+    def announcing_node():
+        return web_lab.service("lan")["metadata"].get("annotations", {}).get("edgekube.io/announced-by")
+
+    wait_for_load_balancer(web_lab)
     first = announcing_node()
     web_lab.lab.power(first, "off")
     try:
@@ -258,8 +270,7 @@ def test_dual_stack_load_balancer_fails_over_when_announcing_node_loses_power(we
             "another node announces the load balancer",
             seconds=90,
         )
-        for address in ingress_ips():
-            eventually(lambda address=address: responds(address), f"{address} responds again")
+        wait_for_load_balancer(web_lab)
     finally:
         web_lab.lab.power(first, "on")
     web_lab.lab.wait_ready(web_lab.lab.names)

@@ -273,6 +273,7 @@ def test_cluster_started_with_offline_flag_is_reachable_from_the_host_but_has_no
         assert "Network is unreachable" in fetch_from_pod(host, f"http://{INTERNET_ADDRESS}:8000/").stderr
 
 
+@pytest.mark.extended
 def test_simulated_cluster_with_online_flag_has_network_access_to_host_and_internet(host):
     directory = host.folder / "lab"
     location_flags = (f"--directory={directory}", f"--name=ek-online-lab-{os.getpid()}")

@@ -5,6 +5,7 @@ Like the Kubernetes conformance test, it connects from the node's network.
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -30,7 +31,7 @@ spec:
 
 
 def test_pods_share_a_host_port_by_address_and_protocol(cluster, k):
-    (node,) = cluster.json("get", "nodes")["items"]
+    (node,) = cluster.items(core.NODES)
     address = next(item["address"] for item in node["status"]["addresses"] if item["type"] == "InternalIP")
     bindings = {"pod1": ("127.0.0.1", "TCP"), "pod2": (address, "TCP"), "pod3": (address, "UDP")}
     k("apply", "-f", "-", stdin="---".join(server(name, *binding) for name, binding in bindings.items()))

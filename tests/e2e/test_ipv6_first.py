@@ -2,6 +2,8 @@
 
 In the IPv6-only cluster, no machine has an IPv4 address. The three nodes choose their routing mode
 automatically. node1 and node3 share a LAN, and node2 is behind a router.
+
+These tests are variants of those in test_dual_stack.py and test_up_options.py.
 """
 
 import ipaddress
@@ -9,13 +11,14 @@ import json
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import NODE_WEB
 from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.network.distribution import assert_even
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.e2e, pytest.mark.extended, pytest.mark.timeout(240)]
 
 DNS = "fd00:10:96::a"
 API = "fd00:10:96::1"
@@ -43,17 +46,17 @@ class WebLab:
         self.lab = cluster.lab
         cluster.kubectl("apply", "-f", "-", stdin=WEB)
         cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
-        self.service = cluster.json("get", "service", "web")
+        self.service = cluster.get(core.SERVICES, "web")
         self.pods = {}
         self.addresses = {}
-        for pod in cluster.json("get", "pods", "-l", "app=web")["items"]:
+        for pod in cluster.items(core.PODS, labels="app=web"):
             node = pod["spec"]["nodeName"]
             self.addresses[node] = [entry["ip"] for entry in pod["status"]["podIPs"]]
             assert pod["status"]["podIP"] == self.addresses[node][0]
             self.pods[node] = TrafficSource(self.lab, node, pod["metadata"]["uid"], self.addresses[node][0])
 
     def internal_ips(self, node):
-        found = self.cluster.json("get", "node", node)
+        found = self.cluster.get(core.NODES, node)
         return [item["address"] for item in found["status"]["addresses"] if item["type"] == "InternalIP"]
 
 
@@ -61,7 +64,7 @@ class WebLab:
     scope="module",
     params=[
         pytest.param("IPv6", id="alone"),
-        pytest.param("IPv6,IPv4", id="first", marks=pytest.mark.extended),
+        pytest.param("IPv6,IPv4", id="first"),
     ],
 )
 def web_lab(request, tmp_path_factory):
@@ -105,7 +108,7 @@ def test_pods_reach_services_dns_and_api_server_over_ipv6(web_lab):
     name = "web.default.svc.cluster.local"
     found = web_lab.pods["node2"].ask("resolve", DNS, f"AAAA:{name}", name)
     assert found == [[address], []]
-    web = web_lab.cluster.json("get", "pods", "-l", "app=web")["items"][0]["metadata"]["name"]
+    web = web_lab.cluster.items(core.PODS, labels="app=web")[0]["metadata"]["name"]
     output = web_lab.cluster.kubectl("exec", web, "--", "wget", "-qO-", "http://web/")
     assert output.strip() in web_lab.lab.names
     output = web_lab.cluster.kubectl(
@@ -121,7 +124,7 @@ def test_lan_client_reaches_node_port_and_load_balancer_over_ipv6(web_lab):
     port = web_lab.service["spec"]["ports"][0]["nodePort"]
 
     def ingress_ips():
-        status = web_lab.cluster.json("get", "service", "web")["status"]
+        status = web_lab.cluster.get(core.SERVICES, "web")["status"]
         return [item["ip"] for item in status["loadBalancer"].get("ingress", ())]
 
     eventually(ingress_ips, "the load balancer has addresses")

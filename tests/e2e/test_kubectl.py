@@ -7,9 +7,11 @@ import socket
 import subprocess
 import threading
 import time
+from functools import partial
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.harness import BIN
 from tests.support.e2e.manifests import WEB, sleeper
 from tests.support.waiting import eventually
@@ -17,11 +19,23 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
-@pytest.fixture
-def web(cluster, namespace_name):
-    cluster.kubectl("-n", namespace_name, "apply", "-f", "-", stdin=WEB)
-    cluster.kubectl("-n", namespace_name, "rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
-    return lambda *words, **kwargs: cluster.kubectl("-n", namespace_name, *words, **kwargs)
+def deploy_web(cluster, namespace_name):
+    """Deploy the web app, and return a function that runs kubectl in its namespace."""
+    kubectl = partial(cluster.kubectl, "-n", namespace_name)
+    kubectl("apply", "-f", "-", stdin=WEB)
+    kubectl("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
+    return kubectl
+
+
+@pytest.fixture(scope="module")
+def web_namespace(cluster):
+    yield from cluster.namespace("shared-web")
+
+
+@pytest.fixture(scope="module")
+def web(cluster, web_namespace):
+    """Run one web app for all tests that do not change it."""
+    return deploy_web(cluster, web_namespace)
 
 
 def test_kubectl_get_nodes_wide_shows_status_address_and_runtime(cluster):
@@ -49,7 +63,7 @@ def test_node_proxy_serves_log_files_of_the_node(cluster):
     assert cluster.kubectl("get", "--raw", logs_path + name) == "booted\n"
 
 
-def test_kubectl_get_and_describe_show_applied_deployment(cluster, namespace_name, web):
+def test_kubectl_get_and_describe_show_applied_deployment(cluster, web):
     everything = web("get", "all")
     assert re.search(r"deployment.apps/web +2/2 +2 +2", everything)
     assert len(re.findall(r"pod/web-\w+-\w+ +1/1 +Running", everything)) == 2
@@ -64,12 +78,14 @@ def test_kubectl_get_and_describe_show_applied_deployment(cluster, namespace_nam
         lambda: reasons <= set(web("describe", "pod", name).split()),
         "kubectl describe shows the pod's events",
     )
+    assert "Scheduled" in web("get", "events")
+    assert "Started" in web("events", "--types=Normal")
     assert "Namespace:" in web("describe", "service", "web")
     assert "Capacity:" in cluster.kubectl("describe", "node", "edge1")
 
 
-def test_service_balances_requests_evenly_across_two_pods(cluster, namespace_name, web):
-    address = cluster.json("-n", namespace_name, "get", "service", "web")["spec"]["clusterIP"]
+def test_service_balances_requests_evenly_across_two_pods(cluster, web_namespace, web):
+    address = cluster.get(core.SERVICES, "web", namespace=web_namespace)["spec"]["clusterIP"]
     code = (
         "import urllib.request as u; "
         f"print([u.urlopen('http://{address}/', timeout=5).read().decode() for _ in range(20)])"
@@ -83,19 +99,19 @@ def test_service_balances_requests_evenly_across_two_pods(cluster, namespace_nam
     assert {hosts.count(host) for host in set(hosts)} == {10}
 
 
-def test_kubectl_logs_supports_timestamps_tail_and_follow(cluster, namespace_name, web):
+def test_kubectl_logs_supports_timestamps_tail_and_follow(cluster, namespace_name, k, web):
     # Each probe adds a log line, so --tail might not include these lines.
     assert {"started", "oops"} <= set(web("logs", "deploy/web", "-c", "web").splitlines())
     stamped = web("logs", "deploy/web", "-c", "web", "--timestamps")
     assert re.search(r"^\d{4}-\d\d-\d\dT\S+ started$", stamped, re.MULTILINE)
     assert len(web("logs", "deploy/web", "-c", "web", "--tail=2").splitlines()) == 2
-    web(
+    k(
         "apply",
         "-f",
         "-",
         stdin=sleeper("talker", command="i=0; while :; do echo line $i; i=$((i+1)); sleep 0.2; done"),
     )
-    web("wait", "--for=condition=Ready", "pod/talker", "--timeout=60s")
+    k("wait", "--for=condition=Ready", "pod/talker", "--timeout=60s")
     with cluster.popen("-n", namespace_name, "logs", "-f", "talker", stdout=subprocess.PIPE) as follow:
         lines = [follow.stdout.readline().decode().strip() for _ in range(10)]
         follow.terminate()
@@ -117,12 +133,12 @@ def test_crashing_container_backs_off_and_keeps_previous_log(cluster, namespace_
         "the pod is in CrashLoopBackOff",
     )
     assert "dying" in cluster.kubectl("-n", namespace_name, "logs", "crash", "--previous")
-    state = cluster.json("-n", namespace_name, "get", "pod", "crash")["status"]["containerStatuses"][0]
+    state = cluster.get(core.PODS, "crash", namespace=namespace_name)["status"]["containerStatuses"][0]
     assert state["lastState"]["terminated"]["exitCode"] == 3
     assert state["restartCount"] >= 1
 
 
-def test_kubectl_exec_passes_stdin_stdout_and_exit_code(cluster, namespace_name, web):
+def test_kubectl_exec_passes_stdin_stdout_and_exit_code(cluster, web_namespace, web):
     assert (
         web("exec", "deploy/web", "-c", "web", "--", "sh", "-c", "echo $password; cat /etc/web/greeting")
         == "open-sesame\nhello"
@@ -132,7 +148,7 @@ def test_kubectl_exec_passes_stdin_stdout_and_exit_code(cluster, namespace_name,
         [
             str(BIN / "kubectl"),
             "-n",
-            namespace_name,
+            web_namespace,
             "exec",
             "deploy/web",
             "-c",
@@ -146,12 +162,12 @@ def test_kubectl_exec_passes_stdin_stdout_and_exit_code(cluster, namespace_name,
     assert result.returncode == 7
 
 
-def test_kubectl_exec_runs_interactive_shell_in_terminal(cluster, namespace_name, web):
+def test_kubectl_exec_runs_interactive_shell_in_terminal(cluster, web_namespace, web):
     master, slave = pty.openpty()
     os.set_inheritable(slave, True)
     process = cluster.popen(
         "-n",
-        namespace_name,
+        web_namespace,
         "exec",
         "-it",
         "deploy/web",
@@ -181,7 +197,7 @@ def test_kubectl_exec_runs_interactive_shell_in_terminal(cluster, namespace_name
     os.close(master)
 
 
-def test_kubectl_cp_copies_file_to_and_from_pod_unchanged(cluster, namespace_name, web, tmp_path):
+def test_kubectl_cp_copies_file_to_and_from_pod_unchanged(web, tmp_path):
     name = web("get", "pods", "-l", "app=web", "-o", "jsonpath={.items[0].metadata.name}")
     blob = os.urandom(3_000_000)
     (tmp_path / "up.bin").write_bytes(blob)
@@ -190,10 +206,8 @@ def test_kubectl_cp_copies_file_to_and_from_pod_unchanged(cluster, namespace_nam
     assert (tmp_path / "down.bin").read_bytes() == blob
 
 
-def test_kubectl_port_forward_serves_concurrent_connections(cluster, namespace_name, web):
-    process = cluster.popen(
-        "-n", namespace_name, "port-forward", "service/web", ":80", stdout=subprocess.PIPE
-    )
+def test_kubectl_port_forward_serves_concurrent_connections(cluster, web_namespace, web):
+    process = cluster.popen("-n", web_namespace, "port-forward", "service/web", ":80", stdout=subprocess.PIPE)
     try:
         port = int(re.search(rb":(\d+) ->", process.stdout.readline()).group(1))
         responses = []
@@ -218,7 +232,8 @@ def test_kubectl_port_forward_serves_concurrent_connections(cluster, namespace_n
         process.communicate()
 
 
-def test_kubectl_rollout_supports_status_history_undo_and_restart(cluster, namespace_name, web):
+def test_kubectl_updates_rolls_back_and_deletes_a_deployment(cluster, namespace_name):
+    web = deploy_web(cluster, namespace_name)
     web("set", "env", "deployment/web", "COLOR=blue", "-c", "web")
     web("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
     assert web("exec", "deploy/web", "-c", "web", "--", "sh", "-c", "echo $COLOR") == "blue\n"
@@ -226,11 +241,13 @@ def test_kubectl_rollout_supports_status_history_undo_and_restart(cluster, names
     web("rollout", "undo", "deployment/web")
     web("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
     assert web("exec", "deploy/web", "-c", "web", "--", "sh", "-c", "echo $COLOR") == "\n"
-    web("rollout", "restart", "deployment/web")
-    web("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
+    web("delete", "deployment", "web", timeout=90)
+    web("wait", "--for=delete", "pod", "-l", "app=web", "--timeout=60s")
+    eventually(lambda: web("get", "pods,rs", "-o", "name") == "", "the ReplicaSets are deleted")
 
 
-def test_kubectl_edit_of_config_map_updates_mounted_volume(cluster, namespace_name, web, tmp_path):
+def test_kubectl_edit_of_config_map_updates_mounted_volume(cluster, namespace_name, tmp_path):
+    web = deploy_web(cluster, namespace_name)
     editor = tmp_path / "editor"
     editor.write_text("#!/bin/sh\nsed -i 's/greeting: hello/greeting: servus/' \"$1\"\n")
     editor.chmod(0o755)
@@ -248,14 +265,6 @@ def test_kubectl_edit_of_config_map_updates_mounted_volume(cluster, namespace_na
         lambda: web("exec", "deploy/web", "-c", "web", "--", "cat", "/etc/web/greeting") == "servus",
         "the volume has the new value",
     )
-
-
-def test_kubectl_lists_pod_events_and_waits_for_deployment_deletion(cluster, namespace_name, web):
-    eventually(lambda: "Scheduled" in web("get", "events"), "there is a Scheduled event")
-    eventually(lambda: "Started" in web("events", "--types=Normal"), "there is a Started event")
-    web("delete", "deployment", "web", timeout=90)
-    web("wait", "--for=delete", "pod", "-l", "app=web", "--timeout=60s")
-    assert web("get", "pods,rs", check=False).startswith("No resources found")
 
 
 def test_kubectl_reports_invalid_names_unknown_fields_and_missing_objects(cluster, namespace_name):

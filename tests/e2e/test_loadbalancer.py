@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import NODE_WEB
 from tests.support.waiting import eventually
@@ -44,7 +45,7 @@ def cluster(tmp_path_factory, request):
 
 
 def service(cluster, name):
-    found = cluster.json("get", "service", name)
+    found = cluster.get(core.SERVICES, name)
     ingress = found["status"]["loadBalancer"].get("ingress", [])
     return [item["ip"] for item in ingress], found["metadata"].get("annotations", {}).get(
         "edgekube.io/announced-by"

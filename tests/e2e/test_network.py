@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import node_web
 from tests.support.e2e.traffic_sources import TrafficSource
@@ -23,6 +24,8 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 DNS = "10.96.0.10"
+EXTERNAL_ADDRESS = "203.0.113.7"
+API_SERVER_NAME = "kubernetes.default.svc.cluster.local"
 OTHER_SERVICE_COUNT = int(os.environ.get("OTHER_SERVICES", "100"))
 """The number of Services to create, update and delete while connections stay open.
 
@@ -67,12 +70,10 @@ class WebLab:
         ]
         self.cluster.kubectl("apply", "-f", "-", stdin="\n---\n".join(map(json.dumps, trees)))
         self.cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
-        for pod in self.cluster.json("get", "pods", "-l", "app=web")["items"]:
+        for pod in self.cluster.items(core.PODS, labels="app=web"):
             node = pod["spec"]["nodeName"]
             self.pods[node] = TrafficSource(self.lab, node, pod["metadata"]["uid"], pod["status"]["podIP"])
-        self.services = {
-            item["metadata"]["name"]: item["spec"] for item in self.cluster.json("get", "services")["items"]
-        }
+        self.services = {item["metadata"]["name"]: item["spec"] for item in self.cluster.items(core.SERVICES)}
         for source in self.inside:
             eventually(
                 lambda source=source: self.services_respond(source), f"Services respond on {source.machine}"
@@ -254,7 +255,7 @@ def test_traffic_distribution_prefers_same_node_or_zone_and_falls_back(web_lab):
     ]
     names = {
         pod["spec"]["nodeName"]: pod["metadata"]["name"]
-        for pod in web_lab.cluster.json("get", "pods", "-l", "app=web")["items"]
+        for pod in web_lab.cluster.items(core.PODS, labels="app=web")
     }
     for node, zone in zones.items():
         web_lab.cluster.kubectl("label", "node", node, f"topology.kubernetes.io/zone={zone}")
@@ -321,10 +322,45 @@ def expected_dns_answers(web_lab):
 def test_cluster_dns_names_resolve_on_all_pods_and_nodes(web_lab):
     for source in web_lab.inside:
         assert dns_answers(web_lab, source) == expected_dns_answers(web_lab)
-    pod = web_lab.cluster.json("get", "pods", "-l", "app=web")["items"][0]["metadata"]["name"]
+    pod = web_lab.cluster.items(core.PODS, labels="app=web")[0]["metadata"]["name"]
     for name in ("web", "web.default", "web.default.svc.cluster.local"):
         answer = web_lab.cluster.kubectl("exec", pod, "--", "wget", "-qO-", f"http://{name}/")
         assert answer.strip() in web_lab.lab.names
+
+
+def test_unresponsive_upstream_dns_does_not_delay_cluster_names(web_lab):
+    lab = web_lab.lab
+    client = lab.node_lan_client
+    upstream = TrafficSource(lab, client)
+    tree = {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": "edgekube-dns", "namespace": "kube-system"},
+        "data": {"upstreamNameservers": json.dumps([lab.address(client)])},
+    }
+    node = TrafficSource(lab, "node1")
+    with upstream.serving("serve_names", "53", EXTERNAL_ADDRESS):
+        web_lab.cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
+        eventually(
+            lambda: node.ask("resolve", DNS, "known.example.org") == [[EXTERNAL_ADDRESS]],
+            "queries are forwarded to the upstream server",
+        )
+        (own,) = node.ask("resolve", DNS, API_SERVER_NAME)
+        # From here on, the upstream server does not respond, as if it had lost power.
+        lab.link(client, "down")
+        try:
+            result = node.ask("overtake", DNS, "unknown.example.org", *[API_SERVER_NAME] * 20)
+            assert result == {"slow": "rcode 2", "before": [own] * 20}
+            # The cached answer is still served, although its one-second TTL has expired (RFC 8767).
+            assert node.ask("resolve", DNS, "known.example.org") == [[EXTERNAL_ADDRESS]]
+            assert node.ask("resolve", DNS, "another.example.org", API_SERVER_NAME) == ["rcode 2", own]
+        finally:
+            lab.link(client, "up")
+        eventually(
+            lambda: node.ask("resolve", DNS, "unknown.example.org") == [[EXTERNAL_ADDRESS]],
+            "queries are forwarded to the upstream server again",
+        )
+    web_lab.cluster.kubectl("delete", "-f", "-", stdin=json.dumps(tree))
 
 
 CONTENT = {"PATCH": "application/merge-patch+json"}
@@ -427,6 +463,11 @@ def test_services_and_dns_recover_after_nftables_flush(web_lab):
     assert "edgekube" in node
     assert web_lab.lab.run("node1", ["nft", "flush", "ruleset"]).returncode == 0
     eventually(lambda: web_lab.services_respond(web_lab.pods["node1"]), "Services respond again")
+    eventually(
+        lambda: "edgekube-pods" in web_lab.lab.run("node1", ["nft", "list", "tables"]).stdout,
+        "the masquerade rules are restored",
+        seconds=20,
+    )
     assert dns_answers(web_lab, web_lab.pods["node1"]) == expected_dns_answers(web_lab)
 
 
@@ -448,5 +489,5 @@ def test_pods_stay_reachable_after_node_ip_address_changes(web_lab):
     eventually(
         lambda: all(web_lab.services_respond(source) for source in web_lab.inside), "Services reach all nodes"
     )
-    node = web_lab.cluster.json("get", "node", "node3")
+    node = web_lab.cluster.get(core.NODES, "node3")
     assert {"type": "InternalIP", "address": new} in node["status"]["addresses"]

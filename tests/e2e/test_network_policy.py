@@ -103,7 +103,7 @@ class Shop:
             node = PODS[source][0]
             command = ["nsenter", f"--net=/run/netns/ek-{self.uids[source]}"]
             targets = {name: where for name, where in self.targets.items() if itself or name != source}
-        out = self.lab.run(node, [*command, "python3", "-c", CONNECT_SCRIPT, json.dumps(targets)])
+        out = self.lab.run(node, [*command, "python3", "-I", "-S", "-c", CONNECT_SCRIPT, json.dumps(targets)])
         assert out.returncode == 0, out.stderr
         return {name for name, answered in json.loads(out.stdout).items() if answered}
 
@@ -213,6 +213,7 @@ def test_offline_node_restores_network_policy_after_nftables_flush(shop):
         eventually(
             lambda: "edgekube-policies" in shop.lab.run("node1", ["nft", "list", "tables"]).stdout,
             "the policy rules are restored",
+            seconds=20,
         )
         assert WEB not in shop.reachable_from(UNTRUSTED)
     finally:

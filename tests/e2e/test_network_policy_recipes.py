@@ -1,11 +1,10 @@
 """Tests the NetworkPolicy recipes of `policy_recipes` with real traffic.
 
 The traffic flows between two nodes, through Services, and to and from the LAN. `make test` checks each recipe
-in one routing mode, and the `extended` suite checks it in the other.
+with host routes, and the `extended` suite repeats it with VXLAN.
 """
 
 import contextlib
-import itertools
 import json
 import subprocess
 import sys
@@ -38,12 +37,6 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
-MODES = ("routes", "vxlan")
-CASES = [
-    pytest.param(mode, name, marks=() if mode == sampled_mode else pytest.mark.extended)
-    for mode in MODES
-    for name, sampled_mode in zip(RECIPES, itertools.cycle(MODES))
-]
 OPEN = Step()
 INITIAL_TIMEOUT_SECONDS = 0.15
 """The response timeout in the first round of connectivity checks."""
@@ -240,7 +233,7 @@ def service(name):
     return {"metadata": {"name": name}, "spec": spec}
 
 
-@pytest.fixture(scope="module", params=MODES)
+@pytest.fixture(scope="module", params=["routes", pytest.param("vxlan", marks=pytest.mark.extended)])
 def policy_lab(tmp_path_factory, request):
     directory = tmp_path_factory.mktemp("recipes")
     with (
@@ -252,8 +245,7 @@ def policy_lab(tmp_path_factory, request):
         yield policy_lab
 
 
-# Without the scope, each test would start a lab of its own.
-@pytest.mark.parametrize(("policy_lab", "name"), CASES, indirect=["policy_lab"], scope="module")
+@pytest.mark.parametrize("name", RECIPES)
 def test_each_example_network_policy_allows_exactly_the_expected_traffic(policy_lab, name):
     steps = RECIPES[name]
     before = policy_lab.expected_traffic(OPEN)

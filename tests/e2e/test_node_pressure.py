@@ -10,6 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 from edgekube.api import quantity
+from edgekube.api.kinds import core_v1 as core
+from edgekube.install.local.up import NotFoundError
 from tests.support.e2e.harness import IMAGE, Cluster, running_cluster
 from tests.support.e2e.manifests import IDLE_COMMAND
 from tests.support.pods import pod_manifest
@@ -64,24 +66,27 @@ def put(board, tree):
 
 
 def phase(board, name):
-    return board.kubectl("get", "pod", name, "-o", "jsonpath={.status.phase}", check=False)
+    try:
+        return board.get(core.PODS, name)["status"].get("phase", "")
+    except NotFoundError:
+        return "NotFound"
 
 
 def conditions(board):
-    return {c["type"]: c for c in board.json("get", "node", "edge1")["status"]["conditions"]}
+    return {c["type"]: c for c in board.get(core.NODES, "edge1")["status"]["conditions"]}
 
 
 def taints(board):
-    return {t["key"] for t in board.json("get", "node", "edge1")["spec"].get("taints", ())}
+    return {t["key"] for t in board.get(core.NODES, "edge1")["spec"].get("taints", ())}
 
 
 def reasons(board):
-    return {event["reason"] for event in board.json("get", "events", "-A")["items"]}
+    return {event["reason"] for event in board.items(core.EVENTS, namespace="")}
 
 
 def container_id(board, name):
     """Return the ID of the pod's container, which changes only if the container is replaced."""
-    return board.json("get", "pod", name)["status"]["containerStatuses"][0]["containerID"]
+    return board.get(core.PODS, name)["status"]["containerStatuses"][0]["containerID"]
 
 
 def fill(path):
@@ -117,11 +122,11 @@ def test_disk_pressure_evicts_pod_that_filled_the_disk_and_node_recovers(board):
     assert conditions(board)["DiskPressure"]["reason"] == "KubeletHasDiskPressure"
     put(board, pod("late", IDLE_COMMAND, {"nodeName": "edge1"}))
     eventually(lambda: phase(board, "late") == "Failed", "the late pod is rejected")
-    assert board.json("get", "pod", "late")["status"]["message"] == (
+    assert board.get(core.PODS, "late")["status"]["message"] == (
         "Pod was rejected: The node had condition: [DiskPressure]. "
     )
     eventually(lambda: phase(board, "greedy") == "Failed", "the greedy pod is evicted")
-    status = board.json("get", "pod", "greedy")["status"]
+    status = board.get(core.PODS, "greedy")["status"]
     assert status["reason"] == "Evicted"
     assert status["message"].startswith(
         "The node was low on resource: ephemeral-storage. Threshold quantity: "
@@ -140,7 +145,7 @@ def test_disk_pressure_evicts_pod_that_filled_the_disk_and_node_recovers(board):
 
 
 def test_reserved_cpu_is_subtracted_from_the_allocatable_cpu_of_a_node(board):
-    status = board.json("get", "node", "edge1")["status"]
+    status = board.get(core.NODES, "edge1")["status"]
     cores = int(status["capacity"]["cpu"])
     assert status["allocatable"]["cpu"] == f"{cores * 1000 - 100}m"
     # The memory of the agent, the server and the operating system is still reserved by default.
@@ -165,7 +170,7 @@ def test_static_pod_runs_and_its_deleted_mirror_pod_is_recreated(board):
     )
     name = "static-edge1"
     eventually(lambda: phase(board, name) == "Running", "the mirror pod is Running")
-    found = board.json("get", "pod", name)
+    found = board.get(core.PODS, name)
     assert found["metadata"]["annotations"]["kubernetes.io/config.source"] == "file"
     assert found["metadata"]["ownerReferences"][0]["kind"] == "Node"
     eventually(lambda: "from a file" in board.kubectl("logs", name), "the log contains the pod's output")
@@ -220,7 +225,7 @@ def test_pods_survive_agent_restart_but_are_terminated_on_node_shutdown(board):
     board.inside("touch", f"{RUN_DIR}/shutdown")
     old = board.kill("edgekube.cli.main agent", signal.SIGTERM)
     eventually(lambda: phase(board, "calm") == "Failed", "the pod is terminated")
-    status = board.json("get", "pod", "calm")["status"]
+    status = board.get(core.PODS, "calm")["status"]
     assert status["reason"] == "Terminated"
     assert status["message"] == "Pod was terminated in response to imminent node shutdown."
     eventually(lambda: agent(board) not in (0, old), "the agent is restarted")

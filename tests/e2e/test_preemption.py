@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -9,7 +10,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
 def test_high_priority_pod_preempts_low_priority_pod(cluster, namespace_name, k):
-    node = cluster.json("get", "node", "edge1")
+    node = cluster.get(core.NODES, "edge1")
     cpus = node["status"]["allocatable"]["cpu"]
     half = f"{int(float(cpus.rstrip('m')) * (1 if cpus.endswith('m') else 1000) * 0.6)}m"
     for name, value in (("low", 1), ("high", 1000)):

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 import pytest
 
 from edgekube.api.edge.board_annotations import board_identity
+from edgekube.api.kinds import core_v1 as core
 from edgekube.config.paths import AgentPaths
 from edgekube.install.local.up import UpError, up
 from edgekube.lib import pki
@@ -66,7 +67,7 @@ class Writer(threading.Thread):
 def containers_of(cluster):
     """Return the restart count and start time of each running container by ID, according to the API."""
     found = {}
-    for pod in cluster.json("get", "pods")["items"]:
+    for pod in cluster.items(core.PODS):
         for status in pod["status"].get("containerStatuses", ()):
             found[status["containerID"]] = (status["restartCount"], status["state"]["running"]["startedAt"])
     return found
@@ -99,7 +100,7 @@ def test_killing_server_agent_or_broker_loses_no_write_and_restarts_no_container
     finally:
         writer.ending.set()
         writer.join()
-    stored = {item["metadata"]["name"] for item in crash_cluster.json("get", "configmaps")["items"]}
+    stored = {item["metadata"]["name"] for item in crash_cluster.items(core.CONFIG_MAPS)}
     assert set(writer.acknowledged) - stored == set()
     assert len(writer.acknowledged) > 60
     # The cluster still works. A change reaches the node, its status comes back, and the existing containers
@@ -130,7 +131,7 @@ def test_agent_renews_certificate_that_is_close_to_expiry(crash_cluster):
     tls = crash_cluster.paths.tls
     node = AgentPaths(crash_cluster.options.data_dir / "agent")
     request = pki.request(node.key.read_bytes(), pki.Subject(name="node"))
-    identity = board_identity(crash_cluster.json("get", "node", "edge1")["metadata"]["annotations"])
+    identity = board_identity(crash_cluster.get(core.NODES, "edge1")["metadata"]["annotations"])
     long_ago = datetime.now(UTC) - pki.LEAF_LIFETIME * 0.9
     old = pki.sign_request(
         pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key"),
@@ -147,10 +148,10 @@ def test_agent_renews_certificate_that_is_close_to_expiry(crash_cluster):
 
 
 def test_objects_and_pods_return_after_power_cut_of_whole_cluster(crash_cluster):
-    names = {item["metadata"]["name"] for item in crash_cluster.json("get", "configmaps")["items"]}
+    names = {item["metadata"]["name"] for item in crash_cluster.items(core.CONFIG_MAPS)}
     crash_cluster.cut_power()
     up(crash_cluster.options, print)
-    assert {item["metadata"]["name"] for item in crash_cluster.json("get", "configmaps")["items"]} >= names
+    assert {item["metadata"]["name"] for item in crash_cluster.items(core.CONFIG_MAPS)} >= names
     crash_cluster.kubectl(
         "wait", "--for=jsonpath={.status.readyReplicas}=3", "deployment/web", "--timeout=120s", timeout=130
     )
@@ -158,7 +159,7 @@ def test_objects_and_pods_return_after_power_cut_of_whole_cluster(crash_cluster)
 
 
 def containers_of_running(cluster):
-    items = cluster.json("get", "pods", "-l", "app=web")["items"]
+    items = cluster.items(core.PODS, labels="app=web")
     return [
         status["containerID"]
         for pod in items

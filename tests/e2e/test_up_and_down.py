@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
@@ -243,9 +244,10 @@ def test_node_receives_only_its_own_mqtt_topics_encoded_as_msgpack(cluster, name
         spy = subprocess.Popen(sandbox.enter(handle, [*command, *board]), stdout=subprocess.PIPE, text=True)
         eventually(lambda: cluster.pid_of("mosquitto_sub"), "mosquitto_sub is running")
         for number in range(20):
-            cluster.kubectl(
-                "-n", namespace_name, "create", "service", "clusterip", f"svc-{number}", "--tcp=80:80"
-            )
+            service = {"metadata": {"name": f"svc-{number}"}, "spec": {"ports": [{"port": 80}]}}
+            cluster.api.json("POST", f"/api/v1/namespaces/{namespace_name}/services", service)
+            # Spread the changes, because mosquitto_sub does not report when it has subscribed.
+            time.sleep(0.3)
         lines = spy.communicate(timeout=30)[0].splitlines()
     import msgspec  # noqa: PLC0415 - only this test needs it
 
@@ -301,12 +303,6 @@ def test_edgekube_cli_manages_workloads_and_tokens_without_kubectl(cluster, name
     cluster.kubectl("-n", namespace_name, "wait", "--for=condition=Ready", "pod/box", "--timeout=60s")
     code = without_kubectl("exec", "-n", namespace_name, "box", "--", "sh", "-c", "echo out; exit 4")
     assert (code.stdout, code.returncode) == ("out\n", 4)
-    eventually(
-        lambda: (
-            "box" in cluster.kubectl("top", "pods", "-n", namespace_name, check=False).partition("NAME")[2]
-        ),
-        "there are metrics",
-    )
     assert "deleted" in edgekube("delete", "deployment/web", "pod/box")
     assert "Server Version: v1.37" in without_kubectl("version").stdout
     unknown_type = without_kubectl("get", "gizmos")

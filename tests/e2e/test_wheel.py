@@ -8,6 +8,7 @@ from importlib import metadata
 from pathlib import Path
 
 import pytest
+from hatchling.builders.wheel import WheelBuilder
 from packaging.requirements import Requirement
 
 from edgekube import __version__
@@ -79,6 +80,15 @@ def program(tmp_path_factory):
     return lambda *words: run(folder / "venv/bin/edgekube", *words)
 
 
+def test_wheel_includes_every_file_of_the_package():
+    included = {Path(file.path) for file in WheelBuilder(str(REPO_ROOT)).recurse_included_files()}
+    paths = [path for folder in ("edgekube", "firmware_config") for path in (REPO_ROOT / folder).rglob("*")]
+    files = {path for path in paths if path.is_file() and "__pycache__" not in path.parts}
+    assert files
+    assert files - included == set()
+
+
+@pytest.mark.extended
 def test_installed_wheel_starts_cluster_and_lists_ready_node(program, tmp_path):
     assert __version__ in program("version", "--client")
     options = (

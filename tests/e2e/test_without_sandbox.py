@@ -8,7 +8,8 @@ import os
 
 import pytest
 
-from tests.support.e2e.harness import BIN, running_lab
+from edgekube.lab import Lab, LabOptions
+from tests.support.e2e.harness import BIN
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
@@ -25,8 +26,13 @@ pgrep -xa 'conmon|httpd' || true
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("bare"), name="ek-bare", nodes=1) as cluster:
-        yield cluster.lab
+    """Start only the client machine of a lab."""
+    lab = Lab(LabOptions(directory=tmp_path_factory.mktemp("bare"), name=f"ek-bare-{os.getpid()}", nodes=1))
+    try:
+        lab.start(lab.clients)
+        yield lab
+    finally:
+        lab.down()
 
 
 def test_edgekube_up_and_down_work_without_creating_separate_linux_namespaces(lab, tmp_path):

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE
 from tests.support.e2e.traffic_sources import TrafficSource
@@ -75,8 +76,8 @@ def cluster(tmp_path_factory):
 def sources(cluster):
     """Return the URL to request for each traffic source."""
     lab = cluster.lab
-    spec = cluster.json("get", "service", "web")["spec"]
-    pod = cluster.json("get", "pod", "visitor")
+    spec = cluster.get(core.SERVICES, "web")["spec"]
+    pod = cluster.get(core.PODS, "visitor")
     inside = f"http://{spec['clusterIP']}/"
     port = spec["ports"][0]["nodePort"]
     found = {
@@ -121,12 +122,12 @@ def roll_out(cluster, *args, replicas=3):
 
 
 def pods(cluster):
-    return cluster.kubectl("get", "pods", "-l", "app=web", "-o", "name").split()
+    return [pod["metadata"]["name"] for pod in cluster.items(core.PODS, labels="app=web")]
 
 
 def test_first_connection_to_a_service_succeeds_before_the_node_has_fetched_its_endpoints(cluster):
     lab = cluster.lab
-    address = cluster.json("get", "pods", "-l", "app=web")["items"][0]["status"]["podIP"]
+    address = cluster.items(core.PODS, labels="app=web")[0]["status"]["podIP"]
     unready = [{"addresses": [f"10.244.200.{n}"], "conditions": {"ready": False}} for n in range(1, 20)]
     endpoints = {
         "apiVersion": "discovery.k8s.io/v1",
@@ -138,7 +139,7 @@ def test_first_connection_to_a_service_succeeds_before_the_node_has_fetched_its_
     }
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(endpoints))
     cluster.kubectl("create", "service", "nodeport", "large", "--tcp=80")
-    spec = cluster.json("get", "service", "large")["spec"]
+    spec = cluster.get(core.SERVICES, "large")["spec"]
     targets = {
         "node2": (TrafficSource(lab, "node2"), f"http://{spec['clusterIP']}/"),
         "node3": (
@@ -168,6 +169,7 @@ def test_no_request_to_a_service_fails_during_rolling_update(cluster, sources):
         assert set(answers) == {"one", "two"}
 
 
+@pytest.mark.extended
 def test_no_request_to_a_service_fails_while_its_deployment_scales_up_and_down(cluster, sources):
     with requests(sources):
         roll_out(cluster, "scale", "deployment/web", "--replicas=5", replicas=5)
@@ -175,8 +177,9 @@ def test_no_request_to_a_service_fails_while_its_deployment_scales_up_and_down(c
         roll_out(cluster, "scale", "deployment/web", "--replicas=3", replicas=3)
 
 
+@pytest.mark.extended
 def test_no_request_to_a_service_fails_while_its_pods_are_deleted(cluster, sources):
     with requests(sources):
         for name in pods(cluster)[:2]:
-            cluster.kubectl("delete", name, timeout=60)
+            cluster.kubectl("delete", "pod", name, timeout=60)
             cluster.kubectl("rollout", "status", "deployment/web", "--timeout=60s", timeout=70)

@@ -6,6 +6,9 @@ import time
 
 import pytest
 
+MIN_PAUSE_SECONDS = 0.1
+MAX_PAUSE_SECONDS = 1.0
+
 
 async def until(condition, what="", *, seconds=20, interval=0.005):
     """
@@ -38,17 +41,20 @@ async def until(condition, what="", *, seconds=20, interval=0.005):
         raise TimeoutError(_timeout_message(condition, what, seconds, result)) from error
 
 
-def eventually(condition, what="", seconds=60.0, *, interval=0.1):
+def eventually(condition, what="", seconds=60.0, *, interval=None):
     """Block until `condition` returns a true value, and return that value. Fail the test on timeout.
 
     The arguments are those of `until`, except that the condition must not be async and the timeout cannot be
-    None.
+    None. Without `interval`, the pauses grow with the length of the wait, because many conditions start
+    a program.
     """
-    deadline = time.monotonic() + seconds
+    started_at = time.monotonic()
     while not (result := condition()):
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - started_at
+        if waited > seconds:
             pytest.fail(_timeout_message(condition, what, seconds, result))
-        time.sleep(interval)
+        growing_pause = min(MIN_PAUSE_SECONDS + waited / 4, MAX_PAUSE_SECONDS)
+        time.sleep(growing_pause if interval is None else interval)
     return result
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
@@ -23,7 +24,7 @@ spec:
 def test_daemonset_replaces_deleted_pod_and_rolls_out_updates(cluster, namespace_name, k):
     k("apply", "-f", "-", stdin=DAEMONS)
     k("rollout", "status", "ds/ds", "--timeout=90s", timeout=100)
-    (pod,) = cluster.json("-n", namespace_name, "get", "pods", "-l", "app=ds")["items"]
+    (pod,) = cluster.items(core.PODS, namespace=namespace_name, labels="app=ds")
     assert pod["spec"]["nodeName"] == "edge1"
     k("delete", "pod", pod["metadata"]["name"], "--wait=true")
     k("rollout", "status", "ds/ds", "--timeout=60s")

@@ -2,6 +2,8 @@
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds import discovery_v1 as discovery
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -33,13 +35,13 @@ spec: {{selector: {{app: web}}, ports: [{{port: 80, targetPort: 8080}}]}}
 
 def addresses(cluster, namespace_name):
     """Return the ready addresses according to the EndpointSlices, and according to the Endpoints."""
-    slices = cluster.json(
-        "-n", namespace_name, "get", "endpointslices", "-l", "kubernetes.io/service-name=web"
-    )["items"]
+    slices = cluster.items(
+        discovery.ENDPOINT_SLICES, namespace=namespace_name, labels="kubernetes.io/service-name=web"
+    )
     new = {
         e["addresses"][0] for s in slices for e in s.get("endpoints") or () if e["conditions"].get("ready")
     }
-    found = cluster.json("-n", namespace_name, "get", "endpoints", "web")
+    found = cluster.get(core.ENDPOINTS, "web", namespace=namespace_name)
     old = {a["ip"] for subset in found.get("subsets") or () for a in subset.get("addresses") or ()}
     return new, old
 
@@ -49,7 +51,7 @@ def test_endpoints_exclude_pod_while_it_is_not_ready(cluster, namespace_name, k)
     k("rollout", "status", "deployment/web", "--timeout=60s")
     pods = {
         p["metadata"]["name"]: p["status"]["podIP"]
-        for p in cluster.json("-n", namespace_name, "get", "pods")["items"]
+        for p in cluster.items(core.PODS, namespace=namespace_name)
     }
     eventually(
         lambda: addresses(cluster, namespace_name) == (set(pods.values()),) * 2,

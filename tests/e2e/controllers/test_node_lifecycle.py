@@ -5,6 +5,7 @@ Deployment pods move to the other node. A StatefulSet pod must never run twice, 
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
@@ -58,7 +59,7 @@ def cluster(tmp_path_factory):
 
 
 def pods(cluster, app):
-    items = cluster.json("get", "pods", "-l", f"app={app}")["items"]
+    items = cluster.items(core.PODS, labels=f"app={app}")
     return {pod["metadata"]["name"]: pod for pod in items}
 
 

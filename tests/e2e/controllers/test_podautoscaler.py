@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from edgekube.api.kinds import apps_v1 as apps
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -22,11 +23,11 @@ def test_autoscaler_scales_up_deployment_under_cpu_load(cluster, namespace_name,
         "-c",
         "trap exit TERM; while :; do :; done",
     )
-    k("set", "resources", "deployment", "busy", "--requests=cpu=50m", "--limits=cpu=150m")
+    k("set", "resources", "deployment", "busy", "--requests=cpu=10m", "--limits=cpu=50m")
     k("rollout", "status", "deployment/busy", "--timeout=90s", timeout=100)
     k("autoscale", "deployment", "busy", "--min=1", "--max=2", "--cpu=50%")
     eventually(
-        lambda: cluster.json("-n", namespace_name, "get", "deployment", "busy")["spec"]["replicas"] == 2,
+        lambda: cluster.get(apps.DEPLOYMENTS, "busy", namespace=namespace_name)["spec"]["replicas"] == 2,
         "the Deployment is scaled to two replicas",
         seconds=120,
         interval=2,

@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -12,7 +13,11 @@ def test_resource_quota_counts_usage_rejects_excess_and_releases_deleted_pods(cl
     k("create", "quota", "few", "--hard=pods=1,requests.cpu=100m,configmaps=3")
 
     def used():
-        return cluster.json("-n", namespace_name, "get", "quota", "few")["status"].get("used", {})
+        return (
+            cluster.get(core.RESOURCE_QUOTAS, "few", namespace=namespace_name)
+            .get("status", {})
+            .get("used", {})
+        )
 
     eventually(lambda: used().get("configmaps") == "1", "the existing ConfigMap is counted")
     refused = k("run", "p", f"--image={IMAGE}", check=False)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -21,7 +22,7 @@ def test_node_port_is_reachable_at_node_address(cluster, namespace_name, k):
         "mkdir /w; echo hi > /w/index.html; trap exit TERM; httpd -f -p 8080 -h /w & wait",
     )
     k("patch", "svc", "web", "-p", '{"spec":{"type":"NodePort"}}')
-    port = cluster.json("-n", namespace_name, "get", "svc", "web")["spec"]["ports"][0]["nodePort"]
+    port = cluster.get(core.SERVICES, "web", namespace=namespace_name)["spec"]["ports"][0]["nodePort"]
     eventually(
         lambda: (
             cluster.inside("timeout", "5", "busybox", "wget", "-qO-", f"http://10.50.0.2:{port}/").stdout

@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -58,11 +59,13 @@ def test_retained_volume_keeps_data_for_next_claim(cluster, namespace_name, k):
     cluster.kubectl("patch", "pv", volume, "-p", '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}')
     k("delete", "pod/one", "pvc/data", "--wait=true")
     eventually(
-        lambda: cluster.json("get", "pv", volume)["status"]["phase"] == "Released", "the volume is Released"
+        lambda: cluster.get(core.PERSISTENT_VOLUMES, volume)["status"]["phase"] == "Released",
+        "the volume is Released",
     )
     cluster.kubectl("patch", "pv", volume, "--type=json", "-p", '[{"op":"remove","path":"/spec/claimRef"}]')
     eventually(
-        lambda: cluster.json("get", "pv", volume)["status"]["phase"] == "Available", "the volume is Available"
+        lambda: cluster.get(core.PERSISTENT_VOLUMES, volume)["status"]["phase"] == "Available",
+        "the volume is Available",
     )
     k(
         "apply",

@@ -14,9 +14,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
+from edgekube.api.resource import Resource
 from edgekube.client import kubeconfig
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
@@ -80,6 +82,15 @@ class Tools:
     def json(self, *args: str) -> Any:
         return json.loads(self.kubectl(*args, "-o", "json"))
 
+    def get(self, resource: Resource, name: str, *, namespace: str = "default") -> Any:
+        """Read an object. A request from this process takes much less CPU time than a start of kubectl."""
+        return self.api.json("GET", resource.path(namespace, name))
+
+    def items(self, resource: Resource, *, namespace: str = "default", labels: str = "") -> list[Any]:
+        """List the objects that match a label selector. An empty namespace selects all namespaces."""
+        path = resource.path(namespace)
+        return self.api.json("GET", f"{path}?labelSelector={quote(labels)}")["items"]
+
     def logs(self) -> str:
         text = ""
         for file in self.log_files:
@@ -88,7 +99,6 @@ class Tools:
 
     def namespace(self, name: str) -> Iterator[str]:
         """Create a namespace, yield its name, and then delete it. This is the body of a fixture."""
-        # A request from this process takes much less CPU time than a start of kubectl.
         self.api.json("POST", "/api/v1/namespaces", {"metadata": {"name": name}})
         eventually(
             lambda: self.api.json("GET", f"/api/v1/namespaces/{name}/serviceaccounts")["items"],

@@ -44,7 +44,7 @@ spec:
         ports: [{{name: http, containerPort: 8080}}]
         envFrom: [{{secretRef: {{name: web}}}}]
         readinessProbe: {{httpGet: {{path: /, port: http}}, periodSeconds: 1}}
-        resources: {{limits: {{memory: 64Mi, cpu: 500m}}}}
+        resources: {{requests: {{cpu: 50m}}, limits: {{memory: 64Mi, cpu: 500m}}}}
         volumeMounts:
         - {{name: www, mountPath: /www}}
         - {{name: conf, mountPath: /etc/web}}

@@ -1,13 +1,13 @@
-"""Tests network faults in a three-node lab.
+"""Tests two nodes with the same pod CIDR in a three-node lab.
 
-The faults are an unreachable upstream DNS server, flushed nftables rules, and two nodes with the same pod
-CIDR.
+In `make test`, tests/unit/agent/network/routing/test_routes.py checks the same rules.
 """
 
 import json
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.filesystem.checked import remove_mirrored
 from tests.support.e2e.harness import running_lab
@@ -15,11 +15,7 @@ from tests.support.e2e.manifests import IMAGE
 from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
-
-DNS = "10.96.0.10"
-EXTERNAL_ADDRESS = "203.0.113.7"
-CLUSTER = "kubernetes.default.svc.cluster.local"
+pytestmark = [pytest.mark.e2e, pytest.mark.extended, pytest.mark.timeout(240)]
 
 
 @pytest.fixture(scope="module")
@@ -54,42 +50,8 @@ def web(cluster, name, node):
     }
     cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
     cluster.kubectl("wait", "--for=condition=Ready", f"pod/{name}", "--timeout=60s", timeout=70)
-    pod = cluster.json("get", "pod", name)
+    pod = cluster.get(core.PODS, name)
     return TrafficSource(cluster.lab, node, pod["metadata"]["uid"], pod["status"]["podIP"])
-
-
-def test_unresponsive_upstream_dns_does_not_delay_cluster_names(cluster):
-    lab = cluster.lab
-    (client,) = lab.clients
-    upstream = TrafficSource(lab, client)
-    tree = {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {"name": "edgekube-dns", "namespace": "kube-system"},
-        "data": {"upstreamNameservers": json.dumps([lab.address(client)])},
-    }
-    node = TrafficSource(lab, "node1")
-    with upstream.serving("serve_names", "53", EXTERNAL_ADDRESS):
-        cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
-        eventually(
-            lambda: node.ask("resolve", DNS, "known.example.org") == [[EXTERNAL_ADDRESS]],
-            "queries are forwarded to the upstream server",
-        )
-        (own,) = node.ask("resolve", DNS, CLUSTER)
-        # From here on, the upstream server does not respond, as if it had lost power.
-        lab.link(client, "down")
-        try:
-            result = node.ask("overtake", DNS, "unknown.example.org", *[CLUSTER] * 20)
-            assert result == {"slow": "rcode 2", "before": [own] * 20}
-            # The cached answer is still served, although its one-second TTL has expired (RFC 8767).
-            assert node.ask("resolve", DNS, "known.example.org") == [[EXTERNAL_ADDRESS]]
-            assert node.ask("resolve", DNS, "another.example.org", CLUSTER) == ["rcode 2", own]
-        finally:
-            lab.link(client, "up")
-        eventually(
-            lambda: node.ask("resolve", DNS, "unknown.example.org") == [[EXTERNAL_ADDRESS]],
-            "queries are forwarded to the upstream server again",
-        )
 
 
 def rejoin(lab, node):
@@ -100,12 +62,12 @@ def rejoin(lab, node):
 
 
 def cidr_of(cluster, node):
-    return cluster.json("get", "node", node)["spec"].get("podCIDR", "")
+    return cluster.get(core.NODES, node)["spec"].get("podCIDR", "")
 
 
 def unavailable(cluster, node):
     """Return the message of the node's NetworkUnavailable condition, or "" if the network is available."""
-    conditions = cluster.json("get", "node", node).get("status", {}).get("conditions", [])
+    conditions = cluster.get(core.NODES, node).get("status", {}).get("conditions", [])
     return next(
         (c["message"] for c in conditions if (c["type"], c["status"]) == ("NetworkUnavailable", "True")), ""
     )
@@ -115,41 +77,6 @@ def has_event(cluster, reason, node):
     """Return whether the node has an event with this reason."""
     items = cluster.json("get", "events", "-A", "--field-selector", f"reason={reason}")["items"]
     return any(item["involvedObject"]["name"] == node for item in items)
-
-
-def test_rules_for_services_masquerading_and_network_policies_return_after_nftables_flush(cluster):
-    """Flush the rules of an otherwise idle node, as `systemctl restart nftables` does."""
-    pod = web(cluster, "flushed", "node1")
-    node = TrafficSource(cluster.lab, "node1")
-    closed = {
-        "apiVersion": "networking.k8s.io/v1",
-        "kind": "NetworkPolicy",
-        "metadata": {"name": "closed"},
-        "spec": {"podSelector": {}, "policyTypes": ["Ingress"]},
-    }
-    api = cluster.json("get", "service", "kubernetes")["spec"]["clusterIP"]
-    cluster.kubectl("apply", "-f", "-", stdin=json.dumps(closed))
-    other = web(cluster, "asking", "node2")
-    url = f"http://{pod.address}:8080/"
-    try:
-        eventually(lambda: other.ask("knock", 0.5, url) == [None], "the policy is enforced")
-        assert pod.ask("connect", api, 443)
-
-        def open_when_flushed():
-            cluster.lab.run("node1", ["nft", "flush", "ruleset"])
-            return other.ask("knock", 0.5, url) == ["flushed"]
-
-        eventually(open_when_flushed, "a request succeeds between the flush and the repair")
-        eventually(lambda: other.ask("knock", 0.5, url) == [None], "the policy is enforced again", seconds=10)
-        eventually(lambda: node.ask("connect", api, 443), "the Service rules are restored", seconds=20)
-        assert pod.ask("connect", api, 443)
-        eventually(
-            lambda: "edgekube-pods" in cluster.lab.run("node1", ["nft", "list", "tables"]).stdout,
-            "the masquerade rules are restored",
-            seconds=20,
-        )
-    finally:
-        cluster.kubectl("delete", "networkpolicy", "closed")
 
 
 def test_older_node_keeps_its_pod_cidr_when_two_nodes_have_the_same_cidr(cluster):
@@ -163,7 +90,7 @@ def test_older_node_keeps_its_pod_cidr_when_two_nodes_have_the_same_cidr(cluster
         "kind": "Node",
         "metadata": {
             "name": "node2",
-            "annotations": cluster.json("get", "node", "node2")["metadata"]["annotations"],
+            "annotations": cluster.get(core.NODES, "node2")["metadata"]["annotations"],
         },
         "spec": {"podCIDR": shared_cidr, "podCIDRs": [shared_cidr]},
     }
