@@ -1,6 +1,7 @@
 """A cluster whose objects never change, for testing one check without the other checks that would hide it."""
 
 import copy
+import zlib
 from types import SimpleNamespace
 
 import msgspec
@@ -84,15 +85,13 @@ class FixedObjects:
 
 
 class FixedCaches:
-    """The part of `WatchCaches` that the authorizers read. `replace` starts a new revision."""
+    """The part of `WatchCaches` that the authorizers read. A checksum serves as the revision."""
 
     def __init__(self, *objects):
-        self._revision = 0
         self.replace(*objects)
 
     def replace(self, *objects):
         self._objects = FixedObjects(*objects)
-        self._revision += 1
 
     def of(self, resource):
         entries = {
@@ -100,7 +99,7 @@ class FixedCaches:
                 path="/".join(key),
                 namespace=key[0],
                 uid=tree["metadata"]["uid"],
-                revision=self._revision,
+                revision=zlib.crc32(msgspec.json.encode(tree)),
                 raw=msgspec.json.encode(tree),
                 fields={"spec.nodeName": tree.get("spec", {}).get("nodeName", "")},
             )
@@ -113,7 +112,8 @@ class FixedCaches:
                 entries=[each for each in found if not fields or fields.matches(each.fields)]
             )
 
-        return SimpleNamespace(revision=self._revision, get=lambda *key: entries.get(key), page=page)
+        revision = sum(each.revision for each in entries.values())
+        return SimpleNamespace(revision=revision, get=lambda *key: entries.get(key), page=page)
 
     async def fresh(self, resource):
         return self.of(resource)

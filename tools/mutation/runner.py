@@ -65,8 +65,10 @@ class Runner:
         """Return whether a test fails with this mutant. No further test starts after `budget_seconds`."""
         own_file = f"test_{self._switches.mutants[number].path.stem}"
 
-        def priority(test: Test) -> tuple[bool, bool, float]:
-            return number not in test.raised, not test.item.path.name.startswith(own_file), test.cpu_seconds
+        def priority(test: Test) -> tuple[bool, float]:
+            # The module's own tests are more likely to fail, so they run before slightly faster ones.
+            weight = 1 if test.item.path.name.startswith(own_file) else 4
+            return number not in test.raised, weight * test.cpu_seconds
 
         tests = []
         for test in sorted(self._tests[number], key=priority):

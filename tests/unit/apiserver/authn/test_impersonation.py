@@ -131,3 +131,12 @@ def test_constrained_impersonation_needs_both_impersonate_and_impersonate_on_per
         found = impersonate_with(identity | action)
         assert bool(found) == (mode in modes)
         assert not found or ("system:nodes" in found.groups) == mode.endswith("node")
+
+
+def test_constrained_impersonation_needs_the_permission_for_each_group_and_ends_with_the_credential():
+    granted = SimpleNamespace(allows=lambda _, access: access.verb != "impersonate" and access.name != "b")
+    chain = AuthorizerChain([granted])
+    ann = User("ann", expires=100)
+    assert impersonated_user(ann, ALL_HEADERS | {"impersonate-group": "a"}, chain, action=LIST).expires == 100
+    with pytest.raises(Forbidden):
+        impersonated_user(ann, ALL_HEADERS, chain, action=LIST)

@@ -244,3 +244,12 @@ async def test_node_requests_certificates_only_for_its_own_name(signer):
 
     assert not await refusal("create", CERTIFICATE_SIGNING_REQUESTS, request("pi"))
     assert "its own name" in await refusal("create", CERTIFICATE_SIGNING_REQUESTS, request("other"))
+
+
+@pytest.mark.parametrize(
+    "path", ["metadata.labels.node-restriction.kubernetes.io/a", "metadata.annotations.edgekube.io/node-key"]
+)
+async def test_node_keeps_but_cannot_remove_a_protected_value(path):
+    old = changed(NODE, {path: "x"})
+    assert not await refusal("update", NODES, old, old=old)
+    assert "not allowed to modify" in await refusal("update", NODES, NODE, old=old)

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from edgekube.api.types.rbac_v1 import PolicyRule
 from edgekube.apiserver.base.authorization import AccessRequest
-from edgekube.apiserver.rbac.rules import allows, uncovered_rules
+from edgekube.apiserver.rbac.rules import allows, count_permissions, uncovered_rules
 
 RULE = PolicyRule(verbs=("get",), api_groups=("",), resources=("pods", "*/scale"), resource_names=("web",))
 URL_RULE = PolicyRule(verbs=("get",), non_resource_urls=("/metrics", "/logs/*"))
@@ -41,3 +41,7 @@ def test_rule_for_one_name_does_not_cover_all_names(name):
     for_all = replace(RULE, resource_names=())
     assert not uncovered_rules([for_all], [for_one])
     assert uncovered_rules([for_one], [for_all])
+
+
+def test_resources_and_urls_count_toward_the_limit_on_the_size_of_a_role():
+    assert count_permissions([RULE, URL_RULE]) == 4

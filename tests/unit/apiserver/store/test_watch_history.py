@@ -30,3 +30,18 @@ async def test_lost_changes_end_open_watches_and_refuse_old_revisions(lose_chang
         history.check(3)
     with pytest.raises(Compacted):
         history.list_at([], "/a/", current_revision=6, target_revision=3)
+
+
+def test_history_is_limited_in_bytes():
+    history = WatchHistory(1, size=10)
+    history.publish([StoreEvent(Record("/a/b", b"1234", each, 1), None) for each in (2, 3, 4)], 4)
+    assert history.compacted_revision == 2
+
+
+@pytest.mark.looptime
+async def test_watch_of_a_partial_name_receives_only_its_changes():
+    history = WatchHistory(1)
+    changes = [StoreEvent(Record("/a/one", b"", 2, 2), None), StoreEvent(Record("/a/two", b"", 3, 3), None)]
+    asyncio.get_running_loop().call_later(1, history.publish, changes, 3)
+    asyncio.get_running_loop().call_later(2, history.close)
+    assert [batch async for batch in history.watch("/a/t", after=1)] == [changes[1:]]

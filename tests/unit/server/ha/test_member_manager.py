@@ -1,7 +1,8 @@
 """Tests that adding and removing servers never endangers the majority or a running server."""
 
+import asyncio
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -10,6 +11,7 @@ from edgekube.apiserver.store.base import StoreUnavailable
 from edgekube.apiserver.store.etcd.election import ServerIdentity
 from edgekube.apiserver.store.etcd.members import Member
 from edgekube.config.options import ServerOptions
+from edgekube.lib.aio import race
 from edgekube.server.ha import member_manager
 from edgekube.server.ha.joining import ServerJoinRequest
 
@@ -39,6 +41,7 @@ def cluster(tmp_path, monkeypatch):
         monkeypatch.setattr(member_manager, "read_file", lambda *_: b"")
         election = SimpleNamespace(
             identity=SERVERS["a"],
+            leader=None,
             known=list(SERVERS.values()),
             alive=[SERVERS[name] for name in running],
             forget=etcd.forget,
@@ -111,3 +114,30 @@ async def test_unsafe_join_changes_nothing(cluster, changes, state, reason):
     with pytest.raises((StatusError, StoreUnavailable), match=reason):
         await roster.admit(join_request(**changes))
     assert changes_of(etcd) == []
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("state", "seconds", "is_promoted", "is_removed"),
+    [
+        ({"learners": "c", "etcd_running": "c"}, 2, True, False),
+        ({"learners": "c"}, 59, False, False),
+        ({"learners": "c"}, 63, False, True),
+        ({}, 63, False, False),
+    ],
+)
+async def test_only_a_running_learner_gets_a_vote_and_no_voter_is_removed(
+    cluster, state, seconds, is_promoted, is_removed
+):
+    roster, etcd = cluster(**state)
+    await race(roster.run(), asyncio.sleep(seconds))
+    assert (etcd.promote.called, etcd.remove.called) == (is_promoted, is_removed)
+
+
+@pytest.mark.parametrize(("is_ready", "healthy"), [(True, ["a"]), (False, [])])
+async def test_healthy_server_needs_its_etcd_its_lease_and_its_api(cluster, monkeypatch, is_ready, healthy):
+    roster, etcd = cluster()
+    etcd.probe.side_effect = lambda _client, member: None if member.name == "b" else Mock(error="")
+    health = Mock(is_ready=is_ready, clock_problem=lambda *_: "")
+    monkeypatch.setattr(member_manager, "health_of", AsyncMock(return_value=health))
+    assert [each["name"] for each in await roster.describe() if each["healthy"]] == healthy

@@ -1,5 +1,6 @@
 """Tests that every server can decrypt every Secret at each step of a key rotation."""
 
+import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
 
@@ -68,3 +69,17 @@ async def test_only_the_current_leader_sets_the_keys(cluster):
     assert list(cluster.keys.keys) == ["old"]
     await set_keys(None, (7, keys))
     assert cluster.keys.keys == keys
+
+
+@pytest.mark.looptime
+async def test_server_waits_for_its_writes_with_the_old_key_and_erases_the_undo_state_last(cluster, tmp_path):
+    _, set_keys = cluster.keys.methods["set-keys"]
+    cluster.store.durable.client.timeout = 5
+    undo = tmp_path / "state.db.before-restore"
+    undo.touch()
+    started = asyncio.get_running_loop().time()
+    await set_keys(None, (7, {"new": bytes(32), "old": bytes(32)}))
+    assert asyncio.get_running_loop().time() - started == pytest.approx(5)
+    assert undo.exists()
+    await set_keys(None, (7, {"new": bytes(32)}))
+    assert not undo.exists()

@@ -12,6 +12,7 @@ from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.config.joining.messages import JoinPending, JoinRequest
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
+from edgekube.lib.filesystem.checked import write_checked_mirror
 from edgekube.server.joining.handler import JoinHandler
 from tests.support.fixed_objects import DELETED, FixedObjects, changed
 from tests.support.join_objects import (
@@ -24,6 +25,7 @@ from tests.support.join_objects import (
     KEY,
     NODE,
     NOW,
+    PRIVATE_KEY,
     SUBJECT,
     encode,
     forged_csr,
@@ -34,45 +36,52 @@ from tests.support.join_objects import (
 FORMER = pki.new_authority("former", NOW - timedelta(days=1000))
 LONG_AGO = NOW - timedelta(days=500)
 ISSUED = {"status.certificate": encode(CERTIFICATE)}
+EXPIRED = {"data.expiration": encode(b"2020-01-01T00:00:00Z")}
 GLOBAL_ADDRESS = "2000::1"
 
 
 class Cluster(FixedObjects):
     async def do(self, call):
         if call.verb == "create":
-            raise StatusError("stored a new request")
+            labels = msgspec.json.decode(call.body)["metadata"].get("labels", {})
+            raise StatusError(f"stored a new request in the pools {list(labels.values())}")
         return await super().do(call)
+
+
+def handler_of(cluster, folder, *, needs_token=False):
+    authorities = [AUTHORITY.certificate, FORMER.certificate]
+    return JoinHandler(
+        client_for=lambda _token: cluster.client,
+        authorities=authorities,
+        broker_authorities=authorities,
+        local_agent=AgentPaths(folder),
+        facts=None,
+        admitted=AsyncMock(),
+        renew=AsyncMock(return_value=CERTIFICATE),
+        needs_token=needs_token,
+        clock=NOW.timestamp,
+    )
+
+
+async def send(handler, *, address="192.168.1.2", user="", **message):
+    body = msgspec.json.encode(JoinRequest(**{"csr": CSR.decode()} | message))
+    try:
+        answer = await handler.join(body, address, user_name=user)
+    except StatusError as error:
+        return str(error)
+    return "pending" if isinstance(answer, JoinPending) else f"sent {answer.certificates[:27]}"
 
 
 @pytest.fixture
 def join(tmp_path):
     """Return a function that sends a join request and describes the outcome."""
 
-    async def join(
-        *, node=None, stored=None, secret=None, address="192.168.1.2", user="", needs_token=False, **message
-    ):
+    async def join(*, node=None, stored=None, secret=None, needs_token=False, **message):
         requests = [] if stored is None else [(CERTIFICATE_SIGNING_REQUESTS, join_request(stored))]
         cluster = Cluster(
             (NODES, changed(NODE, node or {})), (SECRETS, token_secret(secret or {})), *requests
         )
-        authorities = [AUTHORITY.certificate, FORMER.certificate]
-        handler = JoinHandler(
-            client_for=lambda _token: cluster.client,
-            authorities=authorities,
-            broker_authorities=authorities,
-            local_agent=AgentPaths(tmp_path),
-            facts=None,
-            admitted=AsyncMock(),
-            renew=AsyncMock(return_value=CERTIFICATE),
-            needs_token=needs_token,
-            clock=NOW.timestamp,
-        )
-        body = msgspec.json.encode(JoinRequest(**{"csr": CSR.decode()} | message))
-        try:
-            answer = await handler.join(body, address, user_name=user)
-        except StatusError as error:
-            return str(error)
-        return "pending" if isinstance(answer, JoinPending) else f"sent {answer.certificates[:27]}"
+        return await send(handler_of(cluster, tmp_path, needs_token=needs_token), **message)
 
     return join
 
@@ -84,7 +93,9 @@ STORED = "stored a new request"
 @pytest.mark.parametrize(
     ("changes", "outcome"),
     [
-        ({}, STORED),
+        ({}, "pools []"),
+        ({"secret": {"data.uses": encode(b"5")}}, "pools ['abcdef']"),
+        ({"secret": EXPIRED, "needs_token": False}, "pools ['abcdef']"),
         ({"token": "abcdef." + "b" * 16}, "is unknown"),
         (
             {"token": "abcdef." + "b" * 16, "token_authority": pki.fingerprint(FORMER.certificate)},
@@ -92,7 +103,7 @@ STORED = "stored a new request"
         ),
         ({"token": "abcdef"}, "must have the form"),
         ({"token": ""}, "requires a join token"),
-        ({"token": "", "needs_token": False}, STORED),
+        ({"token": "", "needs_token": False}, "pools ['no-token']"),
         ({"token": "", "needs_token": False, "address": GLOBAL_ADDRESS}, "requires a join token"),
         ({"token": "", "certificate_end": 0.0}, "was removed"),
         ({"secret": {"data.usage-bootstrap-authentication": ""}}, "is unknown"),
@@ -149,3 +160,46 @@ async def test_member_renews_without_approval_only_with_a_valid_certificate(join
 )
 async def test_stored_request_is_answered_only_while_it_is_current(join, stored, node, outcome):
     assert outcome in await join(stored=stored, node=node, token=BEARER)
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("secret", "message", "outcome"),
+    [
+        ({}, {"token": BEARER}, STORED),
+        ({}, {}, "too many"),
+        (EXPIRED, {"token": BEARER}, "too many"),
+        ({}, {"certificate": broker_certificate()}, "too many"),
+    ],
+)
+async def test_only_a_usable_token_lifts_the_rate_limit_of_a_new_board(tmp_path, secret, message, outcome):
+    handler = handler_of(Cluster((SECRETS, token_secret(secret))), tmp_path)
+    for _ in range(30):
+        await send(handler, csr="")
+    assert outcome in await send(handler, **message)
+
+
+@pytest.mark.parametrize(("node_has_old_key", "is_next_key"), [(True, True), (True, False), (False, True)])
+async def test_only_the_agent_of_this_server_replaces_its_key(tmp_path, node_has_old_key, is_next_key):
+    paths = AgentPaths(tmp_path)
+    old_key = pki.new_key()
+    write_checked_mirror(paths.key, old_key)
+    write_checked_mirror(paths.next_key, PRIVATE_KEY if is_next_key else pki.new_key())
+    cluster = Cluster(
+        (NODES, changed(NODE, {KEY: pki.key_fingerprint(old_key) if node_has_old_key else "other"}))
+    )
+    await send(handler_of(cluster, tmp_path), certificate_end=0.0)
+    assert cluster.written == ["patch nodes/pi"] * (node_has_old_key and is_next_key)
+
+
+async def test_request_is_not_stored_in_a_full_pool(tmp_path):
+    waiting = [
+        (
+            CERTIFICATE_SIGNING_REQUESTS,
+            join_request({"metadata.name": name, f"{ANNOTATION}join-address": "192.168.1.2"}),
+        )
+        for name in "abcd"
+    ]
+    handler = handler_of(Cluster(*waiting), tmp_path)
+    assert "too many boards" in await send(handler)
+    assert STORED in await send(handler, address="192.168.1.3")

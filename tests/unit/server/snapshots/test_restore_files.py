@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.apiserver.store.base import StoreError
+from edgekube.apiserver.store.base import Record, StoreError
 from edgekube.apiserver.store.sqlite import backup
 from edgekube.apiserver.store.sqlite.database_file import locked
 from edgekube.config.paths import ServerPaths
@@ -91,3 +91,15 @@ def test_another_server_can_add_only_revocation_records(paths):
     merge_records(paths.root, dict.fromkeys(("mosquitto/deleted-nodes.json", "admin-token"), b'{"a": "b"}'))
     assert (paths.broker / "deleted-nodes.json").exists()
     assert not paths.admin_token.exists()
+
+
+def test_each_restore_saves_the_current_state_for_an_undo_and_installs_the_membership(paths, state):
+    backup.write_new(paths.store, [Record("/a/b", b"current", 2, 2)], 2)
+    backup.write_new(restore.pre_restore_file(paths), [], 2)
+    write_file(paths.root, "tls/client-ca.crt", AUTHORITY.certificate)
+    member = b'{"phase": "founding", "generation": 6}'
+    restore.restore_snapshot(paths, restore.OpenedSnapshot(state), revoked=restore.Admitted(), member=member)
+    undo = restore.pre_restore_snapshot(paths)
+    assert backup.read(undo.state, "/a/b") == b"current"
+    assert undo.files["tls/client-ca.crt"] == AUTHORITY.certificate
+    assert paths.member.read_bytes() == member

@@ -51,3 +51,36 @@ async def test_sqlite_syncs_a_durable_write_whichever_write_came_before(tmp_path
             assert store._writer.connection.execute("PRAGMA synchronous").fetchone() == (2,)
     finally:
         await store.close()
+
+
+def test_restore_keeps_the_old_database_and_never_reuses_its_revisions(tmp_path):
+    snapshot, target, kept = (tmp_path / name for name in ("snapshot", "state.db", "kept"))
+    backup.write_new(snapshot, [], 2)
+    backup.write_new(target, [Record("/a/b", b"newer", 2, 2)], 10**12)
+    assert backup.read_all(target).revision > 10**12
+    backup.bump(snapshot, target, keep=kept)
+    assert backup.read(kept, "/a/b") == b"newer"
+    restored_revision = backup.verify(target)
+    assert restored_revision > 10**12
+    target.unlink()
+    backup.bump(snapshot, target)
+    assert backup.verify(target) > restored_revision
+
+
+def test_log_of_a_damaged_database_is_kept_and_not_applied_to_the_restored_one(tmp_path):
+    backup.write_new(tmp_path / "snapshot", [], 2)
+    for name in ("state.db", "state.db-wal"):
+        (tmp_path / name).write_bytes(b"damaged")
+    backup.bump(tmp_path / "snapshot", tmp_path / "state.db", keep=tmp_path / "kept")
+    assert (tmp_path / "kept-wal").read_bytes() == b"damaged"
+    assert not (tmp_path / "state.db-wal").exists()
+
+
+def test_database_with_other_tables_does_not_pass_verification(tmp_path):
+    path = tmp_path / "state.db"
+    backup.write_new(path, [], 2)
+    assert backup.verify(path) == 2
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("CREATE TABLE unexpected (value)")
+    with pytest.raises(StoreDamaged, match="table definitions"):
+        backup.verify(path)

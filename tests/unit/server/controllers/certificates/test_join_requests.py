@@ -100,3 +100,11 @@ async def test_valid_request_is_counted_first_and_each_write_has_a_precondition(
 async def test_approval_replaces_only_the_key_that_the_administrator_named(approval, node, expected):
     signed, _ = await reconcile(request=APPROVED | approval, node={KEY: "old"} | node)
     assert signed == expected
+
+
+async def test_rejected_board_does_not_use_the_token_because_a_counted_use_is_approved_later():
+    token = {"data.uses": encode(b"1"), "data.serials": encode(b"other")}
+    _, writes = await reconcile(token=token)
+    assert not [write for write in writes if write.target.startswith("secrets")]
+    signed, _ = await reconcile(token=token | {"data.used-by": encode(REQUEST_NAME[-12:].encode())})
+    assert signed == ["pi"]

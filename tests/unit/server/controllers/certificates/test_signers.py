@@ -10,7 +10,7 @@ from cryptography import x509
 from edgekube.api.types.certificates_v1 import CertificateSigningRequest
 from edgekube.lib import pki
 from edgekube.server.controllers.certificates import signers
-from tests.support.join_objects import join_request
+from tests.support.join_objects import AUTHORITY, CSR, NOW, SUBJECT, forged_csr, join_request
 
 NODE = pki.CertificateRequestInfo(name="system:node:pi", organizations=("system:nodes",), key="k1")
 CLIENT = frozenset({"digital signature", "client auth"})
@@ -97,3 +97,13 @@ def test_signer_checks_the_last_name_and_uid_because_those_authenticate_the_clie
         base64.b64encode(request.public_bytes(pki.serialization.Encoding.PEM)).decode()
     )
     assert (info.name, info.uid) == ("system:node:victim", "key-of-victim")
+
+
+def test_certificate_needs_a_signed_request_and_can_only_authenticate_a_client():
+    extensions = x509.load_pem_x509_certificate(pki.sign_request(AUTHORITY, CSR, SUBJECT, NOW)).extensions
+    assert not extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+    assert list(extensions.get_extension_for_class(x509.ExtendedKeyUsage).value) == [
+        x509.ExtendedKeyUsageOID.CLIENT_AUTH
+    ]
+    with pytest.raises(pki.BadCertificateRequest, match="invalid signature"):
+        pki.sign_request(AUTHORITY, forged_csr(), SUBJECT, NOW)

@@ -1,0 +1,39 @@
+"""Tests of the messages that the hub drops before any handler receives them."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from edgekube.protocol.base import Message
+from edgekube.protocol.sequence import encode
+from edgekube.protocol.wire import Bundle, Envelope, MessageKind
+from edgekube.server.hub.sessions.registry import NodeSessions
+from edgekube.server.hub.uplink.receiver import Uplink
+
+KIND = MessageKind.CLAIM_EXPANSION
+
+
+def bundle(epoch):
+    return encode("e", 1, MessageKind.BUNDLE, Bundle((Envelope(1, epoch, 1, KIND, b""),)))
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("payloads", "handled"),
+    [
+        ([encode("e", 1, KIND), encode("e", 2, KIND)], 2),
+        ([encode("e", 2, KIND), encode("e", 2, KIND), encode("e", 1, KIND)], 1),
+        ([encode("e", 1, KIND, bytes(13 << 10))], 0),
+        ([bundle("e")], 1),
+        ([bundle("other")], 0),
+        ([*[encode("e", 1, MessageKind.RESYNC)] * 130, encode("e", 2, KIND)], 0),
+        ([*[bytes(4096)] * 5, encode("e", 1, KIND)], 0),
+    ],
+)
+async def test_repeated_oversized_and_excessive_messages_are_dropped(payloads, handled):
+    handler = Mock()
+    uplink = Uplink(NodeSessions("hub"), Mock())
+    uplink.register(KIND, None, handler)
+    for payload in payloads:
+        uplink.receive(Message("ek/home/n/pi/up", payload))
+    assert [each.args[0] for each in handler.call_args_list] == ["pi"] * handled
