@@ -78,8 +78,12 @@ async def test_node_receives_only_trust_bundles_that_its_pods_select(cluster):
 
 
 async def test_pod_certificate_volume_waits_for_the_signer_and_keeps_its_certificate_until_renewal(
-    cluster, tmp_path
+    cluster, tmp_path, monkeypatch
 ):
+    async def new_request_in_this_process(_certificates, key_type):
+        return pod_pki.new_request(key_type)
+
+    monkeypatch.setattr(PodCertificates, "_new_request", new_request_in_this_process)
     pod = await cluster.pod("p", spec=spec_with_projected_volume(CERTIFICATE))
     config = KubeletConfig(node_name="n1", node_ip="", data_dir=tmp_path / "agent")
     file = PodFolder.of(config.pods_dir, pod).volume("v") / "both"
