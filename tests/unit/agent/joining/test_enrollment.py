@@ -5,13 +5,13 @@ from unittest.mock import Mock
 import pytest
 
 from edgekube.agent.joining import enrollment
-from edgekube.api.edge.join_codes import pin_of, pin_proof
+from edgekube.api.edge.join_codes import pin_of, pin_proof, short_code
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.joining.messages import JoinAnswer, JoinPending
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from edgekube.protocol.coap.protocol import ServerOffer
-from tests.support.join_objects import AUTHORITY, NOW, PRIVATE_KEY
+from tests.support.join_objects import AUTHORITY, FINGERPRINT, NOW, PRIVATE_KEY
 
 AUTHORITIES = {"home": AUTHORITY.certificate, "neighbor": pki.new_authority("neighbor", NOW).certificate}
 HASHES = {name: pki.fingerprint(certificate) for name, certificate in AUTHORITIES.items()}
@@ -75,3 +75,21 @@ def test_offer_that_claims_a_ca_rotation_is_verified_with_the_ca_of_the_token(la
     monkeypatch.setattr("edgekube.protocol.coap.search.find_servers", lambda _interfaces: {offer: "neighbor"})
     enrollment.Enrollment(lan.board, [], searches=True).attempt(JoinToken.new(HASHES["home"]))
     lan.fetch.assert_called_once_with("neighbor", HASHES["home"])
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+def test_unverified_server_cannot_choose_the_ca_in_the_approval_code(lan, monkeypatch, has_token):
+    monkeypatch.setattr(enrollment, "send_request", Mock(return_value=JoinPending("nonce", "", "claimed")))
+    token = JoinToken.new(HASHES["home"]) if has_token else None
+    status = enrollment.Enrollment(lan.board, ["home"], searches=False).attempt(token)
+    authority = "claimed" if has_token else HASHES["home"]
+    assert status.codes == (short_code(FINGERPRINT, "nonce", authority=authority),)
+
+
+def test_approval_over_coap_is_ignored(monkeypatch):
+    pending = JoinPending("", "")
+    monkeypatch.setattr("edgekube.protocol.coap.search.post_application", Mock(return_value=()))
+    monkeypatch.setattr(
+        enrollment, "decode_response", Mock(side_effect=[pending, JoinAnswer("pi", "", "", None, ())])
+    )
+    assert [enrollment._request_over_coap("host", None) for _ in range(2)] == [pending, None]

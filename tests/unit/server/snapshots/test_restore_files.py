@@ -7,13 +7,14 @@ from edgekube.apiserver.store.sqlite import backup
 from edgekube.apiserver.store.sqlite.database_file import locked
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.filesystem.checked import DamagedFile
+from edgekube.lib.problems import ProblemError, Problems
 from edgekube.server.security.revocations import removed_boards, spent_tokens
 from edgekube.server.security.secrets_encryption import load_keys
 from edgekube.server.security.server_files import write_file
 from edgekube.server.security.shared_revocations import merge_records
 from edgekube.server.snapshots import restore
 from edgekube.server.snapshots.archive import SnapshotContent, read_key, seal_snapshot
-from edgekube.server.snapshots.recovery import newest_intact
+from edgekube.server.snapshots.recovery import newest_intact, recover_files
 from tests.support.join_objects import AUTHORITY
 
 OWN_KEY = bytes(32)
@@ -103,3 +104,12 @@ def test_each_restore_saves_the_current_state_for_an_undo_and_installs_the_membe
     assert backup.read(undo.state, "/a/b") == b"current"
     assert undo.files["tls/client-ca.crt"] == AUTHORITY.certificate
     assert paths.member.read_bytes() == member
+
+
+@pytest.mark.parametrize("trace", ["etcd/member", "state.db", "snapshots/snapshot-1-20260101T000000Z"])
+def test_server_with_any_trace_of_a_cluster_never_starts_with_new_keys(paths, trace):
+    recover_files(paths, Problems())
+    (paths.root / trace).parent.mkdir(exist_ok=True)
+    (paths.root / trace).touch()
+    with pytest.raises(ProblemError, match="missing or damaged"):
+        recover_files(paths, Problems())
