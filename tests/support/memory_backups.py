@@ -3,13 +3,16 @@
 import contextlib
 import hashlib
 import itertools
+from dataclasses import dataclass, field
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
+from msgspec.structs import replace
 
 from edgekube.api.edge.backups import Backup, BackupConfiguration, Destination, Retention
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import StatusError
+from edgekube.lib.aio import Signal
 from edgekube.server.backups import repository
 from edgekube.server.backups.destination import DestinationConnection, Repositories
 from edgekube.server.backups.rclone import Rclone
@@ -44,6 +47,19 @@ def volume(name="pv", *, primary="a", report=(), backup=(), **spec):
         },
     }
     return msgspec.convert(tree, LocalVolume)
+
+
+@dataclass
+class FakeSettings:
+    configuration: BackupConfiguration
+    changed: Signal = field(default_factory=Signal)
+
+    def current(self):
+        return self.configuration
+
+    def change(self, **fields):
+        self.configuration = replace(self.configuration, **fields)
+        self.changed.notify()
 
 
 class MemoryDestination(Rclone):

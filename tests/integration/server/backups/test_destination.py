@@ -1,34 +1,16 @@
-"""Tests what happens when the settings of backups change, and when a server is recovered."""
+"""Tests what happens to a running restic when the settings of backups change."""
 
 import asyncio
-import contextlib
-from dataclasses import dataclass, field
-from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec.structs import replace
 
 from edgekube.api.edge.backups import BackupConfiguration, Destination
-from edgekube.lib.aio import Signal
-from edgekube.server.backups import destination, repository
+from edgekube.server.backups import repository
 from edgekube.server.backups.destination import DestinationConnection
 from edgekube.server.backups.settings import BackupError
 from tests.support.backups import KEY
-from tests.support.memory_backups import CONFIGURATION, MemoryDestination
+from tests.support.memory_backups import FakeSettings
 from tests.support.tasks import running
-
-
-@dataclass
-class FakeSettings:
-    configuration: BackupConfiguration
-    changed: Signal = field(default_factory=Signal)
-
-    def current(self):
-        return self.configuration
-
-    def change(self, **fields):
-        self.configuration = replace(self.configuration, **fields)
-        self.changed.notify()
 
 
 @pytest.mark.extended
@@ -50,48 +32,3 @@ async def test_only_a_new_destination_or_key_interrupts_restic(tmp_path, monkeyp
             await restic
         async with connection.open(check=False) as restarted:
             assert await restarted.records() == []
-
-
-@pytest.mark.looptime
-@pytest.mark.parametrize(
-    ("change", "starts"),
-    [({"schedule": "@hourly"}, 1), ({"key": "other"}, 2), ({"destination": Destination(url="/other")}, 2)],
-)
-async def test_next_backup_uses_the_current_destination_and_key(monkeypatch, change, starts):
-    start = Mock(return_value=contextlib.nullcontext(Mock(raise_on_exit=asyncio.Event().wait)))
-    monkeypatch.setattr(destination, "run_rclone", start)
-    settings = FakeSettings(CONFIGURATION)
-    connection = DestinationConnection(settings)
-    async with running(connection.run()):
-        for _ in range(2):
-            async with connection.open(check=False):
-                settings.change(**change)
-            await asyncio.sleep(1)
-    assert start.call_count == starts
-
-
-async def test_backup_of_the_server_contains_its_key_and_is_readable_after_a_power_cut(monkeypatch):
-    disk = MemoryDestination(monkeypatch)
-    monkeypatch.setattr(destination, "run_rclone", lambda _destination: contextlib.nullcontext(disk))
-    monkeypatch.setattr(repository, "memory_file", contextlib.nullcontext)
-    disk.files[f"server/index/{'0' * 64}"] = b"half"
-    record = await disk.repositories.back_up_server(
-        Mock(take=AsyncMock(return_value=b"state"), export_key=lambda: b"key")
-    )
-    assert disk.log[0] == "rebuild-index --read-all-packs"
-    archive = disk.restic.call_args.kwargs["stdin"]
-    await disk.add_backup(b"newer", "")
-
-    for command, error, message in (
-        ("cat", "wrong password", "^the key does not open"),
-        ("dump", "bad pack", "is damaged"),
-    ):
-        disk.errors = {command: error}
-        with pytest.raises(BackupError, match=message):
-            await destination.download_server_backup(None, KEY, backup="")
-    assert "rebuild-index --read-all-packs" in disk.log
-    disk.restic.side_effect = lambda *_, **_options: Mock(exit_code=0, stdout=archive)
-    assert await destination.download_server_backup(None, KEY, backup=record.snapshot[:8]) == (
-        record,
-        {"cluster.snapshot": b"state", "snapshot.key": b"key"},
-    )

@@ -136,12 +136,24 @@ async def test_invalid_upload_is_not_stored(server, path, options, message):
 
 
 @pytest.mark.looptime
-@pytest.mark.parametrize("stalls", [False, True])
-async def test_upload_cannot_outlast_its_backup(server, stalls):
+@cases(
+    "changed, stalls",
+    {
+        "ends normally": (ENDED, False),
+        "stalls": (ENDED, True),
+        "request is withdrawn": (volume(backupRequest=""), True),
+        "next backup has begun": (volume(backupRequest="next", backup={"request": "now"}), True),
+    },
+)
+async def test_upload_cannot_outlast_its_backup(server, changed, stalls):
+    await server.send("POST", PACK, during=lambda: asyncio.sleep(1))
+    server.disk.files.clear()
+
     async def end_backup():
-        server.live = ENDED
+        await asyncio.sleep(1)
+        server.live = changed
         if stalls:
-            server.cache.set(ENDED)
+            server.cache.set(changed)
             await asyncio.Event().wait()
 
     with pytest.raises(Expired):
@@ -206,3 +218,11 @@ async def test_backup_does_not_fill_the_mount_point_of_an_unmounted_disk(server)
     with pytest.raises(BackupError, match="its disk is mounted"):
         await server.send("POST", "open-for-backup")
     assert server.disk.log.count("init") == 1
+
+
+async def test_parent_of_a_backup_is_the_last_recorded_snapshot_while_that_exists(server):
+    recorded = await server.disk.add_backup(b"good")
+    server.disk.add("volumes/pv/snapshots", b"forged")
+    assert json.loads((await server.send("POST", "open-for-backup")).body)["backup"] == recorded
+    del server.disk.files[f"volumes/pv/snapshots/{recorded}"]
+    assert "backup" not in json.loads((await server.send("POST", "open-for-backup")).body)

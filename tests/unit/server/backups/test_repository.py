@@ -1,11 +1,15 @@
 """Tests that recording, verifying and pruning never destroy a good backup. restic is simulated."""
 
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
 from edgekube.api.edge.backups import Backup
 from edgekube.api.errors import BadRequest
 from edgekube.server.backups.destination import Repositories
 from edgekube.server.backups.records import select_record
+from edgekube.server.backups.repository import ResticFailed
 from edgekube.server.backups.settings import BackupError
 from tests.support.memory_backups import KEY, ONLY_THE_LAST, MemoryDestination
 
@@ -138,3 +142,25 @@ async def test_deletion_removes_the_records_last_and_affects_one_volume(disk, re
     await disk.add_backup(b"good")
     await repository.delete()
     assert (disk.files, disk.log[-1]) == (others, "DELETE records/volumes/pv")
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("code", "seconds", "message"), [(-9, 0, "was killed"), (1, 0, "unreachable"), (0, 900, "unreachable")]
+)
+async def test_outage_ends_restic_and_is_not_mistaken_for_damage(disk, repository, code, seconds, message):
+    async def run(*_command, **_options):
+        return await asyncio.sleep(seconds, Mock(exit_code=code, stderr=b""))
+
+    disk.restic.side_effect = run
+    disk.names = AsyncMock(side_effect=BackupError("unreachable"))
+    with pytest.raises(BackupError, match=message) as failure:
+        await repository.check_key()
+    assert failure.type is not ResticFailed
+
+
+async def test_stale_lock_blocks_neither_a_backup_of_the_server_nor_a_repair(disk):
+    disk.add("server/locks", b"stale")
+    disk.files[f"server/index/{'0' * 64}"] = b"half"
+    await disk.repositories.back_up_server(Mock(take=AsyncMock(return_value=b""), export_key=bytes))
+    assert disk.log[:3] == ["unlock", "unlock", "rebuild-index --read-all-packs"]

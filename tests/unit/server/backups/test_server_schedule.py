@@ -61,3 +61,17 @@ async def test_backup_is_taken_when_it_is_due(disk, monkeypatch, age, number):
     async with running(schedule_for(disk, Problems()).run()):
         await asyncio.sleep(1)
     assert (await disk.repositories.records())[-1].number == number
+
+
+@pytest.mark.looptime
+async def test_backups_continue_on_request_and_on_schedule(disk, monkeypatch):
+    monkeypatch.setattr("time.time", clock := Mock(return_value=1_800_000_000))
+    schedule = schedule_for(disk, Problems())
+    async with running(schedule.run()):
+        await asyncio.sleep(1)
+        schedule.request_backup()
+        await asyncio.sleep(1)
+        assert len(await disk.repositories.records()) == 2
+        clock.return_value += 90_000
+        await asyncio.sleep(600)
+    assert len({each.snapshot for each in await disk.repositories.records()}) == 3

@@ -144,3 +144,23 @@ async def test_status_does_not_show_the_backups_of_a_former_destination(disk):
         {"spec": {"backupRequest": None}},
         {"status": {"backup": None}},
     ]
+
+
+async def test_failed_backup_is_repeated_after_a_delay(disk, monkeypatch):
+    clock = Mock(time=lambda: 1_800_000_000, monotonic=lambda: 1000)
+    monkeypatch.setattr("edgekube.server.backups.volume_schedule.time", clock)
+    key = Key("", "pv")
+    volumes = {key: volume(report={"backup": {"request": "now", "state": "Failed"}})}
+    schedule = VolumeSchedule(
+        volumes,
+        writer := AsyncMock(),
+        settings=disk.settings,
+        destination=disk.connection,
+        on_first_backup=None,
+    )
+    await schedule.reconcile(key)
+    volumes[key] = volume(backup=writer.patch.call_args.args[1]["status"]["backup"])
+    assert await schedule.reconcile(key) > 0
+    clock.monotonic = lambda: 1120
+    await schedule.reconcile(key)
+    assert writer.patch.call_args.args[1]["spec"]["backupRequest"] != "now"

@@ -1,6 +1,7 @@
 """Tests which processes the fencing guard kills, and when it lets the watchdog reboot the node."""
 
 import signal
+import socket
 from unittest.mock import Mock, call
 
 import pytest
@@ -38,3 +39,12 @@ def test_pods_are_killed_for_a_minute_from_their_deadline(tmp_path, monkeypatch,
     fence_guard.guard(tmp_path)
     assert events["first"] == events["second"] == [2.5 + second for second in range(60)]
     assert events["keepalive"][-1] == last_keepalive
+
+
+def test_keepalive_reaches_systemd(tmp_path, system, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    system.environ = {"NOTIFY_SOCKET": "notify"}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind("notify")
+        fence_guard.feed_watchdog()
+        assert systemd.recv(100, socket.MSG_DONTWAIT) == b"WATCHDOG=1"

@@ -7,6 +7,7 @@ import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.agent.kubelet.offline.fencing import FenceDependencies, PodFence
 from edgekube.client.control.object_errors import ObjectErrors
@@ -96,3 +97,16 @@ async def test_restart_of_the_agent_neither_extends_a_lease_nor_stops_a_pod(tmp_
 async def test_interrupted_job_does_not_count_as_finished(tmp_path, policy, is_running, fails):
     (tmp_path / "db").write_text("0")
     assert Node(tmp_path, is_running=is_running, restartPolicy=policy).worker.terminate.called is fails
+
+
+async def test_pod_that_is_added_later_does_not_wait_for_the_timer_of_a_longer_lease(tmp_path):
+    (tmp_path / "db").write_text(str(asyncio.get_running_loop().time() + 9999))
+    node = Node(tmp_path)
+    node.renew.side_effect = Disconnected("offline")
+    later = Node(tmp_path / "absent", is_running=True)
+    later.worker.pod = replace(later.worker.pod, metadata=replace(later.worker.pod.metadata, uid="later"))
+    async with running(node.fence.run()):
+        await asyncio.sleep(1)
+        node.fence.add(later.worker)
+        await asyncio.sleep(56)
+    assert (bool(node.stopped), bool(later.stopped)) == (False, True)

@@ -47,3 +47,4 @@ def test_failed_download_is_reported(reason, count):
 @pytest.mark.parametrize("budget", PARSERS)
 def test_node_with_any_budget_downloads_first(budget):
     assert downloads_first(node("a", annotations={budget: "1"}))
+    assert not plan(workload([pod("a")]), {"a": node("a")}).held

@@ -86,6 +86,7 @@ def test_at_most_max_unavailable_pods_are_replaced_at_once(state, action, limit)
             True,
         ),
         "deleted for the update": ([], {"missing": 1} | OWED, True),
+        "missing for another reason": ([pod("a")], {"missing": 1} | OWED, False),
         "deleted and scaled away": ([], OWED, False),
         "deleted daemon": ([], DAEMONS | OWED, True),
         "daemon that was created again": ([pod("a2", "new")], {"age": 10} | DAEMONS | OWED, False),
@@ -162,6 +163,7 @@ def test_new_revision_reaches_only_the_open_waves(state, updated):
         "not started": ([pod("a")], stored("a", "Downloading"), False),
         "updated": ([pod("a", "new")], {}, True),
         "on trial": ([pod("a"), successor("a")], {}, True),
+        "one of two pods is updated": ([pod("a", "new"), pod("a2")], {}, True),
         "trial of another update": ([pod("a"), successor("a", update_id="older-0")], {}, False),
         "evicted while switching": ([], stored("a", "Switching"), True),
         "evicted while canceling": ([], stored("a", "Switching", reason="Canceling"), False),
@@ -265,6 +267,11 @@ def test_later_wave_does_not_finish_if_its_only_evidence_is_a_failure():
         "evicted": ([pod("a", "new", status={"phase": "Failed", "reason": "Evicted"})], {}, "PodFailed"),
         "old pod was evicted": ([pod("a", status={"phase": "Failed", "reason": "Evicted"})], {}, ""),
         "node shutdown": ([pod("a", "new", status={"phase": "Failed", "reason": "NodeShutdown"})], {}, ""),
+        "stopped for another trial": (
+            [pod("a", "new", ready=False), successor("a", update_id="older-0")],
+            {"age": 90},
+            "",
+        ),
         "recorded": ([pod("a")], {"status": stored("a", "Failed", reason="Earlier")}, "Earlier"),
         "retried": (
             [pod("a")],
@@ -401,3 +408,44 @@ def test_new_pod_that_fits_on_no_node_returns_to_the_stable_revision(revision, r
 )
 def test_rollout_is_planned_again_at_the_next_deadline(ready, age, delay):
     assert planned([pod("a", "new", ready=ready)], age=age).requeue_after == delay
+
+
+def test_lost_canary_keeps_its_place_in_later_plans():
+    status = stored("a", "Switching")
+    for _ in range(3):
+        result = planned([pod("b")], nodes={"a": OFFLINE}, policy={"waves": CANARY}, status=status)
+        assert result.revisions["b"] == "old"
+        status = {"nodes": result.status.nodes}
+
+
+def test_partly_updated_node_is_rolled_back_outside_the_window():
+    (step,) = planned(
+        [pod("a"), pod("a2", "new")], policy={"maintenance_window": WINDOW}, status=ROLLED_BACK
+    ).steps
+    assert step.goal.window is None
+
+
+@cases(
+    "state",
+    {
+        "later wave": {},
+        "pinned": {"spec": {"pins": {"b": "old"}}},
+        "next rollout": {"status": {"revision": "older"}},
+    },
+)
+def test_node_leaves_a_revision_that_has_not_failed_only_in_the_window(state):
+    result = planned(
+        [pod("a"), pod("b", "older")], policy={"waves": CANARY, "maintenance_window": WINDOW}, **state
+    )
+    assert [step.goal.window for step in result.steps] == [WINDOW, WINDOW]
+
+
+def test_mistyped_pin_does_not_change_the_revision_of_its_node():
+    assert planned([pod("a", "older")], spec={"pins": {"a": "typo"}}).revisions == {"a": "older"}
+
+
+def test_retry_does_not_undo_the_waves_that_are_open():
+    result = planned(
+        [pod("a", "new"), pod("b")], policy={"waves": CANARY}, status=CANARY_PASSED, spec={"attempt": 1}
+    )
+    assert result.revisions == {"a": "new", "b": "new"}

@@ -96,7 +96,7 @@ def test_volume_can_be_recovered_after_a_stolen_primary_has_raised_its_epoch_to_
 
 
 def test_primary_can_report_only_past_copies_of_this_epoch_on_its_standbys():
-    copies = [{"node": name, "time": "2099-01-01T00:00:00Z"} for name in ("n2", "n3")]
+    copies = [{"node": name, "time": "2099-01-01T00:00:00Z"} for name in ("n1", "n2", "n3")]
     volume = plan_status(VOLUME, "n1", report=report(standbys=copies), now=NOW)
     assert volume.status.nodes[0].standbys == (StandbyCopy(node="n3", time="2026-01-31T12:00:00Z"),)
     assert plan_status(volume, "n1", report=report(epoch=3), now=NOW).status.nodes[0].standbys == ()
@@ -141,3 +141,7 @@ async def test_number_and_size_of_the_reports_of_a_node_are_limited(monkeypatch,
     writer.enqueue("n1", (1, others), report(message="x" * length))
     await writer.reconcile(("n1", "pv1"))
     assert update.called is is_stored
+    await writer.reconcile(("n1", "0"))
+    writer.enqueue("n1", (2, 0), report(state="Missing"))
+    await writer.reconcile(("n1", "pv1"))
+    assert update.call_args.args[0].status.nodes[0].state == "Missing"

@@ -124,7 +124,16 @@ async def test_volume_that_has_lost_its_data_is_not_backed_up(node, runs):
     assert ((await node.back_up("quiet")).message, node.relay.commit.called) == ("missing", False)
 
 
-async def test_second_pass_reads_recently_written_files_again_and_follows_no_link(node, monkeypatch):
+@cases("start, end", {"steady clock": (1, 1001), "set back": (9999, 1001), "set forward": (1, 9999)})
+async def test_second_pass_reads_recently_written_files_again_and_follows_no_link(
+    node, monkeypatch, start, end
+):
+    now = node.directory.stat().st_ctime
+    clock = Mock(
+        time=lambda: now + (end if node.frozen_in_runs else start),
+        monotonic=lambda: 1000 * len(node.frozen_in_runs),
+    )
+    monkeypatch.setattr(transfer, "time", clock)
     (node.directory / "link").symlink_to("/etc")
     monkeypatch.setattr("os.utime", utime := Mock())
     await node.back_up("write", "quiet")

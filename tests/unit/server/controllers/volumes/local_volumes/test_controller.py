@@ -8,13 +8,16 @@ from msgspec.structs import replace
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key, key_of
 from edgekube.server.controllers.volumes.local_volumes import controller
 from tests.support.controllers.local_volumes import (
     CLAIM,
+    WRITTEN_OFF,
     node,
     persistent_volume,
     pod,
+    storage_class,
     volume,
 )
 from tests.support.controllers.offline_context import offline_context, record_writes
@@ -86,7 +89,7 @@ async def test_fencing_uses_the_lease_of_the_primary_and_the_time_since_its_pods
     tick = Mock()
     context = offline_context(OBJECTS, tick=tick, pod_lease_age={"a": 7}.get)
     reconciler = controller.LocalVolumeReconciler(context)
-    for now, name, seconds in ((0, "db", 0), (10, "db", 10), (20, "second", 0)):
+    for now, name, seconds in ((5, "db", 0), (15, "db", 10), (20, "second", 0)):
         tick.return_value = now
         context.informers.of(PODS).set(renamed(pod(), name))
         assert await reconciler.reconcile(KEY) == 5
@@ -106,3 +109,25 @@ async def test_transition_ends_only_after_all_its_other_writes(writer):
         ("update", None),
     ]
     assert writer.update.call_args.args[0].spec.transition is None
+
+
+async def test_failover_reports_its_loss_on_the_claim(writer):
+    context = offline_context(OBJECTS | {NODES: [node("a", **WRITTEN_OFF), node("b")], PODS: []})
+    (created,) = persistent = context.informers.of(PERSISTENT_VOLUMES)
+    persistent.set(replace(created, metadata=replace(created.metadata, annotations={})))
+    await controller.LocalVolumeReconciler(context).reconcile(KEY)
+    claim, event = context.events.recorder().record.call_args.args
+    assert (claim, event.reason, writer.update.call_count) == (CLAIM, "VolumeFailover", 1)
+
+
+async def test_volume_gets_the_copies_of_its_storage_class(writer):
+    context = offline_context(OBJECTS | {STORAGE_CLASSES: [storage_class(parameters={"copies": "3"})]})
+    await controller.LocalVolumeReconciler(context).reconcile(KEY)
+    assert writer.update.call_args.args[0].spec.copies == 3
+
+
+async def test_change_of_any_related_object_or_of_a_possible_standby_causes_a_reconcile(monkeypatch):
+    monkeypatch.setattr(controller, "Controller", Mock())
+    objects = OBJECTS | {NODES: [node("c")], STORAGE_CLASSES: [storage_class()]}
+    watches = (call.args for call in controller.build(offline_context(objects)).watch.mock_calls)
+    assert [set(keys_of(obj)) for (obj,), keys_of in watches] == [{KEY}] * len(objects)

@@ -4,9 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, PROVISIONED_BY
+from edgekube.api.types import meta_v1
 from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import new_local_volume
 from edgekube.server.controllers.volumes.local_volumes.plan import plan
 from tests.support.controllers.local_volumes import (
+    CLAIM,
     TIME,
     node,
     persistent_volume,
@@ -52,3 +54,30 @@ def test_no_copy_is_released_while_the_primary_lacks_the_data(report, role):
 def test_volume_that_is_created_again_withdraws_all_deletions():
     spec = plan(state(volume(roles={"a": "Deleted", "b": "Deleted"}), persistent=existing())).spec
     assert (roles_in(spec), spec.epoch) == ({"a": "Primary", "b": "Retired"}, 20)
+
+
+@pytest.mark.parametrize(("controllers", "expected"), [([], False), ([False], False), ([False, True], True)])
+def test_only_a_claim_that_a_pod_controls_loses_its_scheduled_backups(controllers, expected):
+    owners = tuple(
+        meta_v1.OwnerReference(api_version="v1", kind="Pod", name="db", uid="db", controller=each)
+        for each in controllers
+    )
+    claim = replace(CLAIM, metadata=replace(CLAIM.metadata, owner_references=owners))
+    assert new_local_volume(existing(), {}, claim=claim).spec.is_ephemeral is expected
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_volume_is_not_managed_unless_it_names_exactly_one_node(count):
+    spec = existing().spec
+    required = replace(
+        spec.node_affinity.required,
+        node_selector_terms=spec.node_affinity.required.node_selector_terms * count,
+    )
+    spec = replace(spec, node_affinity=replace(spec.node_affinity, required=required))
+    assert new_local_volume(replace(existing(), spec=spec), {}) is None
+
+
+def test_volume_forgets_an_earlier_claim_and_the_handover_of_a_replaced_request():
+    current = volume(claimNamespace="earlier", handover="first", request={"id": "second", "action": "Move"})
+    spec = plan(state(current, persistent=existing())).spec
+    assert (spec.claim_namespace, spec.handover) == ("shop", "")

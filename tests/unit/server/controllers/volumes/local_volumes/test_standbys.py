@@ -89,3 +89,8 @@ def test_retained_volume_loses_only_redundant_copies(reports, roles):
 def test_report_of_a_former_standby_is_not_kept_for_its_return():
     found = state(volume(placements=volume().spec.placements[:1]))
     assert [each.node for each in planned_status(found, Plan(spec=found.spec)).nodes] == ["a"]
+
+
+@pytest.mark.parametrize(("labels", "is_replaced"), [({}, False), ({"kubernetes.io/arch": "arm"}, True)])
+def test_standby_that_no_longer_suits_the_pod_is_replaced(labels, is_replaced):
+    assert ("c" in roles_in(plan_standbys(state(pods=[pod()], b={"labels": labels})).spec)) is is_replaced

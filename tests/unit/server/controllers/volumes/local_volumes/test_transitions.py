@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import VolumeSource, VolumeTransition
+from edgekube.server.controllers.volumes.local_volumes.plan import depends_on_time
 from edgekube.server.controllers.volumes.local_volumes.transitions import (
     plan_transition,
     stranded_pods,
@@ -92,3 +93,23 @@ def test_reverted_move_starts_another_epoch_with_exactly_the_earlier_data():
 
 def test_only_pods_on_other_nodes_are_evicted():
     assert stranded_pods(state(pods=[pod("a"), pod(""), pod("b"), pod("b", is_deleted=True)])) == [pod("b")]
+
+
+@pytest.mark.parametrize(
+    ("request_id", "target", "outcome"),
+    [("move", OFFLINE, "Running"), ("move", WRITTEN_OFF, "Failed"), ("other", {}, "Failed")],
+)
+def test_promotion_waits_for_the_only_good_data_until_the_owner_gives_up(request_id, target, outcome):
+    transition = replace(MOVE, action="UseStandby", is_requested=True)
+    current = volume(
+        transition=transition,
+        request={"id": request_id, "action": "UseStandby"},
+        reports={"b": {"state": "Pending"}},
+        **SWITCHED,
+    )
+    assert plan_transition(state(current, b=target), transition).result.state == outcome
+
+
+@pytest.mark.parametrize("error", ["", "failed"])
+def test_failing_step_is_checked_again_until_its_time_limit(error):
+    assert depends_on_time(state(volume(transition=MOVE, copy={"error": error}))) is bool(error)

@@ -1,8 +1,10 @@
 """Tests which node takes a volume over, and which loss is reported."""
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import VolumeRequest
+from edgekube.api.types import core_v1
 from edgekube.server.controllers.volumes.local_volumes.triggers import (
     follow_sibling,
     plan_drain,
@@ -148,3 +150,42 @@ def test_drain_moves_a_volume_only_after_all_its_pods_were_evicted(fields, expec
 )
 def test_volume_follows_only_a_move_that_it_could_make_itself(move, fields, expected):
     assert target(follow_sibling(state(siblings=[volume(transition=MOVE | move)], **fields))) == expected
+
+
+OLD_COPY = {"state": "Pending", "hasCopy": True}
+
+
+@cases(
+    "role, reports, fields, expected",
+    {
+        "current copy before an old one": ("Standby", {"b": OLD_COPY, "c": {"hasCopy": True}}, {}, "c"),
+        "old copy before none": ("Standby", {"b": {"state": "Pending"}, "c": OLD_COPY}, {}, "c"),
+        "standby before a retired node": ("Retired", {"b": {"hasCopy": True}, "c": OLD_COPY}, {}, "c"),
+        "retired node as the last resort": ("Retired", {"b": OLD_COPY}, {"c": WRITTEN_OFF}, "b"),
+    },
+)
+def test_request_without_a_node_selects_the_best_copy(role, reports, fields, expected):
+    found = state(volume(roles={"b": role, "c": "Standby"}, reports=reports), a=WRITTEN_OFF, **fields)
+    assert target(plan_request(found, VolumeRequest(id="r", action="UseStandby"))) == expected
+
+
+def test_retired_node_is_not_selected_while_any_standby_may_return():
+    found = state(
+        volume(roles={"b": "Retired", "c": "Standby", "removed": "Standby"}), a=WRITTEN_OFF, c=OFFLINE
+    )
+    assert "no standby" in plan_request(found, VolumeRequest(id="r", action="UseStandby")).result.message
+
+
+@pytest.mark.parametrize(
+    ("action", "expected"), [("UseStandby", "b"), ("Restore", None), ("StartEmpty", None)]
+)
+def test_newer_data_on_a_standby_is_no_reason_to_replace_it(action, expected):
+    current = volume(handover="r", reports={"a": {"handover": "r"}, "b": {"epoch": 6}})
+    assert target(plan_request(state(current), VolumeRequest(id="r", action=action, node="b"))) == expected
+
+
+def test_loss_on_an_online_primary_lasts_until_now():
+    found = state(volume(handover="r", reports={"a": {"handover": "r", "state": "Missing"}}))
+    ready = core_v1.NodeCondition(type="Ready", status="True", last_transition_time=TIME)
+    found.nodes["a"] = replace(found.nodes["a"], status=core_v1.NodeStatus(conditions=(ready,)))
+    assert "Up to 10 minutes" in plan_request(found, VolumeRequest(id="r", action="UseStandby")).event.message
