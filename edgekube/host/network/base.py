@@ -6,7 +6,7 @@
 - `HostAddresses` watches the node's own IP addresses.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, Protocol
@@ -118,6 +118,57 @@ class PodNetwork(Protocol):
     async def traffic(self, uid: str) -> TrafficCounters:
         """Return the traffic counters of the pod's network interface."""
         ...
+
+
+OpenNetwork = Callable[[], Awaitable[PodNetwork]]
+
+
+class NotifyingPodNetwork:
+    """A PodNetwork that calls a function after a pod is attached or detached."""
+
+    def __init__(
+        self,
+        network: PodNetwork,
+        *,
+        on_attached: Callable[[], Awaitable[None]],
+        on_detached: Callable[[], None],
+    ) -> None:
+        self._network = network
+        self._on_attached = on_attached
+        self._on_detached = on_detached
+
+    async def reserve(self, uid: str) -> Attachment:
+        """Reserve the pod's address and network namespace."""
+        return await self._network.reserve(uid)
+
+    async def attach(
+        self,
+        uid: str,
+        hostname: str,
+        *,
+        sysctls: Mapping[str, str],
+        bandwidth: Bandwidth = UNLIMITED,
+        loopback: bool = False,
+    ) -> Attachment:
+        """Attach the pod as `PodNetwork.attach` does, then wait for `on_attached` and raise its errors."""
+        attachment = await self._network.attach(
+            uid, hostname, sysctls=sysctls, bandwidth=bandwidth, loopback=loopback
+        )
+        await self._on_attached()
+        return attachment
+
+    async def detach(self, uid: str) -> None:
+        """Detach the pod from the network, then call `on_detached`."""
+        await self._network.detach(uid)
+        self._on_detached()
+
+    async def list(self) -> Sequence[Attachment]:
+        """Return the network attachments of all pods that have an IP address."""
+        return await self._network.list()
+
+    async def traffic(self, uid: str) -> TrafficCounters:
+        """Return the pod's traffic counters."""
+        return await self._network.traffic(uid)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,30 +1,29 @@
 """Enforce NetworkPolicies on the node by keeping packet filter rules in sync with the cluster cache.
 
-A pod never starts without its policies. `PolicyEnforcingPodNetwork` programs them after it assigns the pod's
+A pod never starts without its policies. The enforcer programs them after the network assigns the pod's
 address and before it returns to the kubelet. If they cannot be programmed, attaching the pod fails.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from edgekube.agent.network.policies.plan import PolicyInputs, plan_policies
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.host.network.base import (
-    UNLIMITED,
     Attachment,
-    Bandwidth,
     NetworkError,
+    NotifyingPodNetwork,
+    OpenNetwork,
     PodNetwork,
-    TrafficCounters,
 )
 from edgekube.host.network.policy import DesiredPolicies, Direction, IsolatedPod, PolicyRules
 
 log = logging.getLogger(__name__)
 
-OpenNetwork = Callable[[], Awaitable[PodNetwork]]
+
 _SETTLE_SECONDS = 2.0
 """The delay between an nftables change notification and the check. This process's own changes also notify."""
 _KEY = "policies"
@@ -115,7 +114,9 @@ class NetworkPolicyEnforcer:
         rules of the running pods would be removed.
         """
         await self._cache.policies.synced.wait()
-        return PolicyEnforcingPodNetwork(await self._network(), self)
+        return NotifyingPodNetwork(
+            await self._network(), on_attached=self.admit, on_detached=self.schedule_sync
+        )
 
     async def enforce(self) -> None:
         """Update the kernel's packet filter rules to match the desired NetworkPolicies.
@@ -226,55 +227,3 @@ class NetworkPolicyEnforcer:
                 raise
             # A node without policies can run on a kernel without nftables. `reconcile` logs the error.
             self.schedule_sync()
-
-
-class PolicyEnforcingPodNetwork:
-    """A PodNetwork that enforces a pod's NetworkPolicies before its containers can start."""
-
-    def __init__(self, network: PodNetwork, policies: NetworkPolicyEnforcer) -> None:
-        self._network = network
-        self._policies = policies
-
-    async def reserve(self, uid: str) -> Attachment:
-        """Reserve the pod's address and network namespace."""
-        return await self._network.reserve(uid)
-
-    async def attach(
-        self,
-        uid: str,
-        hostname: str,
-        *,
-        sysctls: Mapping[str, str],
-        bandwidth: Bandwidth = UNLIMITED,
-        loopback: bool = False,
-    ) -> Attachment:
-        """Attach the pod to the network and enforce its NetworkPolicies.
-
-        Args:
-            uid: The UID of the pod.
-            hostname: The hostname of the pod.
-            sysctls: The sysctls to set for the pod.
-            bandwidth: The bandwidth limits of the pod.
-            loopback: Whether connections to 127.0.0.0/8 may be forwarded to the pod's hostPorts.
-
-        Raises:
-            NetworkError: The pod cannot be attached, or its policies cannot be enforced.
-        """
-        attachment = await self._network.attach(
-            uid, hostname, sysctls=sysctls, bandwidth=bandwidth, loopback=loopback
-        )
-        await self._policies.admit()
-        return attachment
-
-    async def detach(self, uid: str) -> None:
-        """Detach the pod from the network and schedule the removal of its NetworkPolicy rules."""
-        await self._network.detach(uid)
-        self._policies.schedule_sync()
-
-    async def list(self) -> Sequence[Attachment]:
-        """Return the network attachments of all pods that have an IP address."""
-        return await self._network.list()
-
-    async def traffic(self, uid: str) -> TrafficCounters:
-        """Return the pod's traffic counters."""
-        return await self._network.traffic(uid)

@@ -3,21 +3,14 @@
 A hostPort forwards a port of the node to a pod and preserves the client's address.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-
 from edgekube.agent.network.services.endpoints import FAMILIES, IPFamily
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.host.network.base import (
     ANY_IPV4,
-    UNLIMITED,
-    Attachment,
     Backend,
-    Bandwidth,
     ForwardingRule,
     Frontend,
-    PodNetwork,
-    TrafficCounters,
     Transport,
 )
 
@@ -56,47 +49,3 @@ def _frontend(port: core_v1.ContainerPort, family: IPFamily) -> Frontend | None:
     if not hosts or hosts[0] == "::1":
         return None
     return Frontend(hosts[0], Transport[transport], port.host_port)
-
-
-OpenNetwork = Callable[[], Awaitable[PodNetwork]]
-
-
-class NotifyingPodNetwork:
-    """A PodNetwork that calls `on_change` after a pod is attached or detached."""
-
-    def __init__(self, network: PodNetwork, on_change: Callable[[], None]) -> None:
-        self._network = network
-        self._on_change = on_change
-
-    async def reserve(self, uid: str) -> Attachment:
-        """Reserve the pod's address and network namespace."""
-        return await self._network.reserve(uid)
-
-    async def attach(
-        self,
-        uid: str,
-        hostname: str,
-        *,
-        sysctls: Mapping[str, str],
-        bandwidth: Bandwidth = UNLIMITED,
-        loopback: bool = False,
-    ) -> Attachment:
-        """Attach the pod as `PodNetwork.attach` does, then call `on_change`."""
-        attachment = await self._network.attach(
-            uid, hostname, sysctls=sysctls, bandwidth=bandwidth, loopback=loopback
-        )
-        self._on_change()
-        return attachment
-
-    async def detach(self, uid: str) -> None:
-        """Detach the pod from the network, then call `on_change`."""
-        await self._network.detach(uid)
-        self._on_change()
-
-    async def list(self) -> Sequence[Attachment]:
-        """Return the network attachments of all pods that have an IP address."""
-        return await self._network.list()
-
-    async def traffic(self, uid: str) -> TrafficCounters:
-        """Return the pod's traffic counters."""
-        return await self._network.traffic(uid)

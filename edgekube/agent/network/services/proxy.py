@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from edgekube.agent.network.services.endpoints import unreachable_nodes
 from edgekube.agent.network.services.health_check_ports import HealthCheckServer, plan_health_check
-from edgekube.agent.network.services.host_ports import NotifyingPodNetwork, OpenNetwork, plan_host_ports
+from edgekube.agent.network.services.host_ports import plan_host_ports
 from edgekube.agent.network.services.plan import (
     DesiredRules,
     NodeContext,
@@ -29,7 +29,15 @@ from edgekube.api.helpers.endpoint_slices import is_proxied, service_key
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.client.control.reconcile import Controller
-from edgekube.host.network.base import ForwardingRule, Frontend, NetworkError, PodNetwork, ServiceRules
+from edgekube.host.network.base import (
+    ForwardingRule,
+    Frontend,
+    NetworkError,
+    NotifyingPodNetwork,
+    OpenNetwork,
+    PodNetwork,
+    ServiceRules,
+)
 from edgekube.host.network.sysctl import has_ipv6
 from edgekube.lib.supervisor import Component, LoopGroup
 
@@ -136,7 +144,12 @@ class ServiceProxy:
         """Return a pod network that notifies the proxy when pods are attached or detached."""
         if self._network is None:
             raise NetworkError("the service proxy was created without a pod network")
-        return NotifyingPodNetwork(await self._network(), self._mark_pods_dirty)
+        return NotifyingPodNetwork(
+            await self._network(), on_attached=self._pod_attached, on_detached=self._mark_pods_dirty
+        )
+
+    async def _pod_attached(self) -> None:
+        self._mark_pods_dirty()
 
     async def _watch_connections(self, usage: ServiceUsage) -> None:
         def connecting(destination: Frontend) -> None:

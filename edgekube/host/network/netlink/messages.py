@@ -194,14 +194,8 @@ class NetfilterSocket:
         Raises:
             NetlinkError: The kernel rejected the change.
         """
-        self._sequence += 1
-        self.send(message(kind, flags | REQUEST | ACK, self._sequence, body))
-        for reply in self._replies():
-            failed = failure(reply)
-            if failed is not None:
-                number, detail = failed
-                if number:
-                    raise NetlinkError(operation, number, detail)
+        for reply in self._exchange(operation, kind, flags=flags | ACK, body=body):
+            if reply.type == _ERROR:
                 return
 
     def dump(self, operation: str, kind: int, body: bytes) -> Iterator[bytes]:
@@ -212,12 +206,7 @@ class NetfilterSocket:
             kind: The netlink message type.
             body: The body of the request, which may contain a filter.
         """
-        self._sequence += 1
-        self.send(message(kind, REQUEST | DUMP, self._sequence, body))
-        for reply in self._replies():
-            failed = failure(reply)
-            if failed is not None:
-                raise NetlinkError(operation, *failed)
+        for reply in self._exchange(operation, kind, flags=DUMP, body=body):
             if reply.type == _DONE:
                 return
             yield reply.body
@@ -230,17 +219,15 @@ class NetfilterSocket:
             kind: The netlink message type.
             body: The body of the request, which identifies the object.
         """
-        self._sequence += 1
-        self.send(message(kind, REQUEST, self._sequence, body))
-        for reply in self._replies():
-            failed = failure(reply)
-            if failed is not None:
-                raise NetlinkError(operation, *failed)
-            return reply.body
-        raise AssertionError
+        return next(self._exchange(operation, kind, flags=0, body=body)).body
 
-    def _replies(self) -> Iterator[Reply]:
+    def _exchange(self, operation: str, kind: int, *, flags: int, body: bytes) -> Iterator[Reply]:
+        """Send a request and yield its replies. An error reply with the number 0 is an acknowledgment."""
+        self.send(message(kind, flags | REQUEST, self.reserve(1), body))
         while True:
             for reply in self.receive():
                 if reply.sequence == self._sequence:
+                    number, detail = failure(reply) or (0, "")
+                    if number:
+                        raise NetlinkError(operation, number, detail)
                     yield reply

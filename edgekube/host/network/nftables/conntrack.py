@@ -8,17 +8,13 @@ the flow has been idle for two minutes.
 import errno
 import socket
 import struct
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from pathlib import Path
-from typing import Any
-
-from pyroute2.netlink.exceptions import NetlinkError as Refused
-from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple, NFCTSocket
 
 from edgekube.host.network.base import Backend, ConntrackUsage, Frontend, NetworkError
-from edgekube.host.network.netlink.messages import NetfilterSocket, NetlinkError, attribute, attributes
+from edgekube.host.network.netlink.messages import NetfilterSocket, NetlinkError, attribute, attributes, nest
 from edgekube.lib.net.hosts import socket_family
 
 SYSCTLS = Path("/proc/sys/net/netfilter")
@@ -64,9 +60,9 @@ def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
     `allowed` maps each Service address that must be checked to its current backends.
 
     If it has only a few IPv4 addresses, the kernel filters the flows of each address. Otherwise, all flows
-    are listed once and compared as raw bytes, because pyroute2 takes 0.2 ms to decode a flow. IPv6 flows are
-    always listed in full, because the kernel's filter compares IPv6 addresses incorrectly (even in Linux
-    6.18).
+    are listed once. IPv6 flows are always listed in full, because the kernel's filter compares IPv6 addresses
+    incorrectly (even in Linux 6.18). Flows are compared as raw bytes, because pyroute2 takes 0.2 ms to decode
+    one.
 
     Returns:
         The number of deleted flows.
@@ -74,29 +70,27 @@ def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
     by_family: dict[int, dict[Frontend, Collection[Backend]]] = {}
     for frontend, backends in allowed.items():
         by_family.setdefault(socket_family(frontend.address), {})[frontend] = backends
-    return sum(
-        _delete_one_by_one(frontends)
-        if family == socket.AF_INET and len(frontends) <= _MAX_FILTERED_FRONTENDS
-        else _delete_in_bulk(family, _stale_predicate(family, frontends))
-        for family, frontends in by_family.items()
-    )
+    deleted = 0
+    for family, frontends in by_family.items():
+        is_filtered = family == socket.AF_INET and len(frontends) <= _MAX_FILTERED_FRONTENDS
+        is_stale = _stale_predicate(family, frontends)
+        for dump_filter in map(_destination_filter, frontends) if is_filtered else (b"",):
+            deleted += _delete_in_bulk(family, is_stale, dump_filter=dump_filter)
+    return deleted
 
 
 _MAX_FILTERED_FRONTENDS = 4
 
 
-def _delete_one_by_one(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
-    deleted = 0
-    with _connection() as connection:
-        for frontend, backends in allowed.items():
-            current = {(backend.address, backend.port) for backend in backends}
-            address = None if frontend.is_node_port else frontend.address
-            to = NFCTAttrTuple(daddr=address, proto=frontend.transport.value, dport=frontend.port)
-            for flow in _flows(connection, tuple_orig=to):
-                reply_tuple = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_REPLY"))
-                if (reply_tuple.saddr, reply_tuple.sport) not in current:
-                    deleted += _delete(connection, flow)
-    return deleted
+def _destination_filter(frontend: Frontend) -> bytes:
+    """Return a dump filter for the IPv4 flows to a Service address. Kernels before 5.8 ignore it."""
+    protocol = attribute(1, bytes([frontend.transport.value]))
+    ends = nest(2, protocol, attribute(_TARGET_PORT, _PORT.pack(frontend.port)))
+    flags = _BY_PROTOCOL | _BY_TARGET_PORT
+    if not frontend.is_node_port:
+        ends += nest(1, attribute(_TARGET, socket.inet_aton(frontend.address)))
+        flags |= _BY_TARGET
+    return nest(_ORIGINAL, ends) + nest(_FILTER, attribute(_ORIGINAL, struct.pack("=I", flags)))
 
 
 def delete_pod_flows(address: str) -> int:
@@ -124,8 +118,8 @@ def _delete_from(source: bytes, direction: int) -> int:
     `direction` selects whether the original or the reply direction is compared. The flows are compared as raw
     bytes for speed, because a busy pod leaves thousands of them.
     """
-    ends = attribute(direction | _NESTED, attribute(1 | _NESTED, attribute(_SOURCE, source)))
-    dump_filter = ends + attribute(_FILTER | _NESTED, attribute(direction, _BY_SOURCE))
+    ends = nest(direction, nest(1, attribute(_SOURCE, source)))
+    dump_filter = ends + nest(_FILTER, attribute(direction, _BY_SOURCE))
     # Kernels before 5.8 ignore the filter.
     return _delete_in_bulk(
         socket.AF_INET, lambda flow: _endpoint(flow, direction, _SOURCE)[0] == source, dump_filter=dump_filter
@@ -148,41 +142,6 @@ def delete_unanswered_flows(cidrs: Collection[str]) -> int:
     return sum(_delete_in_bulk(family, is_stale) for family in set(map(socket_family, cidrs)))
 
 
-@contextmanager
-def _connection() -> Iterator[Any]:
-    """Yield a connection to the IPv4 conntrack table. The thread must not run an event loop."""
-    connection = NFCTSocket()
-    try:
-        yield connection
-    except Refused as error:
-        raise NetlinkError("flows", error.code) from error
-    finally:
-        connection.close()
-
-
-def _flows(connection: Any, **ends: NFCTAttrTuple) -> list[Any]:
-    """Return the conntrack flows that match the address and port tuple in `ends`.
-
-    Kernels before 5.8 ignore the filter in the request, so the result is also filtered here.
-    """
-    ((direction, expected),) = ends.items()
-    name = f"CTA_{direction.upper()}"
-    return [flow for flow in connection.dump(**ends) if expected.nla_eq(socket.AF_INET, flow.get_attr(name))]
-
-
-def _delete(connection: Any, flow: Any) -> bool:
-    """Delete a conntrack flow, and return whether it still existed."""
-    ends = {"attrs": flow.get_attr("CTA_TUPLE_ORIG")["attrs"]}
-    try:
-        # The ID prevents deleting a newer flow between the same endpoints.
-        connection.entry("del", tuple_orig=ends, id=flow.get_attr("CTA_ID"))
-    except Refused as error:
-        if error.code != errno.ENOENT:
-            raise
-        return False
-    return True
-
-
 _LIST = 1 << 8 | 1
 _DELETE = 1 << 8 | 2
 _ORIGINAL = 1
@@ -193,13 +152,15 @@ _SEEN_REPLY = 2
 _FILTER = 25
 _BY_SOURCE = struct.pack("=I", 1)
 """The flag CTA_FILTER_F_CTA_IP_SRC of CTA_FILTER, which filters flows by source address."""
+_BY_TARGET = 1 << 1
+_BY_PROTOCOL = 1 << 3
+_BY_TARGET_PORT = 1 << 5
 _SOURCE = 1
 _TARGET = 2
 _SOURCE6 = 3
 _TARGET6 = 4
 _SOURCE_PORT = 2
 _TARGET_PORT = 3
-_NESTED = 0x8000
 _HEADER = struct.Struct("=BBH")
 _PORT = struct.Struct(">H")
 
@@ -215,7 +176,7 @@ def _delete_in_bulk(family: int, is_stale: Callable[[Flow], bool], *, dump_filte
         )
         stale = [flow for flow in found if is_stale(flow)]
         for flow in stale:
-            flow_key = attribute(_ORIGINAL | _NESTED, flow[_ORIGINAL]) + attribute(_ID, flow[_ID])
+            flow_key = nest(_ORIGINAL, flow[_ORIGINAL]) + attribute(_ID, flow[_ID])
             try:
                 netlink.request("delete flow", _DELETE, 0, header + flow_key)
             except NetlinkError as error:

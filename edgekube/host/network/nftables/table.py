@@ -6,7 +6,13 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from edgekube.host.network.netlink.messages import NetfilterSocket, NetlinkError, attributes, text
+from edgekube.host.network.netlink.messages import (
+    NetfilterSocket,
+    NetlinkError,
+    attribute_list,
+    attributes,
+    text,
+)
 from edgekube.host.network.nftables.transaction import SOCKET_BUFFER_BYTES, Transaction, commit, count_rules
 
 T = TypeVar("T")
@@ -104,9 +110,4 @@ def read_generation(netlink: NetfilterSocket) -> int:
 
 
 def _count_elements(reply: bytes) -> int:
-    listed = attributes(reply, 4).get(3, b"")
-    count = offset = 0
-    while offset + 4 <= len(listed):
-        offset += (int.from_bytes(listed[offset : offset + 2], "little") + 3) & ~3
-        count += 1
-    return count
+    return sum(1 for _ in attribute_list(attributes(reply, 4).get(3, b"")))
