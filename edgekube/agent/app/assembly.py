@@ -125,12 +125,18 @@ async def build_agent(
         dns_address=facts.cluster_dns,
     )
     service = PodmanService(ServicePaths(paths.podman, options.run_dir), problems=problems)
+    servers = ClusterServers(
+        urls=partial(_api_servers, member, transport),
+        authority=paths.api_authority,
+        certificate=paths.api_certificate,
+        key=paths.key,
+    )
     runtime, images = _runtime(
         options,
         paths,
         podman=service,
         lan=network.lan(paths),
-        servers=_cluster_servers(member, paths, transport=transport),
+        servers=servers,
         problems=problems,
     )
     rules = NftablesServiceRules(
@@ -160,20 +166,31 @@ async def build_agent(
     board_devices = BoardDevices(SystemFiles(Path("/")))
     renewal = node_certificates.RenewalStatus()
     time_sync = TimeSync(LinuxClock(), link, file=paths.clock, marker=Path(SERVER_TIME_MARKER))
-    kubelet, offline = _compose_kubelet(
-        config,
-        link,
-        runtime=runtime,
-        board=LinuxBoard(disk=options.data_dir, images=images),
-        board_devices=board_devices,
-        proxy=proxy,
-        network=network,
-        renewal=renewal,
-        time_sync=time_sync,
-        paths=paths,
-        servers=_cluster_servers(member, paths, transport=transport),
+    board = LinuxBoard(disk=options.data_dir, images=images)
+    offline = Autonomy(link, config, facts=board.facts(), clock=time.time)
+    hooks = KubeletHooks(
+        fence=FenceDependencies(link.requests.renew_pod_leases, start_guard),
+        services_ready=proxy.programmed,
+        offline_run=offline.offline_run,
+        on_summary=offline.backlog.record_usage,
+        on_log_dropped=offline.backlog.record_log_gap,
+        bytes_beyond_lan=network.bytes_beyond_lan,
+        prepare_claimed=board_devices.prepare,
+        agent_metrics=renewal.metrics,
+        is_clock_trusted=time_sync.is_trusted,
+        is_in_sync=lambda: link.in_sync,
+        volume_features=partial(volume_features, cache=link.cache, paths=paths, servers=servers),
         problems=problems,
     )
+    kubelet = KubeletAssembly(
+        cache=link.cache,
+        reporter=link.reporter,
+        runtime=runtime,
+        network=proxy.open_network,
+        board=board,
+        config=config,
+        hooks=hooks,
+    ).build()
     dns = DnsServer(
         link.cache,
         addresses=(facts.cluster_dns,),
@@ -250,49 +267,6 @@ def health_checks(agent: Agent) -> tuple[HealthCheck, ...]:
     )
 
 
-def _compose_kubelet(  # noqa: PLR0913 - each argument is a separate dependency
-    config: KubeletConfig,
-    link: NodeLink,
-    *,
-    runtime: ContainerRuntime,
-    board: LinuxBoard,
-    board_devices: BoardDevices,
-    proxy: ServiceProxy,
-    network: NodeNetwork,
-    renewal: node_certificates.RenewalStatus,
-    time_sync: TimeSync,
-    paths: AgentPaths,
-    servers: ClusterServers,
-    problems: Problems,
-) -> tuple[Kubelet, Autonomy]:
-    """Return the kubelet, and the part of the agent that keeps it working while the node is offline."""
-    offline = Autonomy(link, config, facts=board.facts(), clock=time.time)
-    hooks = KubeletHooks(
-        fence=FenceDependencies(link.requests.renew_pod_leases, start_guard),
-        services_ready=proxy.programmed,
-        offline_run=offline.offline_run,
-        on_summary=offline.backlog.record_usage,
-        on_log_dropped=offline.backlog.record_log_gap,
-        bytes_beyond_lan=network.bytes_beyond_lan,
-        prepare_claimed=board_devices.prepare,
-        agent_metrics=renewal.metrics,
-        is_clock_trusted=time_sync.is_trusted,
-        is_in_sync=lambda: link.in_sync,
-        volume_features=partial(volume_features, cache=link.cache, paths=paths, servers=servers),
-        problems=problems,
-    )
-    kubelet = KubeletAssembly(
-        cache=link.cache,
-        reporter=link.reporter,
-        runtime=runtime,
-        network=proxy.open_network,
-        board=board,
-        config=config,
-        hooks=hooks,
-    ).build()
-    return kubelet, offline
-
-
 def _runtime(
     options: AgentOptions,
     paths: AgentPaths,
@@ -328,15 +302,6 @@ def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
     port = urlsplit(facts.brokers[0]).port
     configured = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
     return tuple(dict.fromkeys((*facts.brokers, *configured)))
-
-
-def _cluster_servers(member: Membership, paths: AgentPaths, *, transport: MqttTransport) -> ClusterServers:
-    return ClusterServers(
-        urls=partial(_api_servers, member, transport),
-        authority=paths.api_authority,
-        certificate=paths.api_certificate,
-        key=paths.key,
-    )
 
 
 def _api_servers(member: Membership, transport: MqttTransport) -> tuple[str, ...]:

@@ -17,8 +17,7 @@ from edgekube.agent.network.services.proxy import ServiceProxy
 from edgekube.agent.network.sites.coordinator import SiteEffects, Sites
 from edgekube.agent.network.sites.neighbors import NeighborTable
 from edgekube.agent.network.sites.tunnel import TunnelAccess
-from edgekube.agent.state.reporter import NodeEvent
-from edgekube.api.resource import Key
+from edgekube.agent.state.reporter import node_warning
 from edgekube.host.network.base import NetworkError, Peer
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.pods.linux import LinuxPodNetwork
@@ -144,9 +143,7 @@ class SiteRoutes:
 
     def _warn(self, reason: str, message: str) -> None:
         log.warning("%s", message, extra=EXPECTED)
-        self._parts.link.reporter.event(
-            NodeEvent("v1/nodes", Key("", self._name), self._name, "Warning", reason, message)
-        )
+        self._parts.link.reporter.event(node_warning(self._name, reason, message=message))
 
 
 def _contains_any(cidr: str, hosts: Iterable[str]) -> bool:

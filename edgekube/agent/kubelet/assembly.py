@@ -43,7 +43,7 @@ from edgekube.agent.kubelet.plugins.manager import PluginManager
 from edgekube.agent.kubelet.pod.allocation import Allocations
 from edgekube.agent.kubelet.pod.cgroups import PodCgroups
 from edgekube.agent.kubelet.pod.container_spec import ContainerSpecBuilder
-from edgekube.agent.kubelet.pod.factory import ExecutorFactory, WorkerFactory
+from edgekube.agent.kubelet.pod.factory import WorkerFactory
 from edgekube.agent.kubelet.pod.pod_devices import PodDevices
 from edgekube.agent.kubelet.pod.status_checkpoint import StatusCheckpoint
 from edgekube.agent.kubelet.pod.timings import PodTimings
@@ -68,6 +68,7 @@ from edgekube.agent.kubelet.volumes.reclaim import VolumeReclaimer
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.agent.state.reporter import Reporter
 from edgekube.api.resource import Key
+from edgekube.client.control.recorded_times import RecordedTimes
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import Board
 from edgekube.host.runtime.base import ContainerRuntime
@@ -109,7 +110,8 @@ class KubeletAssembly:
         self._facts = board.facts()
         self._workers: dict[str, PodWorker] = {}
         self._tmpfs = tmpfs
-        self._reporter = MirrorReporter(reporter, cache)
+        self._reporter = reporter
+        self._pod_reporter = MirrorReporter(reporter, cache)
         self._status_changed = asyncio.Event()
         self._rollouts = OnDemand(self._new_rollouts)
         self._local_volumes = OnDemand(self._new_local_volumes)
@@ -184,7 +186,7 @@ class KubeletAssembly:
             cache=self._cache,
             static=self._static,
             known=self._known,
-            reporter=self._reporter,
+            reporter=self._pod_reporter,
             status_checkpoint=self._status_checkpoint,
             admission=self._admission,
             fence=self._fence,
@@ -243,7 +245,7 @@ class KubeletAssembly:
     def _system_pods(self) -> SystemPods:
         return SystemPods(
             config=self._config,
-            reporter=self._reporter,
+            reporter=self._pod_reporter,
             static=self._static,
             network=self._network,
             clock=self._clock,
@@ -311,30 +313,15 @@ class KubeletAssembly:
             events=self._events,
             timings=self._timings,
             clock=self._clock,
-            boot_id=self._facts.boot_id,
-            new_executor=self._executor_factory.create,
-            on_status=self._changes.pod_status_changed,
-        )
-
-    @cached_property
-    def _executor_factory(self) -> ExecutorFactory:
-        return ExecutorFactory(
-            config=self._config,
+            times=RecordedTimes(self._clock, asyncio.get_running_loop().time),
             facts=self._facts,
-            cache=self._cache,
             runtime=self._runtime,
-            containers=self._containers,
             images=self._images,
             specs=self._specs,
-            network=self._network,
             volumes=self._volumes,
-            pod_devices=self._pod_devices,
-            resources=self._resources,
-            allocations=self._allocations,
             cgroups=self._cgroups,
-            reporter=self._reporter,
-            events=self._events,
-            clock=self._clock,
+            pod_reporter=self._pod_reporter,
+            on_status=self._changes.pod_status_changed,
         )
 
     @cached_property

@@ -23,8 +23,7 @@ from edgekube.agent.link.reporter import NodeReporter, UsedServicesReporter
 from edgekube.agent.link.requests import Requests
 from edgekube.agent.link.resync import ResyncLoop
 from edgekube.agent.link.resync_state import ResyncEvent, ResyncState
-from edgekube.agent.state.reporter import NodeEvent
-from edgekube.api.resource import Key
+from edgekube.agent.state.reporter import node_warning
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.supervisor import Component, LoopGroup, Restart
@@ -293,10 +292,7 @@ class NodeLink:
         if duplicate.epoch == self._connection.sequence.epoch:
             self.refused.set()
             return
-        key = Key("", self._node)
-        self.reporter.event(
-            NodeEvent("v1/nodes", key, self._node, "Warning", "DuplicateBoard", DUPLICATE_AGENT_MESSAGE)
-        )
+        self.reporter.event(node_warning(self._node, "DuplicateBoard", message=DUPLICATE_AGENT_MESSAGE))
         # The other agent has sent reports and digests in this node's name, so the hub's view of it is wrong.
         self._sender.repeat_all()
         self._resync.handle(ResyncEvent.RESYNC_NEEDED)

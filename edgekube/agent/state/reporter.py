@@ -38,12 +38,13 @@ class NodeEvent:
     """
 
 
-class Reporter(Protocol):
-    """The interface through which a node reports status, events and metrics to the control plane.
+def node_warning(node: str, reason: str, *, message: str) -> NodeEvent:
+    """Return a Warning event about a Node."""
+    return NodeEvent("v1/nodes", Key("", node), node, "Warning", reason, message)
 
-    The reporting methods return immediately. A newer report replaces an older report about the same object,
-    and reports are repeated until the server confirms them.
-    """
+
+class PodReporter(Protocol):
+    """The part of `Reporter` through which a pod's worker reports the state of its pod."""
 
     def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
         """Report a pod's status. It replaces any earlier status of the pod that has not been sent.
@@ -58,6 +59,14 @@ class Reporter(Protocol):
     def pod_gone(self, key: Key, uid: str) -> None:
         """Report that a terminating pod has stopped and that its resources have been removed."""
         ...
+
+
+class Reporter(PodReporter, Protocol):
+    """The interface through which a node reports status, events and metrics to the control plane.
+
+    The reporting methods return immediately. A newer report replaces an older report about the same object,
+    and reports are repeated until the server confirms them.
+    """
 
     def volume_gone(self, name: str, uid: str) -> None:
         """Report that the data of a deleted volume has been removed."""

@@ -75,6 +75,9 @@ class RecordingReporter:
         self.tokens.append((key, audience, seconds))
         return f"token-{len(self.tokens)}", self.token_expiry
 
+    async def pod_certificate(self, order):
+        raise Disconnected("no signer is simulated")
+
     def last(self, uid="uid-web"):
         return self.statuses[uid][-1]
 

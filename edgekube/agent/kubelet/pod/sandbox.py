@@ -31,7 +31,7 @@ from edgekube.agent.kubelet.status.network_state import NetworkState
 from edgekube.agent.kubelet.volumes.etc import pod_hostname
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.kubelet.volumes.projected import DEFAULT_EXPIRATION_SECONDS
-from edgekube.agent.state.reporter import Reporter
+from edgekube.agent.state.reporter import PodReporter, Reporter
 from edgekube.api import quantity
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
@@ -328,7 +328,7 @@ class PodCleanup:
         volumes: VolumeManager,
         devices: PodDevices,
         cgroups: PodCgroups,
-        reporter: Reporter,
+        reporter: PodReporter,
         events: EventRecorder,
     ) -> None:
         self._worker_state = worker_state

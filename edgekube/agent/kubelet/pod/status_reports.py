@@ -3,7 +3,7 @@
 import asyncio
 
 from edgekube.agent.kubelet.pod.status_checkpoint import StatusCheckpoint
-from edgekube.agent.state.reporter import Reporter
+from edgekube.agent.state.reporter import PodReporter
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 
@@ -18,7 +18,7 @@ class StatusReports:
     have been lost.
     """
 
-    def __init__(self, pod: core_v1.Pod, *, reporter: Reporter, checkpoint: StatusCheckpoint) -> None:
+    def __init__(self, pod: core_v1.Pod, *, reporter: PodReporter, checkpoint: StatusCheckpoint) -> None:
         self._key = key_of(pod)
         self._uid = pod.metadata.uid
         self._reporter = reporter

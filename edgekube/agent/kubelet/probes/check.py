@@ -5,7 +5,6 @@ import os
 import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Protocol
 from urllib.parse import urljoin, urlsplit
 
 from edgekube.agent.kubelet.common.pod_spec import port_number
@@ -44,25 +43,6 @@ class ProbeTarget:
     """The pod's address. It may be "" for an action that does not connect to it (see `needs_address`)."""
 
 
-class Handler(Protocol):
-    """The actions that probes and lifecycle hooks have in common."""
-
-    @property
-    def exec(self) -> core_v1.ExecAction | None:
-        """The command to run in the container, if any."""
-        ...
-
-    @property
-    def http_get(self) -> core_v1.HTTPGetAction | None:
-        """The HTTP request to send, if any."""
-        ...
-
-    @property
-    def tcp_socket(self) -> core_v1.TCPSocketAction | None:
-        """The TCP port to connect to, if any."""
-        ...
-
-
 def needs_address(handler: core_v1.Probe | core_v1.LifecycleHandler) -> bool:
     """Return whether a probe or lifecycle hook connects to its pod's IP address."""
     if isinstance(handler, core_v1.Probe) and handler.grpc is not None:
@@ -87,7 +67,9 @@ async def check(probe: core_v1.Probe, target: ProbeTarget, sessions: SessionMana
         return ProbeResult(success=False, output=_timeout_message(probe, target, seconds))
 
 
-async def run_handler(handler: Handler, target: ProbeTarget, sessions: SessionManager) -> ProbeResult:
+async def run_handler(
+    handler: core_v1.Probe | core_v1.LifecycleHandler, target: ProbeTarget, sessions: SessionManager
+) -> ProbeResult:
     """Run the action of a probe or lifecycle hook, without a timeout.
 
     Args:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from edgekube.agent.kubelet.static_pods.manifest import MAX_MANIFEST_BYTES, InvalidManifest, read_manifest
 from edgekube.agent.state.cluster_cache import ClusterCache
-from edgekube.agent.state.reporter import NodeEvent, Reporter
+from edgekube.agent.state.reporter import Reporter, node_warning
 from edgekube.api.helpers.annotations import CONFIG_HASH_ANNOTATION, MIRROR_ANNOTATION
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.resource import Key, key_of
@@ -25,7 +25,6 @@ from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.user_files import read_undamaged
 from edgekube.lib.problems import EXPECTED, Problem, Problems
 from edgekube.lib.tasks import time_limit
-from edgekube.protocol.wire import ClaimExpansion, LocalVolumeReport, PodCertificate, PodCertificateOrder
 
 log = logging.getLogger(__name__)
 
@@ -179,16 +178,7 @@ class StaticPods:
     def _report_invalid(self, path: Path, reason: str) -> None:
         text = f"Could not process manifest file {path}: {reason}"
         log.error("%s", text, extra=EXPECTED)
-        self._reporter.event(
-            NodeEvent(
-                path="v1/nodes",
-                key=Key("", self._node),
-                uid=self._node,
-                type="Warning",
-                reason="InvalidManifest",
-                message=text,
-            )
-        )
+        self._reporter.event(node_warning(self._node, "InvalidManifest", message=text))
 
     def _apply(self) -> None:
         """Start new static pods and stop removed static pods.
@@ -260,7 +250,7 @@ def _unreadable_problem(path: Path, error: Exception) -> Problem:
 
 
 class MirrorReporter:
-    """A Reporter that reports the status of static pods under the UIDs of their mirror pods.
+    """Reports the status of pods, and that of static pods under the UIDs of their mirror pods.
 
     If a mirror pod does not exist yet, the status is reported once it appears.
     """
@@ -298,54 +288,6 @@ class MirrorReporter:
         """
         if uid not in self._static:
             self._reporter.pod_gone(key, uid)
-
-    def volume_gone(self, name: str, uid: str) -> None:
-        """Report that a volume's data has been removed."""
-        self._reporter.volume_gone(name, uid)
-
-    def local_volume_status(self, report: LocalVolumeReport) -> None:
-        """Report the state of this node's data of a local-path volume."""
-        self._reporter.local_volume_status(report)
-
-    def claim_expansion(self, report: ClaimExpansion) -> None:
-        """Report the result of an attempt to expand the volume of a claim."""
-        self._reporter.claim_expansion(report)
-
-    def mirror_pod(self, pod: core_v1.Pod) -> None:
-        """Request the creation of a mirror pod for a static pod."""
-        self._reporter.mirror_pod(pod)
-
-    def node_status(self, node: core_v1.Node) -> None:
-        """Report this node's status."""
-        self._reporter.node_status(node)
-
-    def event(self, event: NodeEvent) -> None:
-        """Report an event. Events about a static pod keep its own UID, as `kubectl describe` expects."""
-        self._reporter.event(event)
-
-    def stats(self, summary: bytes) -> None:
-        """Report the resource usage of the node and its pods to the server."""
-        self._reporter.stats(summary)
-
-    async def service_account_token(
-        self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
-    ) -> tuple[str, str]:
-        """Request a service account token for a pod, and return it with its expiration time.
-
-        Args:
-            key: The namespace and name of the service account.
-            audience: The audience of the token.
-            seconds: The requested lifetime of the token.
-        """
-        return await self._reporter.service_account_token(key, audience, seconds, pod)
-
-    async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """Request the certificate for a pod's podCertificate volume source from the server.
-
-        Raises:
-            Disconnected: The server is unreachable, or the certificate has not been issued yet.
-        """
-        return await self._reporter.pod_certificate(order)
 
     def forget(self, uid: str) -> None:
         """Unregister a static pod that has terminated."""

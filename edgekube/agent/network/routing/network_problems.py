@@ -3,8 +3,7 @@
 import asyncio
 import logging
 
-from edgekube.agent.state.reporter import NodeEvent, Reporter
-from edgekube.api.resource import Key
+from edgekube.agent.state.reporter import Reporter, node_warning
 from edgekube.host.network.base import ConntrackUsage, NetworkError, ServiceRules
 from edgekube.lib.problems import EXPECTED
 
@@ -67,18 +66,11 @@ class NetworkProblemDetector:
             return
         full = is_conntrack_full(flows, was_full=self._full)
         if full and not self._full:
-            self._report(
-                CONNTRACK_FULL,
-                (
-                    f"the conntrack table has {flows.entries} of {flows.limit} entries. When it is "
-                    "full, new connections are dropped: raise the sysctl "
-                    "net.netfilter.nf_conntrack_max"
-                ),
+            message = (
+                f"the conntrack table has {flows.entries} of {flows.limit} entries. When it is "
+                "full, new connections are dropped: raise the sysctl "
+                "net.netfilter.nf_conntrack_max"
             )
+            log.warning("%s", message, extra=EXPECTED)
+            self._reporter.event(node_warning(self._node_name, CONNTRACK_FULL, message=message))
         self._full = full
-
-    def _report(self, reason: str, message: str) -> None:
-        log.warning("%s", message, extra=EXPECTED)
-        name = self._node_name
-        event = NodeEvent("v1/nodes", Key("", name), name, "Warning", reason, message)
-        self._reporter.event(event)
