@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.agent.kubelet.common import container_labels
@@ -49,40 +50,33 @@ def removable_containers(
     return found
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerGc:
     """Removes dead containers once a minute.
 
     `is_terminated` takes a pod UID and returns whether that pod has terminated.
     """
 
-    def __init__(
-        self,
-        *,
-        runtime: ContainerManager,
-        containers: ContainerCache,
-        is_terminated: Callable[[str], bool],
-        errors: ObjectErrors,
-    ) -> None:
-        self._errors = errors
-        self._runtime = runtime
-        self._containers = containers
-        self._is_terminated = is_terminated
+    runtime: ContainerManager
+    containers: ContainerCache
+    is_terminated: Callable[[str], bool]
+    errors: ObjectErrors
 
     async def run(self) -> None:
         """Remove dead containers periodically until the task is canceled.
 
         Unused runtime volumes are removed only once, because only an interrupted agent leaves any behind.
         """
-        await self._containers.synced.wait()
+        await self.containers.synced.wait()
         volumes = True
         while True:
             await asyncio.sleep(PERIOD_SECONDS)
             try:
                 if volumes:
-                    await self._runtime.remove_unused_volumes()
+                    await self.runtime.remove_unused_volumes()
                     volumes = False
                 await self._remove(
-                    removable_containers(self._containers.all(), is_terminated=self._is_terminated)
+                    removable_containers(self.containers.all(), is_terminated=self.is_terminated)
                 )
             except EdgekubeError as error:
                 log.warning("cannot remove dead containers, retrying: %s", error)
@@ -95,15 +89,15 @@ class ContainerGc:
             ContainerRuntimeError: A runtime request failed.
         """
         await self._remove(
-            removable_containers(self._containers.all(), keep=0, is_terminated=self._is_terminated)
+            removable_containers(self.containers.all(), keep=0, is_terminated=self.is_terminated)
         )
-        await self._runtime.remove_unused_volumes()
+        await self.runtime.remove_unused_volumes()
 
     async def _remove(self, infos: Iterable[ContainerInfo]) -> None:
         """Remove as many of the containers as possible, and then raise the last error of the runtime."""
         failure = None
         for info in infos:
-            with self._errors.isolate(container_labels.pod_of(info.labels), component="container-gc"):
+            with self.errors.isolate(container_labels.pod_of(info.labels), component="container-gc"):
                 try:
                     await self._remove_container(info)
                 except EdgekubeError as error:
@@ -113,7 +107,7 @@ class ContainerGc:
 
     async def _remove_container(self, info: ContainerInfo) -> None:
         log.info("removing dead container %s", info.name)
-        await self._runtime.remove(info.id)
-        await self._containers.refresh(info.id)
-        if not self._is_terminated(info.labels.get(container_labels.POD_UID, "")):
+        await self.runtime.remove(info.id)
+        await self.containers.refresh(info.id)
+        if not self.is_terminated(info.labels.get(container_labels.POD_UID, "")):
             await remove_logs(Path(info.labels.get(container_labels.LOG_PATH, "")))

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.agent.kubelet.common import container_labels
@@ -46,6 +47,7 @@ def observations(usage: BoardStats, *, memory: int) -> dict[str, Observation]:
     return found
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class UsageMeter:
     """Measures the resource usage of pods.
 
@@ -53,13 +55,10 @@ class UsageMeter:
     measured only on request.
     """
 
-    def __init__(
-        self, *, runtime: ContainerManager, containers: ContainerCache, pods_dir: Path, errors: ObjectErrors
-    ) -> None:
-        self._errors = errors
-        self._runtime = runtime
-        self._containers = containers
-        self._pods_dir = pods_dir
+    runtime: ContainerManager
+    containers: ContainerCache
+    pods_dir: Path
+    errors: ObjectErrors
 
     async def measure(
         self, pods: Iterable[core_v1.Pod], *, disk: bool, layers_too: bool = True
@@ -73,16 +72,16 @@ class UsageMeter:
         Raises:
             ContainerRuntimeError: A runtime request failed.
         """
-        used = {item.id: item for item in await self._runtime.stats()}
-        layers = await self._runtime.writable_layer_sizes() if disk and layers_too else {}
+        used = {item.id: item for item in await self.runtime.stats()}
+        layers = await self.runtime.writable_layer_sizes() if disk and layers_too else {}
         found = []
         for pod in pods:
-            infos = self._containers.of_pod(pod.metadata.uid)
-            folder = PodFolder.of(self._pods_dir, pod)
+            infos = self.containers.of_pod(pod.metadata.uid)
+            folder = PodFolder.of(self.pods_dir, pod)
             # A pod whose usage is only partly known can still be evicted.
             volumes: dict[str, DiskUsage] = {}
             containers: dict[str, ContainerUsage] = {}
-            with self._errors.isolate(pod, component="eviction"):
+            with self.errors.isolate(pod, component="eviction"):
                 containers = await asyncio.to_thread(_containers, infos, used, layers)
                 volumes = await asyncio.to_thread(volumes_of, pod, folder) if disk else {}
             sizes = {name: space.size for name, space in volumes.items()}

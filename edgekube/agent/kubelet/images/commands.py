@@ -6,7 +6,7 @@ import logging
 import re
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 import msgspec
@@ -108,26 +108,19 @@ def plan_removal(listed: Sequence[ListedImage], request: RemoveImage) -> list[Li
     return matches
 
 
+@dataclass(frozen=True, slots=True)
 class ImageCommands:
     """Serves the requests of `edgekube image`.
 
     The callbacks `pods` and `containers` return the pods and containers of this node.
     """
 
-    def __init__(
-        self,
-        runtime: ImageManager,
-        imported: ImportedImages,
-        *,
-        pods: Callable[[], Iterable[core_v1.Pod]],
-        containers: Callable[[], Iterable[ContainerInfo]],
-        on_removed: Callable[[], None],
-    ) -> None:
-        self._runtime = runtime
-        self._imported = imported
-        self._pods = pods
-        self._containers = containers
-        self._on_removed = on_removed
+    runtime: ImageManager
+    imported: ImportedImages
+    _: KW_ONLY
+    pods: Callable[[], Iterable[core_v1.Pod]]
+    containers: Callable[[], Iterable[ContainerInfo]]
+    on_removed: Callable[[], None]
 
     async def serve(self, agent_dir: Path) -> None:
         """Serve `edgekube image` requests on a Unix socket in `agent_dir` until canceled."""
@@ -151,7 +144,7 @@ class ImageCommands:
         """
         if isinstance(request, ImportArchive):
             return await self._import(request)
-        await self._imported.scan(restore=True)
+        await self.imported.scan(restore=True)
         if isinstance(request, RemoveImage):
             return await self._remove(request)
         return Response(images=tuple(await self._list()))
@@ -165,10 +158,10 @@ class ImageCommands:
             writer.write(msgspec.json.encode(response) + b"\n")
 
     async def _import(self, request: ImportArchive) -> Response:
-        ids = await self._imported.add(Path(request.staged).name, Path(request.file).name)
+        ids = await self.imported.add(Path(request.staged).name, Path(request.file).name)
         warnings = []
         for name, image_id in ids.items():
-            if unsafe := (await self._runtime.inspect(image_id)).unsafe:
+            if unsafe := (await self.runtime.inspect(image_id)).unsafe:
                 warnings.append(f"pods cannot use {name}, because it has {unsafe}")
         images = tuple(image for image in await self._list() if image.name in ids)
         return Response(images=images, warnings=tuple(warnings))
@@ -177,29 +170,29 @@ class ImageCommands:
         removed = plan_removal(await self._list(), request)
         image_id = removed[0].id
         names = [image.name for image in removed if image.name and "@" not in image.name]
-        await self._imported.forget(names)
+        await self.imported.forget(names)
         for name in names:
-            await self._runtime.untag(name)
+            await self.runtime.untag(name)
         # An image that pods still use stays without a name, until garbage collection removes it.
         rest = [image for image in await self._list() if image.id == image_id]
         is_used = any(image.pods for image in (*removed, *rest))
         if not is_used and all(not image.name or "@" in image.name for image in rest):
-            await self._runtime.remove(image_id)
+            await self.runtime.remove(image_id)
         log.info("removed the image %s, as requested by `edgekube image rm`", ", ".join(names) or image_id)
-        self._on_removed()
+        self.on_removed()
         return Response(images=tuple(removed))
 
     async def _list(self) -> list[ListedImage]:
-        return list_images(await self._runtime.list(), self._imported.ids, uses=tuple(self._uses()))
+        return list_images(await self.runtime.list(), self.imported.ids, uses=tuple(self._uses()))
 
     def _uses(self) -> Iterator[ImageUse]:
         def full_name(image: str) -> str:
-            return self._imported.name_for(image) or parse_reference(image).exact
+            return self.imported.name_for(image) or parse_reference(image).exact
 
-        for pod in self._pods():
+        for pod in self.pods():
             for image in image_references(pod):
                 yield ImageUse(pod=f"{pod.metadata.namespace}/{pod.metadata.name}", name=full_name(image))
-        for container in self._containers():
+        for container in self.containers():
             yield ImageUse(
                 pod=f"{container.labels.get(POD_NAMESPACE)}/{container.labels.get(POD_NAME)}",
                 name=full_name(container.labels.get(IMAGE, container.image)),

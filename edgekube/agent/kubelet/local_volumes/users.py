@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from edgekube.agent.kubelet.common.container_labels import CONTAINER_NAME, POD_NAMESPACE, POD_UID
 from edgekube.agent.kubelet.common.pod_spec import grace_of
@@ -19,28 +20,20 @@ from edgekube.host.runtime.base import ContainerInfo, ContainerManager, Containe
 POLL_SECONDS = 0.2
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class VolumeUsers:
     """The pods on this node, grouped by the volumes that they use."""
 
-    def __init__(
-        self,
-        *,
-        config: KubeletConfig,
-        claims: Lister[core_v1.PersistentVolumeClaim],
-        workers: Mapping[str, PodWorker],
-        containers: ContainerCache,
-        runtime: ContainerManager,
-    ) -> None:
-        self._config = config
-        self._claims = claims
-        self._workers = workers
-        self._containers = containers
-        self._runtime = runtime
+    config: KubeletConfig
+    claims: Lister[core_v1.PersistentVolumeClaim]
+    workers: Mapping[str, PodWorker]
+    containers: ContainerCache
+    runtime: ContainerManager
 
     def running(self, volume: LocalVolume) -> dict[str, str]:
         """Return the cgroups of the pods that may be writing to a volume, by pod UID."""
         found = {
-            worker.pod.metadata.uid: pod_cgroup(self._config, worker.pod)
+            worker.pod.metadata.uid: pod_cgroup(self.config, worker.pod)
             for worker in self._of(volume)
             if worker.running or self._is_starting(worker) or self._unstarted(worker)
         }
@@ -67,36 +60,36 @@ class VolumeUsers:
                         await self._remove_unstarted(worker)
                 await asyncio.sleep(POLL_SECONDS)
         finally:
-            for worker in self._workers.values():
+            for worker in self.workers.values():
                 worker.resume(holder)
 
     async def _remove_unstarted(self, worker: PodWorker) -> None:
         """Remove containers that were only created, because their subPath mounts refer to the old data."""
         for info in self._unstarted(worker):
-            await self._runtime.remove(info.id)
+            await self.runtime.remove(info.id)
             worker.state.attempts.pop(info.labels.get(CONTAINER_NAME, ""), None)
-            await self._containers.refresh(info.id)
+            await self.containers.refresh(info.id)
 
     def _of(self, volume: LocalVolume) -> list[PodWorker]:
         return [
             worker
-            for worker in self._workers.values()
+            for worker in self.workers.values()
             if any(self._is_claim_of(volume, key) for key, _ in pod_claims(worker.pod))
         ]
 
     def _is_claim_of(self, volume: LocalVolume, key: Key) -> bool:
-        if (claim := self._claims.get(key)) is not None:
+        if (claim := self.claims.get(key)) is not None:
             return claim.spec.volume_name == volume.metadata.name
         # The claim of a pod that was deleted by force leaves the cache before the containers have stopped.
         return key == Key(volume.spec.claim_namespace, volume.spec.claim_name)
 
     def _is_starting(self, worker: PodWorker) -> bool:
-        return self._containers.is_starting(worker.pod.metadata.uid)
+        return self.containers.is_starting(worker.pod.metadata.uid)
 
     def _unstarted(self, worker: PodWorker) -> list[ContainerInfo]:
         return [
             info
-            for info in self._containers.of_pod(worker.pod.metadata.uid)
+            for info in self.containers.of_pod(worker.pod.metadata.uid)
             if info.phase is ContainerPhase.CREATED and info.id not in worker.state.start_errors
         ]
 
@@ -107,7 +100,7 @@ class VolumeUsers:
         """
         return {
             info.labels.get(POD_UID, "")
-            for info in self._containers.all()
+            for info in self.containers.all()
             if info.phase is ContainerPhase.RUNNING
             and info.labels.get(POD_NAMESPACE) == volume.spec.claim_namespace
-        } - self._workers.keys()
+        } - self.workers.keys()

@@ -4,6 +4,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.agent.kubelet.containers.cache import ContainerCache
@@ -16,6 +17,7 @@ from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import Histogram
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KubeletActivity:
     """Collects the counters and histograms of the kubelet's components.
 
@@ -24,46 +26,36 @@ class KubeletActivity:
         agent_metrics: Returns the values of the metrics that the agent measures outside the kubelet, by name.
     """
 
-    def __init__(
-        self,
-        *,
-        workers: Callable[[], Iterable[PodWorker]],
-        timings: PodTimings,
-        containers: ContainerCache,
-        cgroups: PodCgroups,
-        evictor: EvictionManager,
-        agent_metrics: Callable[[], Mapping[str, float]],
-    ) -> None:
-        self._workers = workers
-        self._timings = timings
-        self._containers = containers
-        self._cgroups = cgroups
-        self._evictor = evictor
-        self._agent_metrics = agent_metrics
+    workers: Callable[[], Iterable[PodWorker]]
+    timings: PodTimings
+    containers: ContainerCache
+    cgroups: PodCgroups
+    evictor: EvictionManager
+    agent_metrics: Callable[[], Mapping[str, float]]
 
     def collect(self) -> JsonObject:
         """Return the samples of each metric, by metric name and then by label value.
 
         A metric without a label has the single key "". A histogram is encoded as its bounds, counts and sum.
         """
-        timings = self._timings
+        timings = self.timings
         runtime = timings.runtime
-        active = [worker for worker in self._workers() if worker.active]
-        phases = Counter(info.phase for info in self._containers.all())
+        active = [worker for worker in self.workers() if worker.active]
+        phases = Counter(info.phase for info in self.containers.all())
         unlabeled = {
-            "kubelet_running_pods": sum(worker.running for worker in self._workers()),
+            "kubelet_running_pods": sum(worker.running for worker in self.workers()),
             "kubelet_active_pods": len(active),
             "kubelet_pod_start_duration_seconds": _encode(timings.starts),
-            "kubelet_pleg_relist_duration_seconds": _encode(self._containers.list_durations),
-            "kubelet_pleg_relist_interval_seconds": _encode(self._containers.list_intervals),
+            "kubelet_pleg_relist_duration_seconds": _encode(self.containers.list_durations),
+            "kubelet_pleg_relist_interval_seconds": _encode(self.containers.list_intervals),
             **_process_usage(),
-            **self._agent_metrics(),
+            **self.agent_metrics(),
         }
         return {name: {"": value} for name, value in unlabeled.items()} | {
             "kubelet_running_containers": {phase.name.lower(): phases[phase] for phase in ContainerPhase},
-            "kubelet_evictions": dict(self._evictor.evictions),
+            "kubelet_evictions": dict(self.evictor.evictions),
             "kubelet_pod_worker_duration_seconds": {"sync": _encode(timings.syncs)},
-            "kubelet_cgroup_manager_duration_seconds": {"update": _encode(self._cgroups.write_durations)},
+            "kubelet_cgroup_manager_duration_seconds": {"update": _encode(self.cgroups.write_durations)},
             "kubelet_runtime_operations_total": {
                 name: sum(histogram.counts) for name, histogram in runtime.durations.items()
             },
@@ -74,7 +66,7 @@ class KubeletActivity:
             "volume_manager_total_volumes": {
                 "desired_state_of_world": sum(len(worker.pod.spec.volumes) for worker in active),
                 "actual_state_of_world": sum(
-                    len(worker.pod.spec.volumes) for worker in self._workers() if worker.has_volumes
+                    len(worker.pod.spec.volumes) for worker in self.workers() if worker.has_volumes
                 ),
             },
         }

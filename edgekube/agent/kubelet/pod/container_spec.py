@@ -1,7 +1,7 @@
 """Builds the runtime's specification of a container."""
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from edgekube.agent.kubelet.common.container_labels import IMAGE_ID, container_labels, runtime_name
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
@@ -37,6 +37,7 @@ MAX_IMAGE_LABEL_BYTES = 256 << 10
 """The maximum total size of an image's labels. Every container list repeats them for each container."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerSpecBuilder:
     """Builds container specifications, and prepares their mounts, devices and log directories.
 
@@ -44,26 +45,14 @@ class ContainerSpecBuilder:
     can.
     """
 
-    def __init__(
-        self,
-        *,
-        config: KubeletConfig,
-        facts: BoardFacts,
-        cache: ClusterCache,
-        volumes: VolumeManager,
-        devices: PodDevices,
-        network: NetworkState,
-        resources: NodeResources,
-        memory_cgroup_problem: str,
-    ) -> None:
-        self._config = config
-        self._facts = facts
-        self._cache = cache
-        self._volumes = volumes
-        self._devices = devices
-        self._network = network
-        self._resources = resources
-        self._memory_cgroup_problem = memory_cgroup_problem
+    config: KubeletConfig
+    facts: BoardFacts
+    cache: ClusterCache
+    volumes: VolumeManager
+    devices: PodDevices
+    network: NetworkState
+    resources: NodeResources
+    memory_cgroup_problem: str
 
     async def build(
         self,
@@ -85,9 +74,9 @@ class ContainerSpecBuilder:
         Raises:
             ConfigError: The container cannot be created with its current configuration.
         """
-        if self._memory_cgroup_problem and has_memory_limit(pod.spec):
+        if self.memory_cgroup_problem and has_memory_limit(pod.spec):
             # The pod was bound without the scheduler, or before a reboot that disabled the memory controller.
-            raise ConfigError(self._memory_cgroup_problem)
+            raise ConfigError(self.memory_cgroup_problem)
         if too_many := check_pod_size(pod):
             # Check again, because ephemeral containers are added after the sandbox is created.
             raise ConfigError(too_many)
@@ -101,17 +90,17 @@ class ContainerSpecBuilder:
                 f'image "{container.image}" has {image.unsafe}, which is not allowed. Rebuild the '
                 "image without it"
             )
-        config = self._config
+        config = self.config
         try:
-            files = await self._volumes.env_files(pod, container)
+            files = await self.volumes.env_files(pod, container)
             env = environment(pod, container, self._sources(pod, worker_state, files=files))
             command = expand_all(container.command, env)
             args = expand_all(container.args, env)
-            mounts = await self._volumes.mounts(pod, container, env, attempt=attempt)
-            devices = self._volumes.devices(pod, container)
+            mounts = await self.volumes.mounts(pod, container, env, attempt=attempt)
+            devices = self.volumes.devices(pod, container)
         except (UnknownField, VolumeError, TooLong, NotLoaded) as error:
             raise ConfigError(str(error)) from error
-        allocated, dra_devices = await self._devices.allocate(pod, container)
+        allocated, dra_devices = await self.devices.allocate(pod, container)
         devices = (*devices, *dra_devices)
         security = security_of(
             pod, container, image, profiles=config.seccomp_dir, seccomp_default=config.seccomp_default
@@ -129,13 +118,13 @@ class ContainerSpecBuilder:
             env={**allocated.env, **env},
             working_dir=container.working_dir,
             labels=container_labels(
-                pod, container, attempt=attempt, boot_id=self._facts.boot_id, log_path=str(log_path)
+                pod, container, attempt=attempt, boot_id=self.facts.boot_id, log_path=str(log_path)
             )
             | resources_label(effective_resources(container.resources, spec.resources))
             | {IMAGE_ID: image_identity(container.image, image)},
             mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
             devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),
-            limits=limits_of(pod, container, node_memory=self._facts.memory),
+            limits=limits_of(pod, container, node_memory=self.facts.memory),
             security=replace(security, groups=tuple(dict.fromkeys((*security.groups, *allocated.groups)))),
             stdin=bool(container.stdin),
             stdin_once=bool(container.stdin_once),
@@ -153,8 +142,8 @@ class ContainerSpecBuilder:
 
     def link_log(self, pod: core_v1.Pod, spec: ContainerSpec, *, container_id: str) -> None:
         """Link a created container's log into the folder that log collectors read, if the node has one."""
-        if self._config.pod_logs_dir:
-            link_container_log(self._config.pod_logs_dir, pod, container_id=container_id, file=spec.log_path)
+        if self.config.pod_logs_dir:
+            link_container_log(self.config.pod_logs_dir, pod, container_id=container_id, file=spec.log_path)
 
     def _sources(
         self,
@@ -164,13 +153,13 @@ class ContainerSpecBuilder:
         files: Mapping[tuple[str, str], Mapping[str, str]],
     ) -> Sources:
         links = pod.spec.enable_service_links is not False
-        services = tuple(self._cache.services)
+        services = tuple(self.cache.services)
         return Sources(
-            config_map=self._cache.config_maps.get,
-            secret=self._cache.find_secret,
+            config_map=self.cache.config_maps.get,
+            secret=self.cache.find_secret,
             services=service_environment(services, pod.metadata.namespace, links=links),
-            placement=self._network.placement(
-                pod, worker_state.attachment, allocatable=self._resources.allocatable()
+            placement=self.network.placement(
+                pod, worker_state.attachment, allocatable=self.resources.allocatable()
             ),
             files=files,
         )
@@ -184,7 +173,7 @@ class ContainerSpecBuilder:
         name = pod.spec.runtime_class_name
         if not name:
             return ""
-        found = self._cache.runtime_classes.get(Key("", name))
+        found = self.cache.runtime_classes.get(Key("", name))
         if found is None:
             raise ConfigError(
                 f'failed to get runtime class "{name}": runtimeclass.node.k8s.io "{name}" not found'

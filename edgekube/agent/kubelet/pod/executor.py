@@ -7,7 +7,7 @@ should run.
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -358,50 +358,41 @@ class ContainerCreator:
         return found.id
 
 
+@dataclass(frozen=True, slots=True)
 class ContainerRunner:
     """Starts and removes the containers of one pod."""
 
-    def __init__(
-        self,
-        worker_state: WorkerState,
-        *,
-        runtime: ContainerRuntime,
-        containers: ContainerCache,
-        stopper: ContainerStopper,
-        pods_dir: Path,
-        events: EventRecorder,
-        clock: Clock,
-    ) -> None:
-        self._worker_state = worker_state
-        self._runtime = runtime
-        self._containers = containers
-        self._stopper = stopper
-        self._pods_dir = pods_dir
-        self._events = events
-        self._clock = clock
+    worker_state: WorkerState
+    _: KW_ONLY
+    runtime: ContainerRuntime
+    containers: ContainerCache
+    stopper: ContainerStopper
+    pods_dir: Path
+    events: EventRecorder
+    clock: Clock
 
     async def run(self, pod: core_v1.Pod, step: RunContainer) -> bool:
         """Start a container and run its postStart hook. Return False if it did not start."""
         try:
-            await self._runtime.containers.start(step.id)
+            await self.runtime.containers.start(step.id)
         except RuntimeUnavailable:
             raise
         except StartInterrupted:
             # The container never ran. Repeat the same attempt, and do not count a restart.
-            await self._runtime.containers.remove(step.id)
-            self._worker_state.attempts.pop(step.container, None)
-            await self._containers.refresh(step.id)
+            await self.runtime.containers.remove(step.id)
+            self.worker_state.attempts.pop(step.container, None)
+            await self.containers.refresh(step.id)
             return False
         except ContainerRuntimeError as error:
-            now = self._clock()
-            self._worker_state.start_errors[step.id] = Failure(
+            now = self.clock()
+            self.worker_state.start_errors[step.id] = Failure(
                 reason="RunContainerError", message=str(error), at=now, retry_at=now
             )
-            self._events.pod_event(pod, "Failed", f"Error: {error}", warning=True, container=step.container)
-            await self._containers.refresh(step.id)
+            self.events.pod_event(pod, "Failed", f"Error: {error}", warning=True, container=step.container)
+            await self.containers.refresh(step.id)
             return False
-        self._events.pod_event(pod, "Started", "Container started", container=step.container)
-        await self._containers.refresh(step.id)
+        self.events.pod_event(pod, "Started", "Container started", container=step.container)
+        await self.containers.refresh(step.id)
         container = _require_container(pod, step.container)
         if container.lifecycle is not None and container.lifecycle.post_start is not None:
             await self._post_start(pod, container, step.id, container.lifecycle.post_start)
@@ -414,16 +405,16 @@ class ContainerRunner:
         container_id: str,
         hook: core_v1.LifecycleHandler,
     ) -> None:
-        result = await self._stopper.run_hook(pod, hook, container=container, container_id=container_id)
+        result = await self.stopper.run_hook(pod, hook, container=container, container_id=container_id)
         if not result.success:
-            self._events.pod_event(
+            self.events.pod_event(
                 pod,
                 "FailedPostStartHook",
                 f"PostStartHook failed: {result.output}",
                 warning=True,
                 container=container.name,
             )
-            await self._stopper.stop_one(
+            await self.stopper.stop_one(
                 pod,
                 ContainerToStop(
                     container.name, container_id, grace_of(pod), "FailedPostStartHook", replace=True
@@ -432,19 +423,19 @@ class ContainerRunner:
 
     async def remove(self, pod: core_v1.Pod, step: RemoveContainer) -> bool:
         """Remove a container, and also its log if the step requests that."""
-        info = next((i for i in self._containers.of_pod(pod.metadata.uid) if i.id == step.id), None)
-        await self._runtime.containers.remove(step.id)
-        await self._containers.refresh(step.id)
+        info = next((i for i in self.containers.of_pod(pod.metadata.uid) if i.id == step.id), None)
+        await self.runtime.containers.remove(step.id)
+        await self.containers.refresh(step.id)
         for by_container_id in (
-            self._worker_state.messages,
-            self._worker_state.start_errors,
-            self._worker_state.health,
-            self._worker_state.applied,
+            self.worker_state.messages,
+            self.worker_state.start_errors,
+            self.worker_state.health,
+            self.worker_state.applied,
         ):
             by_container_id.pop(step.id, None)
-        self._worker_state.replace.discard(step.id)
+        self.worker_state.replace.discard(step.id)
         if info is not None and step.log:
-            folder = PodFolder.of(self._pods_dir, pod)
+            folder = PodFolder.of(self.pods_dir, pod)
             name = info.labels.get(CONTAINER_NAME, "")
             attempt = attempt_of(info.labels)
             await remove_logs(folder.log(name, attempt))

@@ -1,6 +1,7 @@
 """Manages the devices that pods request through extended resources and resource claims."""
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from edgekube.agent.kubelet.devices.container_claims import container_claims, reserved_claims
 from edgekube.agent.kubelet.devices.manager import DeviceAllocation, DeviceManager
@@ -12,23 +13,15 @@ from edgekube.client.control.object_cache import ObjectCache
 from edgekube.host.runtime.spec import Device
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PodDevices:
     """Prepares, allocates and releases the devices of pods, and reports their health."""
 
-    def __init__(
-        self,
-        *,
-        devices: DeviceManager,
-        dra: DraManager,
-        claims: ObjectCache[ClaimedDevices],
-        node_name: str,
-        boot_id: str,
-    ) -> None:
-        self._devices = devices
-        self._dra = dra
-        self._claims = claims
-        self._node_name = node_name
-        self._boot_id = boot_id
+    devices: DeviceManager
+    dra: DraManager
+    claims: ObjectCache[ClaimedDevices]
+    node_name: str
+    boot_id: str
 
     async def prepare_claims(self, pod: core_v1.Pod) -> None:
         """Prepare the pod's resource claims through their DRA drivers.
@@ -36,8 +29,8 @@ class PodDevices:
         Raises:
             EdgekubeError: A claim cannot be prepared.
         """
-        claims = reserved_claims(pod, self._claims)
-        await self._dra.prepare(pod.metadata.uid, claims.values(), boot_id=self._boot_id)
+        claims = reserved_claims(pod, self.claims)
+        await self.dra.prepare(pod.metadata.uid, claims.values(), boot_id=self.boot_id)
 
     async def unprepare_claims(self, pod: core_v1.Pod) -> None:
         """Release the pod's resource claims through their DRA drivers.
@@ -45,7 +38,7 @@ class PodDevices:
         Raises:
             EdgekubeError: A claim cannot be released.
         """
-        await self._dra.unprepare(pod.metadata.uid)
+        await self.dra.unprepare(pod.metadata.uid)
 
     async def allocate(
         self, pod: core_v1.Pod, container: core_v1.Container
@@ -55,15 +48,15 @@ class PodDevices:
         Raises:
             ConfigError: A device is not available.
         """
-        claims = container_claims(pod, container, claims=self._claims)
-        allocation = await self._devices.allocate(pod, container, claims=claims)
-        return allocation, tuple(self._dra.devices(claims.requests))
+        claims = container_claims(pod, container, claims=self.claims)
+        allocation = await self.devices.allocate(pod, container, claims=claims)
+        return allocation, tuple(self.dra.devices(claims.requests))
 
     def health(self, pod: core_v1.Pod) -> dict[str, tuple[core_v1.ResourceStatus, ...]]:
         """Return the allocatedResourcesStatus (KEP-4680) of each container, by container name."""
         return {
             container.name: (
-                *self._devices.statuses(pod, container),
+                *self.devices.statuses(pod, container),
                 *self._claim_statuses(pod, container.resources.claims),
             )
             for container in (*pod.spec.init_containers, *pod.spec.containers)
@@ -75,7 +68,7 @@ class PodDevices:
     ) -> Iterator[core_v1.ResourceStatus]:
         for entry in used:
             key = pod_resource_claims(pod).get(entry.name)
-            claim = self._claims.get(key) if key else None
+            claim = self.claims.get(key) if key else None
             if claim is not None and pod.metadata.uid in claim.reserved_for:
                 yield core_v1.ResourceStatus(
                     name=f"claim:{entry.name}/{entry.request}".removesuffix("/"),
@@ -84,7 +77,7 @@ class PodDevices:
 
     def _device_health(self, device: str) -> core_v1.ResourceHealth:
         if "/" in device:
-            return self._dra.health_of(device)
+            return self.dra.health_of(device)
         # A shared device is advertised as numbered shares, so check its first share too.
-        health = self._devices.health_of({device, f"{device}/0"}, KIND_OF_RESOURCE)
-        return core_v1.ResourceHealth(resource_id=f"{DRIVER}/{self._node_name}/{device}", health=health)
+        health = self.devices.health_of({device, f"{device}/0"}, KIND_OF_RESOURCE)
+        return core_v1.ResourceHealth(resource_id=f"{DRIVER}/{self.node_name}/{device}", health=health)

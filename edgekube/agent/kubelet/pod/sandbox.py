@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
@@ -247,98 +248,78 @@ class SandboxNetwork:
         await gather(self._images.warm(first), self._tokens.prefetch(pod))
 
 
+@dataclass(frozen=True, slots=True)
 class SandboxVolumes:
     """Sets up one pod's resource claims and volumes."""
 
-    def __init__(
-        self,
-        worker_state: WorkerState,
-        *,
-        volumes: VolumeManager,
-        devices: PodDevices,
-        network: NetworkState,
-        resources: NodeResources,
-        containers: ContainerCache,
-        tokens: PodTokens,
-        failures: SandboxFailures,
-    ) -> None:
-        self._worker_state = worker_state
-        self._volumes = volumes
-        self._devices = devices
-        self._network = network
-        self._resources = resources
-        self._containers = containers
-        self._tokens = tokens
-        self._failures = failures
+    worker_state: WorkerState
+    _: KW_ONLY
+    volumes: VolumeManager
+    devices: PodDevices
+    network: NetworkState
+    resources: NodeResources
+    containers: ContainerCache
+    tokens: PodTokens
+    failures: SandboxFailures
 
     async def make(self, pod: core_v1.Pod, _step: MakeVolumes) -> bool:
         """Create or update the pod's volumes. Return False if that failed."""
-        worker_state = self._worker_state
+        worker_state = self.worker_state
         if not worker_state.volumes_ready and not await self._prepare_claims(pod):
             return False
         worker_state.volumes_stale = False
         try:
-            worker_state.volumes_refresh_at = await self._volumes.make(
+            worker_state.volumes_refresh_at = await self.volumes.make(
                 with_granted_resources(pod, worker_state.granted),
-                self._network.placement(
-                    pod, worker_state.attachment, allocatable=self._resources.allocatable()
+                self.network.placement(
+                    pod, worker_state.attachment, allocatable=self.resources.allocatable()
                 ),
-                partial(self._tokens.get, pod),
-                resumed=bool(self._containers.of_pod(pod.metadata.uid)),
+                partial(self.tokens.get, pod),
+                resumed=bool(self.containers.of_pod(pod.metadata.uid)),
                 is_refresh=worker_state.volumes_ready,
             )
         except (EdgekubeError, OSError) as error:
-            worker_state.volumes_refresh_at = self._failures.record(
+            worker_state.volumes_refresh_at = self.failures.record(
                 pod, "FailedMount", message=str(error)
             ).retry_at
             return False
         worker_state.volumes_ready = True
-        self._failures.clear()
+        self.failures.clear()
         return True
 
     async def verify(self, pod: core_v1.Pod) -> bool:
         """Return whether a container may start. If not, the pod waits for its volumes again."""
         try:
-            await self._volumes.verify(pod)
+            await self.volumes.verify(pod)
         except (EdgekubeError, OSError) as error:
-            self._worker_state.volumes_ready = False
-            self._failures.record(pod, "FailedMount", message=str(error))
+            self.worker_state.volumes_ready = False
+            self.failures.record(pod, "FailedMount", message=str(error))
             return False
         return True
 
     async def _prepare_claims(self, pod: core_v1.Pod) -> bool:
         try:
-            await self._devices.prepare_claims(pod)
+            await self.devices.prepare_claims(pod)
         except EdgekubeError as error:
             message = f"Failed to prepare dynamic resources: {error}"
-            self._failures.record(pod, "FailedPrepareDynamicResources", message=message)
+            self.failures.record(pod, "FailedPrepareDynamicResources", message=message)
             return False
         return True
 
 
+@dataclass(frozen=True, slots=True)
 class PodCleanup:
     """Removes the network, volumes and cgroup of one pod whose containers have exited."""
 
-    def __init__(
-        self,
-        worker_state: WorkerState,
-        *,
-        config: KubeletConfig,
-        network: NetworkState,
-        volumes: VolumeManager,
-        devices: PodDevices,
-        cgroups: PodCgroups,
-        reporter: PodReporter,
-        events: EventRecorder,
-    ) -> None:
-        self._worker_state = worker_state
-        self._config = config
-        self._network = network
-        self._volumes = volumes
-        self._devices = devices
-        self._cgroups = cgroups
-        self._reporter = reporter
-        self._events = events
+    worker_state: WorkerState
+    _: KW_ONLY
+    config: KubeletConfig
+    network: NetworkState
+    volumes: VolumeManager
+    devices: PodDevices
+    cgroups: PodCgroups
+    reporter: PodReporter
+    events: EventRecorder
 
     async def detach(self, pod: core_v1.Pod, _step: DetachNetwork) -> bool:
         """Detach the pod from the pod network.
@@ -346,15 +327,15 @@ class PodCleanup:
         Raises:
             NetworkError: The pod's network cannot be removed.
         """
-        network = self._network.pod_network
+        network = self.network.pod_network
         assert network is not None, "the plan waits for the pod network"
         try:
             await network.detach(pod.metadata.uid)
         except NetworkError as error:
-            self._events.pod_event(pod, "FailedKillPod", f"error killing pod: {error}", warning=True)
+            self.events.pod_event(pod, "FailedKillPod", f"error killing pod: {error}", warning=True)
             raise
-        self._worker_state.attachment = None
-        self._worker_state.detached = True
+        self.worker_state.attachment = None
+        self.worker_state.detached = True
         return True
 
     async def remove_volumes(self, pod: core_v1.Pod, step: RemoveVolumes) -> bool:
@@ -363,19 +344,19 @@ class PodCleanup:
         Raises:
             EdgekubeError: A volume or resource claim cannot be released.
         """
-        config = self._config
+        config = self.config
         try:
-            await self._devices.unprepare_claims(pod)
-            await self._volumes.remove(PodFolder.of(config.pods_dir, pod), everything=step.everything)
+            await self.devices.unprepare_claims(pod)
+            await self.volumes.remove(PodFolder.of(config.pods_dir, pod), everything=step.everything)
         except EdgekubeError as error:
-            self._events.pod_event(pod, "FailedUnmount", str(error), warning=True)
+            self.events.pod_event(pod, "FailedUnmount", str(error), warning=True)
             raise
         if step.everything:
             path = pod_cgroup(config, pod)
             remove_cgroup(config.cgroup_mount, path)
-            self._cgroups.drop(pod.metadata.uid, path)
-        self._worker_state.volumes_removed = True
-        self._worker_state.volumes_refresh_at = math.inf
+            self.cgroups.drop(pod.metadata.uid, path)
+        self.worker_state.volumes_removed = True
+        self.worker_state.volumes_refresh_at = math.inf
         return True
 
     async def finish(self, pod: core_v1.Pod, _step: FinishWorker) -> bool:
@@ -383,8 +364,8 @@ class PodCleanup:
 
         Nothing is reported if the Pod object has already been deleted from the API.
         """
-        if not self._worker_state.removed:
-            self._reporter.pod_gone(key_of(pod), pod.metadata.uid)
+        if not self.worker_state.removed:
+            self.reporter.pod_gone(key_of(pod), pod.metadata.uid)
         return True
 
 

@@ -7,6 +7,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 import msgspec
 
@@ -259,38 +260,27 @@ class NodeConditions:
         }
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeBuilder:
     """Builds the Node object that the kubelet reports."""
 
-    def __init__(
-        self,
-        *,
-        config: KubeletConfig,
-        facts: BoardFacts,
-        network: NetworkState,
-        resources: NodeResources,
-        devices: DeviceManager,
-        plugins: PluginManager,
-        volumes: VolumeManager,
-        hardware: Callable[[], HardwareStatus],
-    ) -> None:
-        self._config = config
-        self._facts = facts
-        self._network = network
-        self._resources = resources
-        self._devices = devices
-        self._plugins = plugins
-        self._volumes = volumes
-        self._hardware = hardware
+    config: KubeletConfig
+    facts: BoardFacts
+    network: NetworkState
+    resources: NodeResources
+    devices: DeviceManager
+    plugins: PluginManager
+    volumes: VolumeManager
+    hardware: Callable[[], HardwareStatus]
 
     @property
     def boot_id(self) -> str:
         """The ID of the current boot."""
-        return self._facts.boot_id
+        return self.facts.boot_id
 
     def own_labels(self) -> dict[str, str]:
         """Return the Node labels that come from the hardware and the agent's configuration."""
-        return {**self._hardware().labels, **node_labels(self._facts, self._config)}
+        return {**self.hardware().labels, **node_labels(self.facts, self.config)}
 
     def build(
         self,
@@ -308,34 +298,34 @@ class NodeBuilder:
             node_conditions: The value for status.conditions.
             reboot_failure: The value for REBOOT_FAILURE_ANNOTATION, or "" if no reboot has failed.
         """
-        config = self._config
-        capacity = self._resources.measure_capacity()
-        addresses = [core_v1.NodeAddress(type="InternalIP", address=self._network.node_ip)]
-        if self._network.other_ip:
-            addresses.append(core_v1.NodeAddress(type="InternalIP", address=self._network.other_ip))
+        config = self.config
+        capacity = self.resources.measure_capacity()
+        addresses = [core_v1.NodeAddress(type="InternalIP", address=self.network.node_ip)]
+        if self.network.other_ip:
+            addresses.append(core_v1.NodeAddress(type="InternalIP", address=self.network.other_ip))
         addresses.append(core_v1.NodeAddress(type="Hostname", address=config.node_name))
         status = core_v1.NodeStatus(
             addresses=tuple(addresses),
-            capacity=capacity | self._devices.capacity(),
-            allocatable=self._resources.allocatable() | self._devices.allocatable(),
+            capacity=capacity | self.devices.capacity(),
+            allocatable=self.resources.allocatable() | self.devices.allocatable(),
             daemon_endpoints=core_v1.NodeDaemonEndpoints(
                 kubelet_endpoint=core_v1.DaemonEndpoint(port=config.port)
             ),
             conditions=node_conditions,
-            node_info=node_info(self._facts, runtime, config),
+            node_info=node_info(self.facts, runtime, config),
             images=images,
             declared_features=DECLARED_FEATURES,
             features=core_v1.NodeFeatures(supplemental_groups_policy=True),
-            volumes_in_use=self._volumes.in_use(),
+            volumes_in_use=self.volumes.in_use(),
         )
         meta = meta_v1.ObjectMeta(
             name=config.node_name,
-            labels=self._plugins.labels() | self.own_labels(),
+            labels=self.plugins.labels() | self.own_labels(),
             annotations={
                 STORAGE_PATH: str(config.data_dir / "storage"),
                 **config.annotations,
-                **self._plugins.annotations(),
-                **self._hardware().annotations,
+                **self.plugins.annotations(),
+                **self.hardware().annotations,
                 **({REBOOT_FAILURE_ANNOTATION: reboot_failure} if reboot_failure else {}),
             },
         )

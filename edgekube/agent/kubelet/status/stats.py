@@ -78,23 +78,15 @@ def nano_cores(before: CpuSample | None, now: CpuSample) -> int:
     return int((now.cpu_ns - before.cpu_ns) / (now.at - before.at))
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SummaryBuilder:
     """Formats measurements as the parts of a stats summary."""
 
-    def __init__(
-        self,
-        *,
-        node_name: str,
-        meter: BudgetMeter,
-        network: NetworkState,
-        hardware: Callable[[], HardwareStatus],
-        errors: ObjectErrors,
-    ) -> None:
-        self._errors = errors
-        self._node_name = node_name
-        self._meter = meter
-        self._network = network
-        self._hardware = hardware
+    node_name: str
+    meter: BudgetMeter
+    network: NetworkState
+    hardware: Callable[[], HardwareStatus]
+    errors: ObjectErrors
 
     def node(self, usage: BoardStats, rate: int, now: float) -> dict[str, Any]:
         """Return the `node` section of the kubelet stats summary.
@@ -105,7 +97,7 @@ class SummaryBuilder:
         """
         time = format_time(now)
         return {
-            "nodeName": self._node_name,
+            "nodeName": self.node_name,
             "cpu": {"time": time, "usageNanoCores": rate, "usageCoreNanoSeconds": usage.cpu_ns},
             "memory": {
                 "time": time,
@@ -113,9 +105,9 @@ class SummaryBuilder:
                 "usageBytes": usage.memory_used,
                 "workingSetBytes": usage.memory_working_set,
             },
-            "board": {"temperatureCelsius": usage.temperature, **self._hardware().metrics},
-            "today": {"dataBytes": self._meter.spent.data, "flashBytes": self._meter.spent.flash},
-            "month": {"dataBytes": self._meter.spent.month_data},
+            "board": {"temperatureCelsius": usage.temperature, **self.hardware().metrics},
+            "today": {"dataBytes": self.meter.spent.data, "flashBytes": self.meter.spent.flash},
+            "month": {"dataBytes": self.meter.spent.month_data},
             "network": {"time": time, "rxBytes": usage.received_bytes, "txBytes": usage.sent_bytes},
             "fs": {
                 "time": time,
@@ -148,7 +140,7 @@ class SummaryBuilder:
             by_pod.setdefault(info.labels.get(container_labels.POD_UID, ""), []).append(info)
         found = []
         for uid, pod_containers in by_pod.items():
-            with self._errors.isolate(container_labels.pod_of(pod_containers[0].labels), component="stats"):
+            with self.errors.isolate(container_labels.pod_of(pod_containers[0].labels), component="stats"):
                 containers = [
                     _container(info, used[info.id], rates[info.id], now=now) for info in pod_containers
                 ]
@@ -175,7 +167,7 @@ class SummaryBuilder:
 
     async def traffic(self, uid: str) -> TrafficCounters | None:
         """Return the counters of a pod's network interface, or None if it has none."""
-        network = self._network.pod_network
+        network = self.network.pod_network
         if network is None:
             return None
         try:
