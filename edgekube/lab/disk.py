@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.lab.topology import DISK_BYTES, LabError
+from edgekube.lib.filesystem.files import opened_folder
 from edgekube.lib.filesystem.mounts import is_mounted
 
 EXT4_IOC_SHUTDOWN = 0x8004587D
@@ -70,12 +71,9 @@ class Disk:
         # The ioctl acts on whatever file system contains the directory, which must never be the host's.
         if not is_mounted(self.folder):
             return
-        descriptor = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with opened_folder(self.folder) as descriptor:
             if os.fstat(descriptor).st_dev != self.folder.parent.stat().st_dev:
                 fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, struct.pack("I", EXT4_GOING_FLAGS_NOLOGFLUSH))
-        finally:
-            os.close(descriptor)
 
     def unmount(self) -> None:
         """Unmount the disk in all mount namespaces, which also releases its loop device.

@@ -2,7 +2,6 @@
 
 import contextlib
 import fcntl
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +9,7 @@ import msgspec
 
 from edgekube.install.local.sandbox import MachineRef
 from edgekube.lab.topology import DISK_BYTES, LabError, LabOptions
-from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.files import opened_folder, write_atomic
 
 FILE = "lab.json"
 
@@ -139,12 +138,9 @@ class StateFile:
     def lock(self) -> Iterator[None]:
         """Exclude all other threads and processes that change this simulated cluster."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        descriptor = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
+        with opened_folder(self.path.parent) as descriptor:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield
-        finally:
-            os.close(descriptor)
 
     def _write(self, state: LabState) -> None:
         write_atomic(self.path, msgspec.json.encode(state))

@@ -1,7 +1,9 @@
 """Provides the C library, for the system calls that Python's standard library lacks."""
 
 import ctypes
+import os
 from functools import cache
+from pathlib import Path
 
 
 @cache
@@ -11,3 +13,11 @@ def libc() -> ctypes.CDLL:
     It is loaded only once, because each `ctypes.CDLL` creates a class that only a garbage collection frees.
     """
     return ctypes.CDLL(None, use_errno=True)
+
+
+def check_result(result: int, path: Path | None = None) -> int:
+    """Return the result of a C function. If it is negative, raise an OSError that names `path`."""
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code), path and str(path))
+    return result

@@ -19,10 +19,7 @@ class SystemFiles:
 
     def text(self, name: str) -> str:
         """Return a file's text without surrounding whitespace or NULs, which end device tree strings."""
-        try:
-            return self.path(name).read_bytes().decode(errors="replace").strip("\0 \t\r\n")
-        except OSError:
-            return ""
+        return read(self.path(name))
 
     def first(self, *names: str) -> str:
         """Return the text of the first non-empty file in `names`, or "" if all are empty."""
@@ -52,7 +49,7 @@ class SystemFiles:
 def read(path: Path) -> str:
     """Return a file's text without surrounding whitespace, or "" if it cannot be read."""
     try:
-        return path.read_text(errors="replace").strip("\0 \t\r\n")
+        return path.read_bytes().decode(errors="replace").strip("\0 \t\r\n")
     except OSError:
         return ""
 

@@ -16,6 +16,7 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from pathlib import Path
 
+from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.filesystem.mounts import unmount_below
 
 MAX_LINKS = 40
@@ -145,12 +146,9 @@ def read_beneath(folder: Path, path: str, *, limit: int) -> bytes:
         PathEscapes: The path leads outside `folder`.
         OSError: The file cannot be read or is not a regular file.
     """
-    descriptor = open_beneath(folder, path)
-    try:
+    with closing_descriptor(open_beneath(folder, path)) as descriptor:
         with open(open_regular(descriptor), "rb") as file:
             return file.read(limit)
-    finally:
-        os.close(descriptor)
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.lib.filesystem.beneath import Found, open_regular, walk_beneath
-from edgekube.lib.libc import libc
+from edgekube.lib.filesystem.files import closing_descriptor, opened_folder
+from edgekube.lib.libc import check_result, libc
 
 CLOCK_REALTIME_COARSE = 5
 """The clock from which file systems take their times (clock_gettime(2))."""
@@ -46,11 +47,8 @@ class Entry:
 
 def entries(folder: Path) -> Iterator[Entry]:
     """Yield `folder` and everything below it, without following symbolic links."""
-    top = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with opened_folder(folder) as top:
         yield _entry(Found(top, ".", os.fstat(top)), 0)
-    finally:
-        os.close(top)
     directory_hashes: dict[int, int] = {}
     for found in walk_beneath(folder):
         entry = _entry(found, directory_hashes.get(os.fstat(found.parent).st_ino, 0))
@@ -103,18 +101,14 @@ def _wait_for_next_tick(changed_ns: int) -> None:
 
 
 def _complete_writes(found: Found) -> None:
-    handle = found.open()
-    try:
+    with closing_descriptor(found.open()) as handle:
         file = open_regular(handle)
-    finally:
-        os.close(handle)
     try:
         # This takes the inode's lock, which a write in progress holds. It fails if the file has no data.
         with contextlib.suppress(OSError):
             os.lseek(file, 0, os.SEEK_DATA)
         # Writing a page to the disk makes its mappings read-only. The next page fault then updates the time.
         whole_file = (ctypes.c_int64(0), ctypes.c_int64(0))
-        if libc().sync_file_range(file, *whole_file, SYNC_FILE_RANGE_WRITE_AND_WAIT):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        check_result(libc().sync_file_range(file, *whole_file, SYNC_FILE_RANGE_WRITE_AND_WAIT))
     finally:
         os.close(file)

@@ -3,16 +3,15 @@
 The functions write a temporary file, sync it, rename it and sync the directory. See rename(2) and fsync(2).
 """
 
-import ctypes
 import os
 import stat
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
-from edgekube.lib.libc import libc
+from edgekube.lib.libc import check_result, libc
 
 ERASING_SUFFIX = ".erasing"
 """The name suffix of a file whose content still has to be overwritten."""
@@ -20,13 +19,17 @@ GROUP_AND_OTHER_PERMISSIONS = stat.S_IRWXG | stat.S_IRWXO
 
 
 @contextmanager
-def opened_folder(folder: Path) -> Iterator[int]:
-    """Yield a file descriptor of a directory."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+def closing_descriptor(descriptor: int) -> Iterator[int]:
+    """Yield a file descriptor, and close it at the end of the block."""
     try:
         yield descriptor
     finally:
         os.close(descriptor)
+
+
+def opened_folder(folder: Path) -> AbstractContextManager[int]:
+    """Yield a file descriptor of a directory."""
+    return closing_descriptor(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
 
 
 def private_folder(folder: Path) -> None:
@@ -188,15 +191,10 @@ def sync_file_system(folder: Path) -> None:
 
     This is much faster than syncing thousands of files one by one. It works only on Linux. See syncfs(2).
     """
-    descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        if libc().syncfs(descriptor) != 0:
-            code = ctypes.get_errno()
-            raise OSError(code, os.strerror(code), str(folder))
+    with closing_descriptor(os.open(folder, os.O_RDONLY | os.O_CLOEXEC)) as descriptor:
+        check_result(libc().syncfs(descriptor), folder)
         # syncfs does not report an error for a file system that has been shut down, but fsync does.
         os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def read_user_text(file: Path) -> str:

@@ -1,7 +1,6 @@
 """Waits for changes to files. See inotify(7)."""
 
 import asyncio
-import ctypes
 import errno
 import logging
 import os
@@ -9,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from edgekube.lib.libc import libc
+from edgekube.lib.libc import check_result, libc
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +47,7 @@ def watch_files(*paths: Path) -> Iterator[asyncio.Event]:
 
 def _watch(paths: Sequence[Path], changed: asyncio.Event, *, stack: ExitStack) -> None:
     loop = asyncio.get_running_loop()
-    descriptor = _checked(libc().inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
+    descriptor = check_result(libc().inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
     stack.callback(os.close, descriptor)
 
     def on_readable() -> None:
@@ -57,7 +56,7 @@ def _watch(paths: Sequence[Path], changed: asyncio.Event, *, stack: ExitStack) -
         changed.set()
 
     for path in paths:
-        _checked(libc().inotify_add_watch(descriptor, bytes(path), IN_MODIFY | IN_ATTRIB | IN_MOVED_TO))
+        check_result(libc().inotify_add_watch(descriptor, bytes(path), IN_MODIFY | IN_ATTRIB | IN_MOVED_TO))
     loop.add_reader(descriptor, on_readable)
     stack.callback(loop.remove_reader, descriptor)
 
@@ -77,10 +76,3 @@ def _poll(changed: asyncio.Event) -> Iterator[None]:
         yield
     finally:
         timer.cancel()
-
-
-def _checked(result: int) -> int:
-    if result < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
-    return result

@@ -9,7 +9,7 @@ import stat
 from collections.abc import Sequence
 from pathlib import Path
 
-from edgekube.lib.libc import libc
+from edgekube.lib.libc import check_result, libc
 
 MS_RDONLY = 1
 MS_NOSUID = 2
@@ -47,7 +47,7 @@ def mount_tmpfs(folder: Path, *, size: int = 0, executable: bool = True) -> None
         result = libc().mount(b"tmpfs", os.fsencode(folder), b"tmpfs", flags, each.encode())
         if result == 0 or ctypes.get_errno() != errno.EINVAL:
             break
-    _check(result, folder)
+    check_result(result, folder)
 
 
 def mount_overlay(folder: Path, layers: Sequence[str]) -> None:
@@ -66,7 +66,7 @@ def mount_overlay(folder: Path, layers: Sequence[str]) -> None:
             opened.callback(os.close, descriptor)
             names.append(f"/proc/self/fd/{descriptor}")
         options = f"lowerdir={':'.join(names)}".encode()
-        _check(
+        check_result(
             libc().mount(b"overlay", os.fsencode(folder), b"overlay", MS_RDONLY | MS_NODEV, options), folder
         )
 
@@ -85,19 +85,19 @@ def mount_bind(descriptor: int, target: Path, *, propagation: str) -> None:
     else:
         target.touch()
     source = f"/proc/self/fd/{descriptor}".encode()
-    _check(libc().mount(source, os.fsencode(target), None, MS_BIND, None), target)
+    check_result(libc().mount(source, os.fsencode(target), None, MS_BIND, None), target)
     if kind := PROPAGATION.get(propagation):
-        _check(libc().mount(None, os.fsencode(target), None, kind, None), target)
+        check_result(libc().mount(None, os.fsencode(target), None, kind, None), target)
 
 
 def set_bind_flags(target: Path, flags: int) -> None:
     """Replace the flags of a bind mount, such as MS_RDONLY. Its source is not affected."""
-    _check(libc().mount(None, os.fsencode(target), None, MS_REMOUNT | MS_BIND | flags, None), target)
+    check_result(libc().mount(None, os.fsencode(target), None, MS_REMOUNT | MS_BIND | flags, None), target)
 
 
 def make_rslave(folder: Path) -> None:
     """Keep new mounts below the mount point `folder` from propagating to other mount namespaces."""
-    _check(libc().mount(None, os.fsencode(folder), None, MS_SLAVE | MS_REC, None), folder)
+    check_result(libc().mount(None, os.fsencode(folder), None, MS_SLAVE | MS_REC, None), folder)
 
 
 def make_rshared(folder: Path) -> None:
@@ -106,8 +106,8 @@ def make_rshared(folder: Path) -> None:
     name = os.fsencode(folder)
     if libc().mount(None, name, None, MS_SHARED | MS_REC, None) != 0:
         # The call fails with EINVAL if the directory is not a mount point yet.
-        _check(libc().mount(name, name, None, MS_BIND | MS_REC, None), folder)
-        _check(libc().mount(None, name, None, MS_SHARED | MS_REC, None), folder)
+        check_result(libc().mount(name, name, None, MS_BIND | MS_REC, None), folder)
+        check_result(libc().mount(None, name, None, MS_SHARED | MS_REC, None), folder)
 
 
 def is_shared(folder: Path) -> bool:
@@ -125,7 +125,7 @@ def unmount_below(folder: Path) -> None:
             # A shared mount may have disappeared already, together with its peer.
             result = libc().umount2(name, MNT_DETACH | UMOUNT_NOFOLLOW)
             if ctypes.get_errno() not in {errno.EINVAL, errno.ENOENT}:
-                _check(result, Path(os.fsdecode(name)))
+                check_result(result, Path(os.fsdecode(name)))
 
 
 def is_mounted(path: Path) -> bool:
@@ -174,16 +174,10 @@ def unmount(folder: Path) -> None:
 
 def unmount_file(path: Path) -> None:
     """Unmount a file or directory, even if it is in use. Raise OSError if it is not a mount point."""
-    _check(libc().umount2(os.fsencode(path), MNT_DETACH), path)
+    check_result(libc().umount2(os.fsencode(path), MNT_DETACH), path)
 
 
 def unmount_bind(folder: Path) -> None:
     """Like `unmount`, but also for a bind mount from the same file system, which takes longer to detect."""
     if is_mounted(folder):
-        _check(libc().umount2(os.fsencode(folder), MNT_DETACH), folder)
-
-
-def _check(result: int, folder: Path) -> None:
-    if result != 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code), str(folder))
+        check_result(libc().umount2(os.fsencode(folder), MNT_DETACH), folder)

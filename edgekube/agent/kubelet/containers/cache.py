@@ -22,10 +22,11 @@ from edgekube.host.runtime.base import (
     ContainerPhase,
     ContainerRuntimeError,
 )
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.metrics import Histogram
 from edgekube.lib.supervisor import Component, LoopGroup
-from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.tasks import TaskGroup
 
 log = logging.getLogger(__name__)
 
@@ -191,11 +192,7 @@ class ContainerCache:
                 log.warning("cannot list containers, retrying: %s", error)
                 self._list_failure = self._list_failure or (asyncio.get_running_loop().time(), str(error))
                 delay = backoff.next("list")
-            try:
-                async with time_limit(delay):
-                    await self._relist.wait()
-            except TimeoutError:
-                pass
+            await wait_for_event(self._relist, delay)
             self.list_intervals.observe(time.monotonic() - started_at)
 
     async def _list(self) -> None:

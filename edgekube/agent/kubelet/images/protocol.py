@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.formats.decoding import decode_json
 
 SOCKET_NAME = "images.sock"
@@ -88,11 +89,8 @@ def socket_path(agent_dir: Path) -> Iterator[str]:
     Raises:
         OSError: The agent's data directory cannot be opened.
     """
-    descriptor = os.open(agent_dir, os.O_PATH | os.O_DIRECTORY)
-    try:
+    with closing_descriptor(os.open(agent_dir, os.O_PATH | os.O_DIRECTORY)) as descriptor:
         yield f"/proc/self/fd/{descriptor}/{SOCKET_NAME}"
-    finally:
-        os.close(descriptor)
 
 
 def send_request(agent_dir: Path, request: Request) -> Response:

@@ -22,7 +22,12 @@ from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from edgekube.agent.kubelet.volumes.base import private_dir_of
 from edgekube.lib.filesystem.beneath import remove_tree
 from edgekube.lib.filesystem.checked import StateFile
-from edgekube.lib.filesystem.files import private_folder, sync_file_system, sync_folder
+from edgekube.lib.filesystem.files import (
+    opened_folder,
+    private_folder,
+    sync_file_system,
+    sync_folder,
+)
 from edgekube.lib.filesystem.mounts import missing_mount
 
 NEW_VOLUME_MODE = 0o777
@@ -217,14 +222,11 @@ class VolumeDisk:
 
 def _inode(folder: Path) -> str:
     """Return the number and the generation of a directory's inode. ext4 reuses a number immediately."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with opened_folder(folder) as descriptor:
         generation = b""
         with contextlib.suppress(OSError):  # Some file systems have no generations.
             generation = fcntl.ioctl(descriptor, FS_IOC_GETVERSION, bytes(8))
         return f"{os.fstat(descriptor).st_ino}:{generation.hex()}"
-    finally:
-        os.close(descriptor)
 
 
 def _is_empty(folder: Path) -> bool:

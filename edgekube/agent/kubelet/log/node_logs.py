@@ -20,6 +20,7 @@ from urllib.parse import quote, unquote, urlsplit
 from edgekube.agent.kubelet.log.node_log_query import InvalidLogQuery, LogQuery, parse_query
 from edgekube.lib.aio import open_in_thread
 from edgekube.lib.filesystem.beneath import open_beneath, open_regular
+from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.tasks import time_limit
 
 ROOT = Path("/var/log")
@@ -79,13 +80,10 @@ def _file(root: Path, path: str) -> LogResponse:
     The lookup cannot escape `root`, even if the directories are modified concurrently.
     """
     try:
-        descriptor = open_beneath(root, path)
-        try:
+        with closing_descriptor(open_beneath(root, path)) as descriptor:
             if stat.S_ISDIR(os.fstat(descriptor).st_mode):
                 return _folder(descriptor, path)
             file = os.fdopen(open_regular(descriptor), "rb")
-        finally:
-            os.close(descriptor)
     except OSError:
         return _text_response(404, "404 page not found\n")
     kind = "application/octet-stream" if b"\0" in file.read(512) else TEXT

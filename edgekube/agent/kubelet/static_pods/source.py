@@ -20,11 +20,11 @@ from edgekube.api.helpers.annotations import CONFIG_HASH_ANNOTATION, MIRROR_ANNO
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.user_files import read_undamaged
 from edgekube.lib.problems import EXPECTED, Problem, Problems
-from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
@@ -121,11 +121,7 @@ class StaticPods:
                     self.loaded.set()
             self._sync_mirrors()
             self._wake.clear()
-            try:
-                async with time_limit(SCAN_INTERVAL_SECONDS):
-                    await self._wake.wait()
-            except TimeoutError:
-                pass
+            await wait_for_event(self._wake, SCAN_INTERVAL_SECONDS)
 
     # Manifest files.
 

@@ -5,13 +5,13 @@ subPath with a symlink. The agent therefore opens the subPath once and bind-moun
 pod can reach.
 """
 
-import os
 import stat
 from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.agent.kubelet.env.environment import ConfigError
 from edgekube.lib.filesystem.beneath import open_beneath
+from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.filesystem.mounts import mount_bind, unmount_below
 
 
@@ -73,13 +73,12 @@ class SubPathMounts:
         if sub_path.path.startswith("/") or ".." in Path(sub_path.path).parts:
             raise ConfigError(f"subPath {sub_path.path!r} must not leave its volume")
         try:
-            descriptor = open_beneath(sub_path.volume, sub_path.path, make=sub_path.make)
-            try:
+            with closing_descriptor(
+                open_beneath(sub_path.volume, sub_path.path, make=sub_path.make)
+            ) as descriptor:
                 if not self._may_mount:
                     return Path(f"/proc/self/fd/{descriptor}").readlink()
                 mount_bind(descriptor, target, propagation=sub_path.propagation)
-            finally:
-                os.close(descriptor)
         except OSError as error:
             if isinstance(error, FileNotFoundError) and not sub_path.make:
                 # As in the kubelet, a key that is missing from a ConfigMap or Secret becomes an empty

@@ -21,6 +21,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.host.network.base import ANY_IPV4, ANY_IPV6
 from edgekube.host.network.sysctl import has_ipv6
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.tasks import time_limit
@@ -159,11 +160,7 @@ class HealthCheckServer:
             while True:
                 self._changed.clear()
                 wait = None if await self._listen() else _RETRY_SECONDS
-                try:
-                    async with time_limit(wait):
-                        await self._changed.wait()
-                except TimeoutError:
-                    continue
+                await wait_for_event(self._changed, wait)
         finally:
             for server in self._servers.values():
                 server.close()

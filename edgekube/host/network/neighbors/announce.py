@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection
 from typing import Protocol
 
 from edgekube.host.network.neighbors.address_claims import AddressClaims, OutgoingPacket
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.problems import EXPECTED
-from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
@@ -79,11 +79,7 @@ class AddressAnnouncer:
                 for packet in self._claims.due(_now()):
                     self._socket.send(packet)
                 due_at = self._claims.next_due()
-                try:
-                    async with time_limit(None if due_at is None else max(due_at - _now(), 0)):
-                        await self._changed.wait()
-                except TimeoutError:
-                    continue
+                await wait_for_event(self._changed, None if due_at is None else max(due_at - _now(), 0))
         finally:
             self._socket.close()
 

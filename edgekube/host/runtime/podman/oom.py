@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.host.runtime.cgroups import Cgroups
+from edgekube.lib.filesystem.files import closing_descriptor
 
 KILLED_SUFFIX = ".oom"
 BASELINE_SUFFIX = ".before"
@@ -152,16 +153,15 @@ class OomWatcher:
 
     def _register(self, container: str, path: str) -> OomEventfd:
         folder = self._cgroups.folder("memory", path)
-        control = os.open(folder / "memory.oom_control", os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with closing_descriptor(
+            os.open(folder / "memory.oom_control", os.O_RDONLY | os.O_CLOEXEC)
+        ) as control:
             descriptor = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
             try:
                 (folder / "cgroup.event_control").write_text(f"{descriptor} {control}")
             except OSError:
                 os.close(descriptor)
                 raise
-        finally:
-            os.close(control)
         watch = OomEventfd(folder, descriptor)
         asyncio.get_running_loop().add_reader(descriptor, self._on_signal, container)
         return watch

@@ -35,7 +35,7 @@ from edgekube.host.runtime.podman.private_files.oci_runtime import (
 )
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.podman.private_files.seccomp import RESTRICTED_PROFILE_NAME, write_default_profile
-from edgekube.lib.aio import race
+from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.process.children import (
@@ -44,7 +44,6 @@ from edgekube.lib.process.children import (
     running,
 )
 from edgekube.lib.process.restarts import ProgramSupervisor
-from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
@@ -305,9 +304,7 @@ class PodmanService:
                 if connected.is_set() or _program_version() != program:
                     return
                 self.paths.socket.stat()
-                with contextlib.suppress(TimeoutError):
-                    async with time_limit(self._check_interval):
-                        await connected.wait()
+                await wait_for_event(connected, self._check_interval)
         finally:
             self._is_idle = False
             loop.remove_reader(listener)

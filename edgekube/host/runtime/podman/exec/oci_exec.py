@@ -25,8 +25,8 @@ from edgekube.host.runtime.base import (
     RuntimeUnavailable,
 )
 from edgekube.host.runtime.podman.private_files.bundles import read_process
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.json_types import JsonObject
-from edgekube.lib.tasks import time_limit
 
 DRAIN_SECONDS = 0.1
 """The time to wait for more output after the command exits. One of its children may keep the pipe open."""
@@ -107,9 +107,7 @@ class OciExecutor:
             stdin.close()
         try:
             await collector.exited.wait()
-            with contextlib.suppress(TimeoutError):
-                async with time_limit(DRAIN_SECONDS):
-                    await collector.closed.wait()
+            await wait_for_event(collector.closed, DRAIN_SECONDS)
             return ExecResult(transport.get_returncode() or 0, bytes(collector.output))
         finally:
             if not collector.exited.is_set():

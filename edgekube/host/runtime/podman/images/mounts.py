@@ -1,7 +1,6 @@
 """Mounts images on the host, to read their user accounts and to provide image volumes with a subPath."""
 
 import asyncio
-import os
 import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -17,6 +16,7 @@ from edgekube.host.runtime.podman.images.users import Account, account_of
 from edgekube.host.runtime.podman.translate import PODMAN_VARIABLES
 from edgekube.host.runtime.spec import ContainerSpec, Mount
 from edgekube.lib.filesystem.beneath import open_beneath
+from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.filesystem.mounts import mount_overlay, unmount
 from edgekube.lib.json_types import JsonObject
 
@@ -163,8 +163,5 @@ def _resolve_sub_path(root: Path, sub_path: str) -> Path:
 
     The result stays valid, because an image's files never change.
     """
-    found = open_beneath(root, sub_path)
-    try:
+    with closing_descriptor(open_beneath(root, sub_path)) as found:
         return Path(f"/proc/self/fd/{found}").readlink()
-    finally:
-        os.close(found)

@@ -14,6 +14,8 @@ import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
+from edgekube.lib.filesystem.files import closing_descriptor
+
 CHUNK_BYTES = 1 << 18
 CHECKSUM_BYTES = 8
 READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NOATIME | os.O_CLOEXEC
@@ -31,8 +33,7 @@ def layer_checksum(folder: Path, stop: threading.Event | None = None) -> str:
     """
     total = 0
     linked: dict[int, int] = {}
-    root = os.open(folder, READ_FLAGS | os.O_DIRECTORY)
-    try:
+    with closing_descriptor(os.open(folder, READ_FLAGS | os.O_DIRECTORY)) as root:
         for path, about in _entries(root):
             content: int | str = about.st_rdev
             if stat.S_ISLNK(about.st_mode):
@@ -46,8 +47,6 @@ def layer_checksum(folder: Path, stop: threading.Event | None = None) -> str:
             size = about.st_size if stat.S_ISREG(about.st_mode) else 0
             text = f"{path}\0{about.st_mode} {about.st_uid} {about.st_gid} {size} {content}"
             total ^= int.from_bytes(hashlib.blake2b(os.fsencode(text), digest_size=CHECKSUM_BYTES).digest())
-    finally:
-        os.close(root)
     return f"{total:x}"
 
 
@@ -62,11 +61,8 @@ def _entries(root: int) -> Iterator[tuple[str, os.stat_result]]:
     while folders:
         folder = "".join(folders.pop())
         prefix = f"{folder}/"
-        descriptor = os.open(folder, READ_FLAGS | os.O_DIRECTORY, dir_fd=root)
-        try:
+        with closing_descriptor(os.open(folder, READ_FLAGS | os.O_DIRECTORY, dir_fd=root)) as descriptor:
             names = os.listdir(descriptor)  # noqa: PTH208 - pathlib does not take a descriptor
-        finally:
-            os.close(descriptor)
         for name in names:
             path = prefix + name
             try:

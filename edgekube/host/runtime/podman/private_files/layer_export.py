@@ -18,6 +18,7 @@ import msgspec
 from edgekube.host.runtime.podman.private_files.catalog import Catalog, read_catalog
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.lib.filesystem.beneath import open_beneath, open_regular
+from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.oci.manifests import ImageConfiguration, Platform
 from edgekube.lib.oci.reference import ImageReference
@@ -112,9 +113,6 @@ def export_layer(files: Path, tar_headers: Path, *, output: IO[bytes], size: int
 
 def _copy_file(folder: Path, name: str, *, output: IO[bytes]) -> None:
     # A later entry of a hostile layer can replace the file with a device or with a link to the host's files.
-    descriptor = open_beneath(folder, name)
-    try:
+    with closing_descriptor(open_beneath(folder, name)) as descriptor:
         with os.fdopen(open_regular(descriptor), "rb", buffering=0) as file:
             shutil.copyfileobj(file, output)
-    finally:
-        os.close(descriptor)
