@@ -54,10 +54,7 @@ class Lab:
     @classmethod
     def find(cls, directory: Path) -> "Lab":
         """Return the existing simulated cluster in `directory`. Raise LabError if there is none."""
-        state = StateFile(directory).read()
-        if state is None:
-            raise LabError(f"no lab in {directory}. To start a simulated cluster, run: sudo edgekube lab up")
-        return cls(state.options(directory))
+        return cls(StateFile(directory).require().options(directory))
 
     @classmethod
     def from_leftovers(cls, directory: Path, name: str) -> "Lab":
@@ -284,15 +281,18 @@ class Lab:
 
     def link(self, machine: str, state: str) -> None:
         """Connect (`state="up"`) or disconnect (`state="down"`) a simulated machine's network."""
-        self._links.set_link(machine, state)
+        with self._links.edit(machine) as faults:
+            faults.link = state
 
     def loss(self, machine: str, percent: float) -> None:
         """Drop this percentage of the Ethernet frames to and from a simulated machine."""
-        self._links.set_loss(machine, percent)
+        with self._links.edit(machine) as faults:
+            faults.loss = percent
 
     def latency(self, machine: str, milliseconds: float) -> None:
         """Delay every Ethernet frame to and from a simulated machine by this many milliseconds."""
-        self._links.set_latency(machine, milliseconds)
+        with self._links.edit(machine) as faults:
+            faults.latency = milliseconds
 
     def command(self, machine: str, command: Sequence[str]) -> list[str]:
         """Return the command line that runs `command` on a simulated machine."""
@@ -336,7 +336,7 @@ class Lab:
         Raises:
             LabError: The simulated cluster is not running.
         """
-        return self._machines.state().machines[self._machines.spec(machine).name]
+        return self._machines.state(machine)
 
     def _start(self, machine: str) -> None:
         if self.running(machine):

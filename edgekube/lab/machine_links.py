@@ -35,27 +35,12 @@ class MachineLinks:
 
     def unplug(self, name: str) -> None:
         """Disconnect all network cables of a simulated machine until the next `plug`."""
-        if self._machines.state().machines[name].plugged and self._machines.running(SWITCH):
+        if self._machines.state(name).plugged and self._machines.running(SWITCH):
             ports = [f"link set {cable.port} down" for cable in self._machines.spec(name).cables]
             link_setup.batch(self._machines.pid(SWITCH), ports)
 
-    def set_link(self, name: str, link: str) -> None:
-        """Connect (`link="up"`) or disconnect (`link="down"`) a simulated machine from the network."""
-        with self._edit_link(name) as state:
-            state.link = link
-
-    def set_loss(self, name: str, percent: float) -> None:
-        """Drop this percentage of the Ethernet frames to and from a simulated machine."""
-        with self._edit_link(name) as state:
-            state.loss = percent
-
-    def set_latency(self, name: str, milliseconds: float) -> None:
-        """Delay every Ethernet frame to and from a simulated machine by this many milliseconds."""
-        with self._edit_link(name) as state:
-            state.latency = milliseconds
-
     @contextlib.contextmanager
-    def _edit_link(self, name: str) -> Iterator[MachineState]:
+    def edit(self, name: str) -> Iterator[MachineState]:
         """Yield a simulated machine's state for editing, and then apply its network faults.
 
         The faults, such as packet loss and latency, are validated before they are applied.
@@ -86,7 +71,7 @@ class MachineLinks:
         link_setup.batch(switch, [f"link set {cable.port} {state.link}"])
 
     def _apply_loss(self, switch: int, name: str, percent: float) -> None:
-        machines = self._machines.state().machines
+        machines = self._machines.file.require().machines
         before = {other: machine.loss for other, machine in machines.items() if machine.loss}
         after = {other: loss for other, loss in {**before, name: percent}.items() if loss}
         if before or after:

@@ -20,7 +20,7 @@ from pathlib import Path
 from edgekube.install.local import sandbox
 from edgekube.lab import power
 from edgekube.lab.disk import Disk
-from edgekube.lab.state import LabState, StateFile, initial_state
+from edgekube.lab.state import MachineState, StateFile, initial_state
 from edgekube.lab.topology import LabError, LabMachine, LabOptions, Role, lab_machines
 from edgekube.lib.filesystem import mounts
 
@@ -163,14 +163,9 @@ class Machines:
         for file in (self.file.path, *self.options.directory.glob(f".{self.file.path.name}.*")):
             file.unlink(missing_ok=True)
 
-    def state(self) -> LabState:
-        """Return the simulated cluster's recorded state. Raise LabError if it is not running."""
-        state = self.file.read()
-        if state is None:
-            raise LabError(
-                f"no lab in {self.options.directory}. To start a simulated cluster, run: sudo edgekube lab up"
-            )
-        return state
+    def state(self, name: str) -> MachineState:
+        """Return the recorded state of a machine. Raise LabError if there is no such lab or machine."""
+        return self.file.require().machines[self.spec(name).name]
 
     def spec(self, name: str) -> LabMachine:
         """Return a simulated machine's role, network connections and routes.
@@ -186,7 +181,7 @@ class Machines:
 
     def running(self, name: str) -> bool:
         """Return True if a simulated machine is powered on."""
-        handle = self.state().machines[self.spec(name).name].handle
+        handle = self.state(name).handle
         return handle is not None and sandbox.alive(handle)
 
     def handle(self, name: str) -> sandbox.MachineRef:
@@ -195,7 +190,7 @@ class Machines:
         Raises:
             LabError: The machine is not running.
         """
-        handle = self.state().machines[self.spec(name).name].handle
+        handle = self.state(name).handle
         if handle is None or not sandbox.alive(handle):
             raise LabError(f"{name} has no power. To turn it on, run: sudo edgekube lab power {name} on")
         return handle

@@ -2,13 +2,15 @@
 
 import contextlib
 import fcntl
+import os
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
 from edgekube.install.local.sandbox import MachineRef
-from edgekube.lab.topology import DISK_BYTES, LabError, LabOptions
+from edgekube.lab.topology import LabError, LabOptions
 from edgekube.lib.filesystem.files import opened_folder, write_atomic
 
 FILE = "lab.json"
@@ -31,62 +33,17 @@ class MachineState(msgspec.Struct, omit_defaults=True):
 class LabState(msgspec.Struct):
     """The options with which a simulated cluster was created, and the state of each machine."""
 
-    name: str
-    nodes: int
-    lans: int
-    port: int
-    network: str
-    families: str
-    images: list[str]
+    created_with: LabOptions
     machines: dict[str, MachineState]
-    servers: int = 1
-    sites: int = 0
-    server_flags: tuple[str, ...] = ()
-    agent_flags: tuple[str, ...] = ()
-    online: bool = False
-    publish_address: str = ""
-    disk_bytes: int = DISK_BYTES
 
     def options(self, directory: Path) -> LabOptions:
         """Return the options with which the simulated cluster in `directory` was created."""
-        return LabOptions(
-            directory=directory,
-            name=self.name,
-            nodes=self.nodes,
-            servers=self.servers,
-            lans=self.lans,
-            port=self.port,
-            sites=self.sites,
-            network=self.network,
-            families=self.families,
-            images=tuple(Path(image) for image in self.images),
-            server_flags=self.server_flags,
-            agent_flags=self.agent_flags,
-            online=self.online,
-            publish_address=self.publish_address,
-            disk_bytes=self.disk_bytes,
-        )
+        return replace(self.created_with, directory=directory)
 
 
 def initial_state(options: LabOptions, names: list[str]) -> LabState:
     """Return the initial state of a simulated cluster, in which no machine is running."""
-    return LabState(
-        name=options.name,
-        nodes=options.nodes,
-        servers=options.servers,
-        lans=options.lans,
-        port=options.port,
-        network=options.network,
-        sites=options.sites,
-        families=options.families,
-        images=[str(image) for image in options.images],
-        machines={name: MachineState() for name in names},
-        server_flags=options.server_flags,
-        agent_flags=options.agent_flags,
-        online=options.online,
-        publish_address=options.publish_address,
-        disk_bytes=options.disk_bytes,
-    )
+    return LabState(options, {name: MachineState() for name in names})
 
 
 class StateFile:
@@ -102,11 +59,22 @@ class StateFile:
             LabError: The state file is damaged.
         """
         try:
-            return msgspec.json.decode(self.path.read_bytes(), type=LabState)
+            return msgspec.json.decode(
+                self.path.read_bytes(), type=LabState, dec_hook=lambda _type, text: Path(text)
+            )
         except FileNotFoundError:
             return None
         except (msgspec.DecodeError, OSError) as error:
             raise LabError(f"{self.path}: {error}") from error
+
+    def require(self) -> LabState:
+        """Return the state. Raise LabError if the directory has no lab or the file cannot be read."""
+        state = self.read()
+        if state is None:
+            raise LabError(
+                f"no lab in {self.path.parent}. To start a simulated cluster, run: sudo edgekube lab up"
+            )
+        return state
 
     def write(self, state: LabState) -> None:
         """Replace the contents of the simulated cluster's state file."""
@@ -121,11 +89,7 @@ class StateFile:
             LabError: The simulated cluster or the machine does not exist.
         """
         with self.lock():
-            state = self.read()
-            if state is None:
-                raise LabError(
-                    f"no lab in {self.path.parent}. To start a simulated cluster, run: sudo edgekube lab up"
-                )
+            state = self.require()
             if machine not in state.machines:
                 raise LabError(
                     f"the simulated cluster has no machine {machine!r}. "
@@ -143,4 +107,4 @@ class StateFile:
             yield
 
     def _write(self, state: LabState) -> None:
-        write_atomic(self.path, msgspec.json.encode(state))
+        write_atomic(self.path, msgspec.json.encode(state, enc_hook=os.fspath))

@@ -157,18 +157,14 @@ def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
     Raises:
         LabError: The number of nodes, LANs, servers or sites (remote networks behind NAT) is out of range.
     """
-    if not 1 <= options.nodes <= MAX_NODES:
-        raise LabError(f"a lab (simulated cluster) must have 1 to {MAX_NODES} nodes, got {options.nodes}")
-    if not 1 <= options.lans <= len(NETWORKS):
-        raise LabError(f"a lab (simulated cluster) must have 1 to {len(NETWORKS)} LANs, got {options.lans}")
-    if not 1 <= options.servers <= MAX_SERVERS:
-        raise LabError(
-            f"a lab (simulated cluster) must have 1 to {MAX_SERVERS} servers, got {options.servers}"
-        )
-    if not 0 <= options.sites <= MAX_SITES:
-        raise LabError(
-            f"a lab (simulated cluster) must have 0 to {MAX_SITES} remote sites, got {options.sites}"
-        )
+    for what, count, least, most in (
+        ("nodes", options.nodes, 1, MAX_NODES),
+        ("LANs", options.lans, 1, len(NETWORKS)),
+        ("servers", options.servers, 1, MAX_SERVERS),
+        ("remote sites", options.sites, 0, MAX_SITES),
+    ):
+        if not least <= count <= most:
+            raise LabError(f"a lab (simulated cluster) must have {least} to {most} {what}, got {count}")
     lans = range(options.lans)
     machines = [LabMachine("switch", Role.SWITCH)]
     if options.lans > 1:

@@ -266,15 +266,10 @@ def remove_cgroups(parent: str, *, seconds: float = CGROUP_RELEASE_SECONDS) -> N
 
 def _try_remove(tree: Path) -> bool:
     """Try to remove a cgroup tree, and return True if it is gone."""
-    for folder in sorted(_folders(tree), key=lambda path: len(path.parts), reverse=True):
+    for folder, _, _ in os.walk(tree, topdown=False):
         with contextlib.suppress(OSError):
-            folder.rmdir()
+            Path(folder).rmdir()
     return not tree.is_dir()
-
-
-def _folders(tree: Path) -> Iterable[Path]:
-    yield tree
-    yield from (Path(base) / name for base, names, _ in os.walk(tree) for name in names)
 
 
 def _unshare() -> list[str]:

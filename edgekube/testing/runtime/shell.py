@@ -41,10 +41,7 @@ async def run(process: FakeProcess, programs: Mapping[str, Builtin]) -> int:
             if main.done():
                 signal.cancel()
                 return main.result()
-            try:
-                await _script(process, signal.result(), programs)
-            except ShellExit as end:
-                return end.code
+            await _script(process, signal.result(), programs)
     except ShellExit as end:
         return end.code
     finally:
