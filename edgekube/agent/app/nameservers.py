@@ -6,6 +6,8 @@ from collections.abc import Callable, Collection
 from ipaddress import ip_address
 from pathlib import Path
 
+from edgekube.agent.kubelet.volumes.etc import parse
+
 log = logging.getLogger(__name__)
 
 RESOLV_CONF = Path("/etc/resolv.conf")
@@ -23,11 +25,9 @@ def read(own: Collection[str], *, settings: Path = RESOLV_CONF) -> tuple[str, ..
     The result is empty if the file is unreadable or lists no usable server.
     """
     try:
-        lines = settings.read_text().splitlines()
+        servers = parse(settings.read_text()).nameservers
     except (OSError, UnicodeDecodeError):
         return ()
-    entries = [line.split() for line in lines]
-    servers = (entry[1] for entry in entries if len(entry) > 1 and entry[0] == "nameserver")
     return tuple(server for server in servers if server not in own and _is_address(server))
 
 

@@ -57,7 +57,7 @@ from edgekube.agent.kubelet.static_pods.system_pods import METRICS, SystemPods
 from edgekube.agent.kubelet.status.allocatable import NodeResources
 from edgekube.agent.kubelet.status.budget import BudgetMeter
 from edgekube.agent.kubelet.status.hardware import HardwareState
-from edgekube.agent.kubelet.status.network_state import NetworkState, OpenNetwork
+from edgekube.agent.kubelet.status.network_state import NetworkState
 from edgekube.agent.kubelet.status.node_status import NodeBuilder, NodeConditions, NodeStatusLoop
 from edgekube.agent.kubelet.status.preflight_conditions import memory_cgroup_problem
 from edgekube.agent.kubelet.status.stats import StatsLoop, SummaryBuilder
@@ -71,6 +71,7 @@ from edgekube.api.resource import Key
 from edgekube.client.control.recorded_times import RecordedTimes
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import Board
+from edgekube.host.network.base import OpenNetwork
 from edgekube.host.runtime.base import ContainerRuntime
 from edgekube.lib.aio import Loop
 from edgekube.lib.clock import Clock

@@ -121,6 +121,7 @@ class PodNetwork(Protocol):
 
 
 OpenNetwork = Callable[[], Awaitable[PodNetwork]]
+"""A function that waits for the node's pod CIDR and returns the pod network, or raises NetworkError."""
 
 
 class NotifyingPodNetwork:

@@ -10,8 +10,8 @@ import errno
 import socket
 from dataclasses import dataclass
 
-from edgekube.host.network.netlink.messages import NetlinkError
-from edgekube.host.network.netlink.rtnetlink import Rtnetlink, ignoring
+from edgekube.host.network.netlink.messages import NetlinkError, ignoring
+from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.netlink.rtnetlink_socket import Message
 
 DEVICE = "ekvx"

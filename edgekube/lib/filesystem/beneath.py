@@ -146,9 +146,11 @@ def read_beneath(folder: Path, path: str, *, limit: int) -> bytes:
         PathEscapes: The path leads outside `folder`.
         OSError: The file cannot be read or is not a regular file.
     """
-    with closing_descriptor(open_beneath(folder, path)) as descriptor:
-        with open(open_regular(descriptor), "rb") as file:
-            return file.read(limit)
+    with (
+        closing_descriptor(open_beneath(folder, path)) as descriptor,
+        open(open_regular(descriptor), "rb") as file,
+    ):
+        return file.read(limit)
 
 
 @dataclass(frozen=True, slots=True)

@@ -126,9 +126,10 @@ def _value_from(
     if source.resource_field_ref is not None:
         return resource_value(pod, source.resource_field_ref, sources.placement, container=container.name)
     if source.config_map_key_ref is not None:
-        return _config_map_key(pod, source.config_map_key_ref, sources)
+        return _data_key(pod, source.config_map_key_ref, kind="ConfigMap", find=sources.config_map)
     if source.secret_key_ref is not None:
-        return _secret_key(pod, source.secret_key_ref, sources)
+        value = _data_key(pod, source.secret_key_ref, kind="Secret", find=sources.secret)
+        return None if value is None else decode(value).decode(errors="replace")
     if source.file_key_ref is not None:
         return _file_key(source.file_key_ref, sources)
     raise ConfigError(
@@ -149,25 +150,19 @@ def _file_key(ref: core_v1.FileKeySelector, sources: Sources) -> str | None:
     return value
 
 
-def _config_map_key(pod: core_v1.Pod, ref: core_v1.ConfigMapKeySelector, sources: Sources) -> str | None:
-    config_map = sources.config_map(Key(pod.metadata.namespace, ref.name))
-    if config_map is None:
+def _data_key(
+    pod: core_v1.Pod,
+    ref: core_v1.ConfigMapKeySelector | core_v1.SecretKeySelector,
+    *,
+    kind: str,
+    find: Callable[[Key], core_v1.ConfigMap | core_v1.Secret | None],
+) -> str | None:
+    found = find(Key(pod.metadata.namespace, ref.name))
+    if found is None:
         if ref.optional:
             return None
-        raise ConfigError(f'configmap "{ref.name}" not found')
-    value = config_map.data.get(ref.key)
+        raise ConfigError(f'{kind.lower()} "{ref.name}" not found')
+    value = found.data.get(ref.key)
     if value is None and not ref.optional:
-        raise ConfigError(f"couldn't find key {ref.key} in ConfigMap {pod.metadata.namespace}/{ref.name}")
+        raise ConfigError(f"couldn't find key {ref.key} in {kind} {pod.metadata.namespace}/{ref.name}")
     return value
-
-
-def _secret_key(pod: core_v1.Pod, ref: core_v1.SecretKeySelector, sources: Sources) -> str | None:
-    secret = sources.secret(Key(pod.metadata.namespace, ref.name))
-    if secret is None:
-        if ref.optional:
-            return None
-        raise ConfigError(f'secret "{ref.name}" not found')
-    value = secret.data.get(ref.key)
-    if value is None and not ref.optional:
-        raise ConfigError(f"couldn't find key {ref.key} in Secret {pod.metadata.namespace}/{ref.name}")
-    return None if value is None else decode(value).decode(errors="replace")

@@ -1,11 +1,9 @@
 """Reports what the kubelet itself has done, for its `/metrics` endpoint."""
 
-import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 
 from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.eviction.manager import EvictionManager
@@ -15,6 +13,7 @@ from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.host.runtime.base import ContainerPhase
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import Histogram
+from edgekube.lib.process.machine_memory import resident_bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +47,8 @@ class KubeletActivity:
             "kubelet_pod_start_duration_seconds": _encode(timings.starts),
             "kubelet_pleg_relist_duration_seconds": _encode(self.containers.list_durations),
             "kubelet_pleg_relist_interval_seconds": _encode(self.containers.list_intervals),
-            **_process_usage(),
+            "process_cpu_seconds_total": time.process_time(),
+            "process_resident_memory_bytes": resident_bytes(),
             **self.agent_metrics(),
         }
         return {name: {"": value} for name, value in unlabeled.items()} | {
@@ -78,11 +78,3 @@ def _encode(histogram: Histogram) -> JsonObject:
 
 def _encode_all(histograms: Mapping[str, Histogram]) -> JsonObject:
     return {name: _encode(histogram) for name, histogram in histograms.items()}
-
-
-def _process_usage() -> dict[str, float]:
-    resident_pages = int(Path("/proc/self/statm").read_text().split()[1])
-    return {
-        "process_cpu_seconds_total": time.process_time(),
-        "process_resident_memory_bytes": resident_pages * os.sysconf("SC_PAGE_SIZE"),
-    }

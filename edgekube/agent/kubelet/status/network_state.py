@@ -2,17 +2,15 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from edgekube.agent.kubelet.env.downward import PodPlacement
 from edgekube.api.types import core_v1
-from edgekube.host.network.base import Attachment, NetworkError, PodNetwork
+from edgekube.host.network.base import Attachment, NetworkError, OpenNetwork, PodNetwork
 from edgekube.host.network.node_address import FALLBACK_IPV4, FALLBACK_IPV6
 
 log = logging.getLogger(__name__)
 
-OpenNetwork = Callable[[], Awaitable[PodNetwork]]
-"""A function that waits for the node's pod CIDR and returns the pod network, or raises NetworkError."""
 RETRY_SECONDS = 5.0
 
 

@@ -34,6 +34,7 @@ from edgekube.config.eviction_settings import DISK, MEMORY, PIDS
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import Board, BoardFacts
 from edgekube.host.runtime.base import ContainerRuntime, ContainerRuntimeError, ImageInfo, RuntimeInfo
+from edgekube.lib.aio import wait_for_event
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.problems import Problem
@@ -399,14 +400,10 @@ class NodeStatusLoop:
         await self._wait_for_network()
         while True:
             await self._report_if_needed()
-            try:
-                async with time_limit(POLL_SECONDS):
-                    await self._changed.wait()
-            except TimeoutError:
-                continue
-            # The change may concern images, so list them again.
-            self._images_at = -float("inf")
-            self._changed.clear()
+            if await wait_for_event(self._changed, POLL_SECONDS):
+                # The change may concern images, so list them again.
+                self._images_at = -float("inf")
+                self._changed.clear()
 
     async def _wait_for_network(self) -> None:
         """Wait briefly for the pod network, so that an agent restart does not make running pods unready."""

@@ -77,14 +77,16 @@ class VolumeManager:
             guard: Returns the guard of local-path volumes. It is called only if a pod uses such a volume.
         """
         self._guard = guard
-        self._load_network = partial(
-            _network_mounts,
-            config,
-            {} if drivers is None else drivers,
-            boot_id=boot_id,
-            changed=changed,
-            report_expansion=report_expansion,
-        )
+
+        def load_network() -> "NetworkMounts":
+            from edgekube.agent.kubelet.volumes.network.mounts import NetworkMounts  # noqa: PLC0415 - rarely needed
+
+            known = {} if drivers is None else drivers
+            return NetworkMounts(
+                config, known, boot_id=boot_id, changed=changed, report_expansion=report_expansion
+            )
+
+        self._load_network = load_network
         self._network = self._load_network() if any(config.mount_records_dir.rglob("*.json")) else None
         self._config = config
         self._cache = cache
@@ -180,7 +182,16 @@ class VolumeManager:
 
     def data_path(self, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
         """Return the path of a volume's data on the node. Raise ConfigError if its claim is not bound."""
-        return self._source(pod, volume)
+        if volume.host_path is not None:
+            return Path(volume.host_path.path)
+        try:
+            if remote := self._remote(pod, volume):
+                return remote.path
+            if volume.persistent_volume_claim is None and volume.ephemeral is None:
+                return PodFolder.of(self._config.pods_dir, pod).volume(volume.name)
+            return claim.path_of(self._cache, pod, volume)
+        except VolumeError as error:
+            raise ConfigError(str(error)) from error
 
     async def _add_to_kubelet_layout(self, pod: core_v1.Pod) -> None:
         """Make a pod's emptyDir and local volumes visible to backup tools. A failure is only logged."""
@@ -197,7 +208,7 @@ class VolumeManager:
                     target = kubelet_layout.volume_directory(root, uid, plugin="local-volume", name=name)
                 else:
                     continue
-                source = self._source(pod, volume)
+                source = self.data_path(pod, volume)
                 await on_disk(self._disks, source, partial(kubelet_layout.bind_volume, source, target))
             except (EdgekubeError, OSError) as error:
                 log.warning("backup tools cannot find volume %s of pod %s: %s", volume.name, uid, error)
@@ -283,7 +294,7 @@ class VolumeManager:
         if volume is None:
             raise ConfigError(f'volume mount "{mount.name}" does not match any volume of the pod')
         kind = kind_of(volume)
-        source = self._source(pod, volume)
+        source = self.data_path(pod, volume)
         remote = self._remote(pod, volume)
         if mount.recursive_read_only == "Enabled":
             raise ConfigError(
@@ -352,7 +363,7 @@ class VolumeManager:
         volumes = {volume.name: volume for volume in pod.spec.volumes}
         devices = []
         for requested in container.volume_devices:
-            path = self._source(pod, volumes[requested.name]).resolve()
+            path = self.data_path(pod, volumes[requested.name]).resolve()
             if not path.is_block_device():
                 raise VolumeError(f'volume "{requested.name}": {path} is not a block device')
             permissions = "r" if _read_only(volumes[requested.name]) else "rwm"
@@ -378,7 +389,7 @@ class VolumeManager:
             if volume is None or volume.empty_dir is None:
                 raise ConfigError(f'cannot find the emptyDir volume "{name}" of the pod')
             try:
-                variables = await asyncio.to_thread(_read_env_file, self._source(pod, volume), path)
+                variables = await asyncio.to_thread(_read_env_file, self.data_path(pod, volume), path)
             except (OSError, UnicodeDecodeError) as error:
                 reason = error.strerror if isinstance(error, OSError) else error
                 raise ConfigError(f'couldn\'t read file "{path}" in volume "{name}": {reason}') from error
@@ -387,19 +398,6 @@ class VolumeManager:
             if variables is not None:
                 files[name, path] = variables
         return files
-
-    def _source(self, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
-        """Return the path of a volume's data on the node."""
-        if volume.host_path is not None:
-            return Path(volume.host_path.path)
-        try:
-            if remote := self._remote(pod, volume):
-                return remote.path
-            if volume.persistent_volume_claim is None and volume.ephemeral is None:
-                return PodFolder.of(self._config.pods_dir, pod).volume(volume.name)
-            return claim.path_of(self._cache, pod, volume)
-        except VolumeError as error:
-            raise ConfigError(str(error)) from error
 
     async def remove(self, folder: PodFolder, *, everything: bool) -> None:
         """Unmount and delete a pod's volumes.
@@ -434,19 +432,6 @@ class VolumeManager:
 
 def _setup_error(name: str, problem: str) -> VolumeError:
     return VolumeError(f'MountVolume.SetUp failed for volume "{name}" : {problem}')
-
-
-def _network_mounts(
-    config: KubeletConfig,
-    drivers: Mapping[str, RegisteredDriver],
-    *,
-    boot_id: str,
-    changed: Callable[[], None],
-    report_expansion: Callable[[core_v1.Pod, ClaimExpansion], None],
-) -> "NetworkMounts":
-    from edgekube.agent.kubelet.volumes.network.mounts import NetworkMounts  # noqa: PLC0415 - rarely needed
-
-    return NetworkMounts(config, drivers, boot_id=boot_id, changed=changed, report_expansion=report_expansion)
 
 
 def _make_nested_mount_points(

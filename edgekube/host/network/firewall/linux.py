@@ -8,7 +8,7 @@ from contextlib import suppress
 from edgekube.host.network.base import NetworkError, Transport
 from edgekube.host.network.firewall import legacy_iptables
 from edgekube.host.network.foreign_rules import CLUSTER_MARK, OWN_COMMENT, Chain, ClusterTraffic, RuleChange
-from edgekube.host.network.netlink.messages import NetfilterSocket, NetlinkError
+from edgekube.host.network.netlink.messages import NetfilterSocket, NetlinkError, ignoring
 from edgekube.host.network.nftables import expressions as nft
 from edgekube.host.network.nftables import foreign
 from edgekube.host.network.nftables.families import FAMILIES, AddressFamily, cidr_of
@@ -98,12 +98,8 @@ class LinuxFirewall:
         else:
             rule = (nft.match_mark_like_iptables(CLUSTER_MARK), nft.counter(), nft.accept())
             batch.add_rule(chain.name, *rule, comment=OWN_COMMENT, before=change.handle)
-        with NetfilterSocket() as netlink:
-            try:
-                batch.commit(netlink)
-            except NetlinkError as error:
-                if error.number != errno.ERESTART:
-                    raise
+        with NetfilterSocket() as netlink, ignoring(errno.ERESTART):
+            batch.commit(netlink)
 
 
 def _write_marks(traffic: ClusterTraffic | None, *, is_changed: bool) -> None:

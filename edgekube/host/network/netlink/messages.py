@@ -10,7 +10,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
-from types import TracebackType
+from contextlib import contextmanager
 from typing import NamedTuple, Self
 
 from pyroute2.netlink.nfnetlink.nftsocket import AsyncNFTSocket
@@ -47,6 +47,16 @@ class NetlinkError(NetworkError):
     def __init__(self, operation: str, number: int, detail: str = "") -> None:
         super().__init__(f"{operation}: {os.strerror(number)}{f' ({detail})' if detail else ''}")
         self.number = number
+
+
+@contextmanager
+def ignoring(number: int) -> Iterator[None]:
+    """Suppress a NetlinkError whose errno is `number`."""
+    try:
+        yield
+    except NetlinkError as error:
+        if error.number != number:
+            raise
 
 
 class Reply(NamedTuple):
@@ -154,9 +164,7 @@ class NetfilterSocket:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_error: object) -> None:
         self.close()
 
     def close(self) -> None:

@@ -6,8 +6,7 @@ imports this module.
 
 import errno
 import socket
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
@@ -15,7 +14,7 @@ from pyroute2.netlink import NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUE
 from pyroute2.netlink.exceptions import NetlinkError as Refused
 
 from edgekube.host.network.base import TrafficCounters
-from edgekube.host.network.netlink.messages import NetlinkError
+from edgekube.host.network.netlink.messages import NetlinkError, ignoring
 from edgekube.host.network.netlink.rtnetlink_socket import Message, connect, open_socket
 from edgekube.lib.net.hosts import socket_family
 
@@ -327,16 +326,6 @@ class Rtnetlink:
 def address_bits(address: str) -> int:
     """Return the length of an IP address in bits (32 or 128)."""
     return 128 if ":" in address else 32
-
-
-@contextmanager
-def ignoring(number: int) -> Iterator[None]:
-    """Suppress a NetlinkError whose errno is `number`."""
-    try:
-        yield
-    except NetlinkError as error:
-        if error.number != number:
-            raise
 
 
 def _destination(target: str) -> dict[str, object]:

@@ -14,7 +14,13 @@ from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 from edgekube.host.network.base import Backend, ConntrackUsage, Frontend, NetworkError
-from edgekube.host.network.netlink.messages import NetfilterSocket, NetlinkError, attribute, attributes, nest
+from edgekube.host.network.netlink.messages import (
+    NetfilterSocket,
+    attribute,
+    attributes,
+    ignoring,
+    nest,
+)
 from edgekube.lib.net.hosts import socket_family
 
 SYSCTLS = Path("/proc/sys/net/netfilter")
@@ -177,11 +183,8 @@ def _delete_in_bulk(family: int, is_stale: Callable[[Flow], bool], *, dump_filte
         stale = [flow for flow in found if is_stale(flow)]
         for flow in stale:
             flow_key = nest(_ORIGINAL, flow[_ORIGINAL]) + attribute(_ID, flow[_ID])
-            try:
+            with ignoring(errno.ENOENT):
                 netlink.request("delete flow", _DELETE, 0, header + flow_key)
-            except NetlinkError as error:
-                if error.number != errno.ENOENT:
-                    raise
     return len(stale)
 
 

@@ -5,11 +5,12 @@ batch can contain thousands of messages, so the parts that they share are packed
 """
 
 import errno
+import socket
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from itertools import count
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from edgekube.host.network.netlink.messages import (
     ACK,
@@ -20,6 +21,7 @@ from edgekube.host.network.netlink.messages import (
     NetlinkError,
     attribute,
     failure,
+    ignoring,
     nest,
     text,
 )
@@ -148,20 +150,17 @@ class Transaction:
         self.discard_table()
         self.add_table(comment)
 
-    def add_chain(self, name: str, *, hook: Hook | None = None, comment: str = "") -> None:
+    def add_chain(self, name: str, *, hook: Hook | None = None) -> None:
         """Add a chain to the nftables table.
 
         Args:
             hook: The netfilter hook of a base chain, which gets the default policy `accept`. None adds a
                 regular chain.
-            comment: A comment for `nft list` to show.
         """
         body = self._table + text(3, name)
         if hook is not None:
             hook_attribute = nest(4, number(1, hook.number), attribute(2, struct.pack(">i", hook.priority)))
             body += hook_attribute + number(5, 1) + text(7, hook.type)
-        if comment:
-            body += _comment(12, comment)
         self.steps.append(BatchMessage("chain", name, _NEWCHAIN, CREATE, body))
 
     def flush_chain(self, name: str) -> None:
@@ -404,11 +403,8 @@ def _read_failures(netlink: NetfilterSocket, first: int, last: int) -> list[tupl
 
 def _batch_marker(kind: int, sequence: int, body: bytes = b"") -> bytes:
     # The resource id (the subsystem) is big-endian.
-    subsystem = int.from_bytes(_SUBSYSTEM.to_bytes(2, "big"), _ENDIAN)
+    subsystem = socket.htons(_SUBSYSTEM)
     return _HEADER.pack(20 + len(body), kind, REQUEST, sequence, 0, 0, 0, subsystem) + body
-
-
-_ENDIAN: Literal["little", "big"] = "little" if struct.pack("=H", 1) == b"\1\0" else "big"
 
 
 def _uncached_number(kind: int, value: int) -> bytes:
@@ -488,8 +484,5 @@ def list_rules(netlink: NetfilterSocket, table: str, *, family: int) -> Iterator
         table: The name of the table.
         family: The table's address family, IPV4 or IPV6.
     """
-    try:
+    with ignoring(errno.ENOENT):
         yield from netlink.dump("rules", _GET_RULE, bytes([family, 0, 0, 0]) + text(1, table))
-    except NetlinkError as error:
-        if error.number != errno.ENOENT:
-            raise

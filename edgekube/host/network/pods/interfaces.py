@@ -8,7 +8,7 @@ from pathlib import Path
 
 from edgekube.host.network import sysctl
 from edgekube.host.network.base import NetworkError
-from edgekube.host.network.netlink.messages import NetlinkError
+from edgekube.host.network.netlink.messages import ignoring
 from edgekube.host.network.netlink.rtnetlink import Link, Rtnetlink, address_bits
 from edgekube.host.network.pods.shaping import limit_rate
 
@@ -21,12 +21,9 @@ async def ensure_gateway_interface(kernel: Rtnetlink) -> int:
     """Create the interface for the node's gateway addresses if needed, and return its index."""
     for kind in ("dummy", "bridge"):
         # If the kernel lacks the dummy driver, a bridge without ports works as well.
-        try:
+        with ignoring(errno.EOPNOTSUPP):
             await kernel.add_link(GATEWAY_INTERFACE, kind)
             break
-        except NetlinkError as error:
-            if error.number != errno.EOPNOTSUPP:
-                raise
     link = await kernel.find(GATEWAY_INTERFACE)
     if link is None:
         raise NetworkError(

@@ -86,16 +86,8 @@ class LinuxPodNetwork:
     if its caller is canceled. Blocking work (files, sysctls, namespaces, nftables) runs in a worker thread.
     """
 
-    def __init__(
-        self,
-        config: NodeNetworkConfig,
-        state_dir: Path,
-        *,
-        netns_dir: Path = Path("/run/netns"),
-        prefix: str = "ek-",
-    ) -> None:
+    def __init__(self, config: NodeNetworkConfig, state_dir: Path, *, prefix: str = "ek-") -> None:
         self._config = config
-        self._netns_dir = netns_dir
         self._prefix = prefix
         self._file = state_dir / "addresses.json"
         self._addresses = _allocator(config, self._file)
@@ -467,7 +459,7 @@ class LinuxPodNetwork:
         )
 
     def _path(self, uid: str) -> Path:
-        return self._netns_dir / f"{self._prefix}{uid}"
+        return Path("/run/netns") / f"{self._prefix}{uid}"
 
 
 def _allocator(config: NodeNetworkConfig, file: Path) -> PodAddressAllocator:

@@ -12,7 +12,7 @@ from edgekube.host.network import vxlan
 from edgekube.host.network.base import NetworkError
 from edgekube.host.network.netlink.messages import NetlinkError
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
-from edgekube.host.network.peer_routes import LanAddress, NextHop, RoutePlan, TunnelEndpoint, mac_of
+from edgekube.host.network.peer_routes import LanAddress, NextHop, RoutePlan, mac_of
 from edgekube.host.network.vxlan import VxlanDevice
 
 _UNREACHABLE = {errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EINVAL, errno.ENODEV, errno.ENETDOWN}
@@ -136,7 +136,7 @@ async def _program(
     sources = {":" in address: address for address in own}
     desired: dict[str, NextHop] = dict(plan.routes)
     if device is not None:
-        desired |= {cidr: _next_hop(endpoint, device) for cidr, endpoint in plan.tunnels.items()}
+        desired |= {cidr: NextHop(endpoint.gateway, device.index) for cidr, endpoint in plan.tunnels.items()}
     current = {
         route.target: NextHop(route.gateway, route.index) for route in await kernel.routes() if route.gateway
     }
@@ -157,7 +157,3 @@ async def _program(
             await kernel.remove_route(target)
             problems.append(f"no route to {target} via {hop.gateway}: {error}")
     return problems
-
-
-def _next_hop(endpoint: TunnelEndpoint, device: VxlanDevice) -> NextHop:
-    return NextHop(endpoint.gateway, device.index)

@@ -10,7 +10,8 @@ from ipaddress import ip_network
 from typing import Any
 
 from edgekube.host.network.config import NodeNetworkConfig
-from edgekube.host.network.netlink.rtnetlink import MAIN_TABLE, RULE_PRIORITY, Rtnetlink, ignoring
+from edgekube.host.network.netlink.messages import ignoring
+from edgekube.host.network.netlink.rtnetlink import MAIN_TABLE, RULE_PRIORITY, Rtnetlink
 from edgekube.lib.net.hosts import socket_family
 
 

@@ -15,7 +15,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
-from edgekube.host.network.netlink.rtnetlink import Rtnetlink, ignoring
+from edgekube.host.network.netlink.messages import ignoring
+from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.peer_routes import gateway_of
 from edgekube.host.network.wireguard.base import (
     DEVICE,

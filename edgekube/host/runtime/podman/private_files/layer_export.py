@@ -113,6 +113,8 @@ def export_layer(files: Path, tar_headers: Path, *, output: IO[bytes], size: int
 
 def _copy_file(folder: Path, name: str, *, output: IO[bytes]) -> None:
     # A later entry of a hostile layer can replace the file with a device or with a link to the host's files.
-    with closing_descriptor(open_beneath(folder, name)) as descriptor:
-        with os.fdopen(open_regular(descriptor), "rb", buffering=0) as file:
-            shutil.copyfileobj(file, output)
+    with (
+        closing_descriptor(open_beneath(folder, name)) as descriptor,
+        os.fdopen(open_regular(descriptor), "rb", buffering=0) as file,
+    ):
+        shutil.copyfileobj(file, output)
