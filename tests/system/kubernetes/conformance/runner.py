@@ -6,8 +6,7 @@
     make system-test SUITE=kubernetes/conformance KUBERNETES_TESTS=DIR
     # Also all other tests that need no cloud, storage driver or alpha feature:
     make system-test SUITE=kubernetes/conformance KUBERNETES_TESTS=DIR FOCUS=all
-    tools/as-root .venv/bin/python -m tests.system.kubernetes.conformance.runner --focus NetworkPolicy --skip
-    API
+    tools/as-root .venv/bin/python -m tests.system.kubernetes.conformance.runner --focus NetworkPolicy
 
 No image is pulled from outside the lab. The test images are stand-ins, and the first run builds their
 programs from Debian 12's sources in --directory (10 minutes, 4 GB). If DIR contains programs (agnhost,
