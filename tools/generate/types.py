@@ -66,6 +66,16 @@ LEFT_OUT = {("ObjectMeta", "managedFields")}
 """Fields that the Structs omit. managedFields is most of an object's size, no edgekube component reads it,
 and servers keep it when an update omits it.
 """
+UNUSED = {
+    "APIGroup",
+    "APIResource",
+    "APIVersions",
+    "GroupVersionForDiscovery",
+    "ManagedFieldsEntry",
+    "ServerAddressByClientCIDR",
+    "WatchEvent",
+}
+"""Types that edgekube handles only as JSON, and that therefore get no Struct."""
 SCALARS = {"string": "str", "integer": "int", "boolean": "bool", "number": "float"}
 SPECIAL = {
     "io.k8s.apimachinery.pkg.api.resource.Quantity": "str",
@@ -186,6 +196,7 @@ class Writer:
             for n in self.defs
             if n.rsplit(".", 1)[0] == package
             and n not in SPECIAL
+            and n.rsplit(".", 1)[1] not in UNUSED
             and not SKIP_LISTS.search(n)
             and "properties" in self.defs[n]
         )

@@ -2,45 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
-
-
-class APIGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """APIGroup contains the name, the supported versions, and the preferred version of a group."""
-
-    api_version: str = msgspec.field(default_factory=lambda: "v1", name="apiVersion")
-    kind: str = msgspec.field(default_factory=lambda: "APIGroup")
-    name: str
-    preferred_version: GroupVersionForDiscovery | None = msgspec.field(default=None, name="preferredVersion")
-    server_address_by_client_cidrs: tuple[ServerAddressByClientCIDR, ...] = msgspec.field(default=(), name="serverAddressByClientCIDRs")
-    versions: tuple[GroupVersionForDiscovery, ...] = ()
-
-
-class APIResource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """APIResource specifies the name of a resource and whether it is namespaced."""
-
-    categories: tuple[str, ...] = ()
-    group: str = ""
-    kind: str
-    name: str
-    namespaced: bool
-    short_names: tuple[str, ...] = msgspec.field(default=(), name="shortNames")
-    singular_name: str = msgspec.field(name="singularName")
-    storage_version_hash: str = msgspec.field(default="", name="storageVersionHash")
-    verbs: tuple[str, ...] = ()
-    version: str = ""
-
-
-class APIVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """APIVersions lists the versions that are available, to allow clients to discover the API at /api, which is the root path of the legacy v1 API."""
-
-    api_version: str = msgspec.field(default_factory=lambda: "v1", name="apiVersion")
-    kind: str = msgspec.field(default_factory=lambda: "APIVersions")
-    server_address_by_client_cidrs: tuple[ServerAddressByClientCIDR, ...] = msgspec.field(default=(), name="serverAddressByClientCIDRs")
-    versions: tuple[str, ...] = ()
 
 
 class Condition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -82,13 +45,6 @@ class GroupResource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     resource: str
 
 
-class GroupVersionForDiscovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """GroupVersion contains the 'group/version' and 'version' string of a version."""
-
-    group_version: str = msgspec.field(name="groupVersion")
-    version: str
-
-
 class LabelSelector(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A label selector is a label query over a set of resources."""
 
@@ -112,18 +68,6 @@ class ListMeta(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     resource_version: str = msgspec.field(default="", name="resourceVersion")
     self_link: str = msgspec.field(default="", name="selfLink")
     shard_info: ShardInfo | None = msgspec.field(default=None, name="shardInfo")
-
-
-class ManagedFieldsEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """ManagedFieldsEntry is a workflow-id, a FieldSet and the group version of the resource that the fieldset applies to."""
-
-    api_version: str = msgspec.field(default="", name="apiVersion")
-    fields_type: str = msgspec.field(default="", name="fieldsType")
-    fields_v1: dict[str, Any] = msgspec.field(default_factory=dict, name="fieldsV1")
-    manager: str = ""
-    operation: str = ""
-    subresource: str = ""
-    time: str = ""
 
 
 class ObjectMeta(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -163,13 +107,6 @@ class Preconditions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     uid: str = ""
 
 
-class ServerAddressByClientCIDR(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """ServerAddressByClientCIDR helps the client to determine the server address that they should use, depending on the clientCIDR that they match."""
-
-    client_cidr: str = msgspec.field(name="clientCIDR")
-    server_address: str = msgspec.field(name="serverAddress")
-
-
 class ShardInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """ShardInfo describes the shard selector that was applied to produce a list response."""
 
@@ -206,10 +143,3 @@ class StatusDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     name: str = ""
     retry_after_seconds: int | None = msgspec.field(default=None, name="retryAfterSeconds")
     uid: str = ""
-
-
-class WatchEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Event represents a single event to a watched resource."""
-
-    object: dict[str, Any]
-    type: str
