@@ -2,9 +2,11 @@
 
 from collections.abc import Awaitable, Callable
 
-from edgekube.api import managed_fields
 from edgekube.api.errors import BadRequest, Cause, Conflict, NotFound
 from edgekube.api.helpers import last_applied
+from edgekube.api.managed_fields import entries as managed_fields
+from edgekube.api.managed_fields import field_sets, versioned_entries
+from edgekube.api.managed_fields.compare import SchemaMismatch, unchanged_paths
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.api.validation.common.metadata import ANNOTATIONS_LIMIT
 from edgekube.apiserver.base.codec import check_kind, from_json, from_yaml
@@ -148,7 +150,7 @@ class _ApplyPatch:
             if any(owned.api_version != resource.api_version for owned in before.values()) and (
                 forms := registry.fields.forms(target.resource)
             ):
-                return await managed_fields.versioned_entries.applied(
+                return await versioned_entries.applied(
                     before,
                     unmanaged,
                     self._config,
@@ -171,7 +173,7 @@ class _ApplyPatch:
                 force=force,
                 ignored=ignored_fields,
             )
-        except managed_fields.SchemaMismatch as error:
+        except SchemaMismatch as error:
             name = f"{target.namespace}/{target.name}; {resource.api_version}, Kind={resource.kind}"
             raise BadRequest(f"failed to create typed patch object ({name}): {error}") from error
 
@@ -190,9 +192,7 @@ class _ApplyPatch:
         except BadRequest:
             return False
         field_schema = self._context.services.registry.fields.field_schema_of(resource)
-        same = (
-            managed_fields.unchanged_paths(last, unmanaged, field_schema) if isinstance(last, dict) else set()
-        )
+        same = unchanged_paths(last, unmanaged, field_schema) if isinstance(last, dict) else set()
         return all(conflict.path in same for conflict in error.found)
 
 
@@ -201,7 +201,7 @@ def _conflict(error: managed_fields.Conflicts) -> Conflict:
         Cause(
             "FieldManagerConflict",
             f"conflict with {_describe_manager(conflict)}",
-            managed_fields.text(conflict.path),
+            field_sets.text(conflict.path),
         )
         for conflict in error.found
     ]
@@ -209,13 +209,13 @@ def _conflict(error: managed_fields.Conflicts) -> Conflict:
         conflict = error.found[0]
         text = (
             f"Apply failed with 1 conflict: conflict with {_describe_manager(conflict)}: "
-            f"{managed_fields.text(conflict.path)}"
+            f"{field_sets.text(conflict.path)}"
         )
     else:
         by_manager: dict[str, list[str]] = {}
         for conflict in error.found:
             by_manager.setdefault(_describe_manager(conflict), []).append(
-                f"- {managed_fields.text(conflict.path)}"
+                f"- {field_sets.text(conflict.path)}"
             )
         sections = [
             f"conflicts with {who}:\n" + "\n".join(paths) for who, paths in sorted(by_manager.items())

@@ -4,8 +4,10 @@ from collections.abc import Container, Sequence
 
 import msgspec
 
-from edgekube.api import managed_fields
-from edgekube.api.managed_fields import BuiltInSchemas, FieldSchema, Manager, Managers, versioned_entries
+from edgekube.api.managed_fields import entries as managed_fields
+from edgekube.api.managed_fields import versioned_entries
+from edgekube.api.managed_fields.entries import Manager, Managers
+from edgekube.api.managed_fields.field_schema import DEDUCED, BuiltInSchemas, FieldSchema, of_schema
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.registry.versions import Convert, VersionRegistry
@@ -37,9 +39,9 @@ class FieldManager:
     def _new_schema(self, resource: AnyResource) -> FieldSchema:
         if resource.custom is not None:
             metadata = self._built_in.of("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta")
-            return managed_fields.of_schema(resource.custom.schema, metadata)
+            return of_schema(resource.custom.schema, metadata)
         name = self._schemas.definition_of(resource.api_version, resource.kind)
-        return managed_fields.DEDUCED if name is None else self._built_in.of(name)
+        return DEDUCED if name is None else self._built_in.of(name)
 
     def record_update(
         self,

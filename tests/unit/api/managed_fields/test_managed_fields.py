@@ -9,9 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.api import managed_fields
-from edgekube.api.managed_fields import Manager, field_sets
-from edgekube.api.managed_fields.compare import compare, fields_of
+from edgekube.api.managed_fields import entries as managed_fields
+from edgekube.api.managed_fields import field_sets
+from edgekube.api.managed_fields.compare import SchemaMismatch, compare, fields_of
+from edgekube.api.managed_fields.entries import Manager
+from edgekube.api.managed_fields.field_schema import of_schema
 
 SCHEMA = {
     "type": "object",
@@ -46,7 +48,7 @@ SCHEMA = {
         },
     },
 }
-SHAPE = managed_fields.of_schema(SCHEMA)
+SHAPE = of_schema(SCHEMA)
 FIRST_APPLIER = Manager(managed_fields.APPLY, "me")
 SECOND_APPLIER = Manager(managed_fields.APPLY, "you")
 EDITOR = Manager(managed_fields.UPDATE, "editor", "v1")
@@ -214,7 +216,7 @@ def test_update_takes_ownership_of_the_fields_that_it_changes(first_config, upda
 
 def test_first_apply_assigns_untracked_fields_to_the_before_first_apply_manager():
     live = {"metadata": {"uid": "u"}, "spec": {"replicas": 1, "image": "p"}}
-    field_schema = managed_fields.of_schema(
+    field_schema = of_schema(
         {**SCHEMA, "properties": {**SCHEMA["properties"], "metadata": {"type": "object"}}}
     )
     with pytest.raises(managed_fields.Conflicts) as error:
@@ -228,7 +230,7 @@ def test_first_apply_assigns_untracked_fields_to_the_before_first_apply_manager(
             now="t",
             force=False,
         )
-    assert [managed_fields.text(one.path) for one in error.value.found] == [".spec.replicas"]
+    assert [field_sets.text(one.path) for one in error.value.found] == [".spec.replicas"]
     found = managed_fields.applied(
         {},
         live,
@@ -258,7 +260,7 @@ def test_oldest_field_managers_are_merged_when_there_are_more_than_ten():
 
 
 def test_server_side_apply_rejects_unknown_fields():
-    with pytest.raises(managed_fields.SchemaMismatch, match=r"\.spec\.color: field not declared in schema"):
+    with pytest.raises(SchemaMismatch, match=r"\.spec\.color: field not declared in schema"):
         apply({}, {}, {"spec": {"color": "red"}})
 
 
@@ -270,8 +272,8 @@ def test_server_side_apply_inserts_new_list_items_in_the_applied_order():
 
 def test_managed_field_path_is_formatted_as_readable_text():
     path = ("f:spec", "f:ports", 'k:{"containerPort":80,"protocol":"TCP"}', "f:name")
-    assert managed_fields.text(path) == '.spec.ports[containerPort=80,protocol="TCP"].name'
-    assert managed_fields.text(("f:tags", 'v:"x"')) == '.tags[="x"]'
+    assert field_sets.text(path) == '.spec.ports[containerPort=80,protocol="TCP"].name'
+    assert field_sets.text(("f:tags", 'v:"x"')) == '.tags[="x"]'
 
 
 @pytest.mark.parametrize(

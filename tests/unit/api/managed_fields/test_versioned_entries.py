@@ -9,8 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.api import managed_fields
-from edgekube.api.managed_fields import DEDUCED, Manager, versioned_entries
+from edgekube.api.managed_fields import entries as managed_fields
+from edgekube.api.managed_fields import field_sets, versioned_entries
+from edgekube.api.managed_fields.entries import Manager
+from edgekube.api.managed_fields.field_schema import DEDUCED
 
 NAMES = ("size", "width", "depth")
 
@@ -88,7 +90,7 @@ def test_apply_conflict_is_reported_in_the_api_version_of_the_owning_field_manag
     with pytest.raises(managed_fields.Conflicts) as caught:
         apply(managers, live, config(applier_version, size=2), "me")
     path = ".spec.size" if owner_version == "v1" else ".spec.dimensions.size"
-    assert [managed_fields.text(one.path) for one in caught.value.found] == [path]
+    assert [field_sets.text(one.path) for one in caught.value.found] == [path]
     managers, live = apply(managers, live, config(applier_version, size=2), "me", force=True)
     assert live["spec"] == {"size": 2}
     assert "size" not in str(owned(managers, "they"))
@@ -128,8 +130,7 @@ def test_update_takes_ownership_of_changed_fields_in_any_api_version(owner_versi
 def test_field_managers_of_a_removed_api_version_are_dropped():
     managers, live = apply({}, {}, config("v1", size=1), "they")
     stale = {
-        manager: managed_fields.entries.OwnedFields(one.fields, one.time, "v0")
-        for manager, one in managers.items()
+        manager: managed_fields.OwnedFields(one.fields, one.time, "v0") for manager, one in managers.items()
     }
     found, live = apply(stale, live, config("v2", size=2), "me")
     assert (live["spec"], [manager.name for manager in found]) == ({"size": 2}, ["me"])
