@@ -1,6 +1,6 @@
 """Collects field validation errors, like apimachinery's field.ErrorList."""
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence, Sized
 from typing import Any
 
 import msgspec
@@ -93,7 +93,7 @@ class FieldErrors:
             self.invalid(field, value, detail)
 
     def well_formed(
-        self, tree: dict[str, Any], path: str, /, **rules: Callable[[str], Iterable[str]]
+        self, tree: dict[str, Any], path: str, /, **rules: Callable[[Any], Iterable[str]]
     ) -> None:
         """Validate each named field that is set.
 
@@ -107,7 +107,7 @@ class FieldErrors:
                 self.each(f"{path}.{name}", value, rule(value))
 
     def well_formed_if_present(
-        self, tree: dict[str, Any], path: str, /, **rules: Callable[[str], Iterable[str]]
+        self, tree: dict[str, Any], path: str, /, **rules: Callable[[Any], Iterable[str]]
     ) -> None:
         """Validate each named field like `well_formed`, but also if it is the empty string.
 
@@ -118,7 +118,7 @@ class FieldErrors:
                 self.each(join(path, name), tree[name], rule(tree[name]))
 
     def present_and_well_formed(
-        self, tree: dict[str, Any], path: str, /, **rules: Callable[[str], Iterable[str]]
+        self, tree: dict[str, Any], path: str, /, **rules: Callable[[Any], Iterable[str]]
     ) -> None:
         """Validate each named field like `well_formed`, and record an error if it is missing or empty."""
         for name, rule in rules.items():
@@ -129,6 +129,17 @@ class FieldErrors:
         """Record an error for each item of the list at `field` whose entry in `values` is a duplicate."""
         for index in sorted(repeated(values)):
             self.duplicate(f"{field}[{index}]", values[index])
+
+    def not_repeated(self, field: str, value: Any, *, seen: set[Any]) -> None:
+        """Record an error if `value` is among the values of the earlier items, and add it to them."""
+        if value in seen:
+            self.duplicate(field, value)
+        seen.add(value)
+
+    def at_most_items(self, field: str, items: Sized, *, limit: int) -> None:
+        """Record an error if a list or a map has more than `limit` items."""
+        if len(items) > limit:
+            self.too_many(field, len(items), limit)
 
     def at_most_bytes(self, tree: dict[str, Any], path: str, /, **limits: int) -> None:
         """Record an error for each named string field that is longer than its limit."""

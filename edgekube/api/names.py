@@ -25,9 +25,9 @@ _PATH_FMT = r"[A-Za-z0-9/\-._~%!$&'()*+,;=:]+"
 _LABEL = re.compile(_LABEL_FMT)
 _WILDCARD = re.compile(_WILDCARD_FMT)
 _PATH = re.compile(_PATH_FMT)
-_SUBDOMAIN = re.compile(_SUBDOMAIN_FMT)
+SUBDOMAIN = re.compile(_SUBDOMAIN_FMT)
 _LABEL_1035 = re.compile(_LABEL_1035_FMT)
-_QUALIFIED = re.compile(_QUALIFIED_FMT)
+QUALIFIED = re.compile(_QUALIFIED_FMT)
 _KEY = re.compile(_KEY_FMT)
 _PERCENT = re.compile(_PERCENT_FMT)
 _HEADER = re.compile(_HEADER_FMT)
@@ -54,7 +54,7 @@ _LABEL_ERROR = _regex_error(
     "my-name",
     "123-abc",
 )
-_SUBDOMAIN_ERROR = _regex_error(
+SUBDOMAIN_ERROR = _regex_error(
     "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', "
     "and must start and end with an alphanumeric character",
     _SUBDOMAIN_FMT,
@@ -75,7 +75,7 @@ _LABEL_1035_ERROR = _regex_error(
     "my-name",
     "abc-123",
 )
-_QUALIFIED_ERROR = _regex_error(
+QUALIFIED_ERROR = _regex_error(
     "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an "
     "alphanumeric character",
     _QUALIFIED_FMT,
@@ -83,7 +83,7 @@ _QUALIFIED_ERROR = _regex_error(
     "my.name",
     "123-abc",
 )
-_VALUE_ERROR = _regex_error(
+VALUE_ERROR = _regex_error(
     "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', "
     "and must start and end with an alphanumeric character",
     _VALUE_FMT,
@@ -119,7 +119,7 @@ def _checked(text: str, limit: int, pattern: re.Pattern[str], error: str) -> lis
 
 def label(text: str) -> list[str]:
     """Validate an RFC 1123 label, which has at most 63 characters from a-z, 0-9 and `-`."""
-    has_dots = "." in text and len(text) <= MAX_MATCHED_LENGTH and _SUBDOMAIN.fullmatch(text)
+    has_dots = "." in text and len(text) <= MAX_MATCHED_LENGTH and SUBDOMAIN.fullmatch(text)
     error = "must not contain dots" if has_dots else _LABEL_ERROR
     return _checked(text, LABEL_LENGTH, _LABEL, error)
 
@@ -131,7 +131,7 @@ def label_1035(text: str) -> list[str]:
 
 def subdomain(text: str) -> list[str]:
     """Validate an RFC 1123 subdomain, which is at most 253 bytes of dot-separated labels."""
-    return _checked(text, SUBDOMAIN_LENGTH, _SUBDOMAIN, _SUBDOMAIN_ERROR)
+    return _checked(text, SUBDOMAIN_LENGTH, SUBDOMAIN, SUBDOMAIN_ERROR)
 
 
 def fully_qualified_domain(text: str) -> list[str]:
@@ -222,7 +222,7 @@ def qualified(text: str) -> list[str]:
     if len(prefixes) > 1:
         return [
             (
-                f"a qualified name {_QUALIFIED_ERROR} with an optional DNS subdomain prefix and '/' "
+                f"a qualified name {QUALIFIED_ERROR} with an optional DNS subdomain prefix and '/' "
                 "(e.g. 'example.com/MyName')"
             )
         ]
@@ -236,12 +236,12 @@ def qualified(text: str) -> list[str]:
         errors.append("name part must be non-empty")
     elif len(name.encode()) > LABEL_LENGTH:
         errors.append(f"name part {_too_long(LABEL_LENGTH)}")
-    return errors if _QUALIFIED.fullmatch(name) else [*errors, f"name part {_QUALIFIED_ERROR}"]
+    return errors if QUALIFIED.fullmatch(name) else [*errors, f"name part {QUALIFIED_ERROR}"]
 
 
 def label_value(text: str) -> list[str]:
     """Validate the value of a label."""
-    return _checked(text, LABEL_LENGTH, _QUALIFIED, _VALUE_ERROR) if text else []
+    return _checked(text, LABEL_LENGTH, QUALIFIED, VALUE_ERROR) if text else []
 
 
 def config_key(text: str) -> list[str]:

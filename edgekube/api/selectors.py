@@ -10,16 +10,12 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from edgekube.api import names
 from edgekube.api.errors import BadRequest
 from edgekube.api.selector_operators import ABSENT, INTEGER, OF_KIND, PRESENT
 from edgekube.api.types import meta_v1
 from edgekube.lib.distinct import flat_key
 
-LABEL_NAME = re.compile(r"([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]")
-LABEL_VALUE = re.compile(r"(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?")
-SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
-NAME_LENGTH = 63
-PREFIX_LENGTH = 253
 MAX_REQUIREMENTS = 256
 """The maximum number of requirements in the selector of a query.
 
@@ -28,23 +24,6 @@ The selector is evaluated for every object of a list and for every event of a wa
 MAX_COMMAS = 4096
 """The maximum number of commas in the label selector of a query, which limits its number of values."""
 
-NAME_RULE = (
-    "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an "
-    "alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is "
-    "'([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')"
-)
-PREFIX_RULE = (
-    "prefix part a lowercase RFC 1123 subdomain must consist of lower case alphanumeric "
-    "characters, '-' or '.', and must start and end with an alphanumeric character (e.g. "
-    "'example.com', regex used for validation is "
-    "'[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')"
-)
-VALUE_RULE = (
-    "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or "
-    "'.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or "
-    "'my_value',  or '12345', regex used for validation is "
-    "'(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')"
-)
 
 TOKEN = re.compile(r"\s*(==|!=|[=!(),<>]|[^\s=!(),<>]+|$)")
 SYMBOLS = frozenset({"==", "!=", "=", "!", "(", ")", ",", "<", ">", ""})
@@ -220,12 +199,12 @@ def requirement(key: str, operator: str, values: tuple[str, ...]) -> Requirement
             "must be an integer"
         )
     for index, value in enumerate(values):
-        if len(value) > NAME_LENGTH:
+        if len(value) > names.LABEL_LENGTH:
             raise BadRequest(
                 f'values[{index}][{key}]: Invalid value: "{value}": must be no more than 63 bytes'
             )
-        if not LABEL_VALUE.fullmatch(value):
-            raise BadRequest(f'values[{index}][{key}]: Invalid value: "{value}": {VALUE_RULE}')
+        if value and not names.QUALIFIED.fullmatch(value):
+            raise BadRequest(f'values[{index}][{key}]: Invalid value: "{value}": {names.VALUE_ERROR}')
     return Requirement(key, operator, tuple(sorted(set(values))))
 
 
@@ -238,14 +217,14 @@ def check_key(key: str) -> None:
     prefix, slash, name = key.rpartition("/")
     if slash and not prefix:
         raise BadRequest(f'key: Invalid value: "{key}": prefix part must be non-empty')
-    if slash and (len(prefix) > PREFIX_LENGTH or not SUBDOMAIN.fullmatch(prefix)):
-        raise BadRequest(f'key: Invalid value: "{key}": {PREFIX_RULE}')
+    if slash and (len(prefix) > names.SUBDOMAIN_LENGTH or not names.SUBDOMAIN.fullmatch(prefix)):
+        raise BadRequest(f'key: Invalid value: "{key}": prefix part {names.SUBDOMAIN_ERROR}')
     if not name:
         raise BadRequest(f'key: Invalid value: "{key}": name part must be non-empty')
-    if len(name) > NAME_LENGTH:
+    if len(name) > names.LABEL_LENGTH:
         raise BadRequest(f'key: Invalid value: "{key}": name part must be no more than 63 bytes')
-    if not LABEL_NAME.fullmatch(name):
-        raise BadRequest(f'key: Invalid value: "{key}": {NAME_RULE}')
+    if not names.QUALIFIED.fullmatch(name):
+        raise BadRequest(f'key: Invalid value: "{key}": name part {names.QUALIFIED_ERROR}')
 
 
 class _Parser:

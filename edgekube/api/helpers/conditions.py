@@ -1,7 +1,9 @@
-"""Look up entries in the `status.conditions` of an object."""
+"""Look up and set entries in the `status.conditions` of an object."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol, TypeVar
+
+from edgekube.lib.json_types import JsonObject
 
 
 class Condition(Protocol):
@@ -41,3 +43,15 @@ def is_condition_true(obj: Mapping[str, Any], condition_type: str) -> bool:
     """Return whether an object in its JSON form has a condition of a type with the status "True"."""
     conditions = (obj.get("status") or {}).get("conditions") or ()
     return any(each.get("type") == condition_type and each.get("status") == "True" for each in conditions)
+
+
+def conditions_with(status: JsonObject | None, condition: JsonObject, *, now: str) -> list[JsonObject]:
+    """Return the conditions of a status in its JSON form, with `condition` replacing the one of its type.
+
+    The new condition comes last. Its lastTransitionTime becomes `now` only if its status changes.
+    """
+    conditions = (status or {}).get("conditions") or ()
+    old: JsonObject = next((each for each in conditions if each.get("type") == condition["type"]), {})
+    since = old.get("lastTransitionTime", now) if old.get("status") == condition["status"] else now
+    others = [each for each in conditions if each.get("type") != condition["type"]]
+    return [*others, {"lastTransitionTime": since, **condition}]

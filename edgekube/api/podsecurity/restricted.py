@@ -3,6 +3,7 @@
 Each check returns a Violation, or None if the pod passes.
 """
 
+from edgekube.api.podsecurity import baseline
 from edgekube.api.podsecurity.baseline import disallowed_capabilities
 from edgekube.api.podsecurity.checks import Pod, Violation, containers, names_of_setters, pluralize, quoted
 
@@ -100,14 +101,10 @@ def seccomp(pod: Pod) -> Violation | None:
     """Check that every container has a seccomp profile, either directly or through the pod."""
     if _is_exempt(pod):
         return None
+    if violation := baseline.seccomp(pod):
+        return violation
     pod_value = (pod.security.get("seccompProfile") or {}).get("type")
     container_types = [(c["name"], (s.get("seccompProfile") or {}).get("type")) for c, s in pod.containers()]
-    unconfined = [(name, kind) for name, kind in container_types if kind == "Unconfined"]
-    if pod_value == "Unconfined" or unconfined:
-        setters = names_of_setters(pod_value == "Unconfined", [name for name, _ in unconfined])
-        return Violation(
-            "seccompProfile", f'{setters} must not set securityContext.seccompProfile.type to "Unconfined"'
-        )
     unset = [] if pod_value else [name for name, kind in container_types if not kind]
     if not unset:
         return None

@@ -24,8 +24,7 @@ def pushed_image(tree: JsonObject, errors: FieldErrors) -> None:
     lists = (("previousDigests", MAX_PREVIOUS_DIGESTS, _digest), ("platforms", MAX_PLATFORMS, _platform))
     for field, limit, rule in lists:
         values = spec.get(field, ())
-        if len(values) > limit:
-            errors.too_many(f"spec.{field}", len(values), limit)
+        errors.at_most_items(f"spec.{field}", values, limit=limit)
         for index, value in enumerate(values[:limit]):
             errors.each(f"spec.{field}[{index}]", value, rule(value))
 

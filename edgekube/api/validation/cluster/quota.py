@@ -190,9 +190,7 @@ def limit_range(tree: JsonObject, errors: FieldErrors) -> None:
             errors.required(f"{path}.type")
         elif "/" not in kind and kind not in {"Container", "Pod", "PersistentVolumeClaim"}:
             errors.invalid(f"{path}.type", kind, "must be a standard limit type or fully qualified")
-        if kind in seen:
-            errors.duplicate(f"{path}.type", kind)
-        seen.add(kind)
+        errors.not_repeated(f"{path}.type", kind, seen=seen)
         if kind == "Pod":
             for field in ("default", "defaultRequest"):
                 if item.get(field):

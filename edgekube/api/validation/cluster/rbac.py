@@ -76,21 +76,18 @@ def _binding(tree: JsonObject, errors: FieldErrors, *, roles: tuple[str, ...]) -
     ref = tree.get("roleRef") or {}
     errors.one_of(ref, "apiGroup", "roleRef", supported=(_GROUP,))
     errors.one_of(ref, "kind", "roleRef", supported=roles)
-    if not ref.get("name"):
-        errors.required("roleRef.name")
+    errors.check_present(ref, "name", "roleRef")
     errors.well_formed(ref, "roleRef", name=names.path_segment)
     for index, subject in enumerate(tree.get("subjects") or ()):
         path = f"subjects[{index}]"
         errors.one_of(subject, "kind", path, supported=_SUBJECTS)
-        if not subject.get("name"):
-            errors.required(f"{path}.name")
+        errors.check_present(subject, "name", path)
         group = "" if subject.get("kind") == "ServiceAccount" else _GROUP
         if subject.get("apiGroup", "") != group and subject.get("kind") in _SUBJECTS:
             errors.unsupported(f"{path}.apiGroup", subject.get("apiGroup", ""), (group,))
         if group:
             continue
-        if subject.get("name"):
-            errors.each(f"{path}.name", subject["name"], names.subdomain(subject["name"]))
+        errors.well_formed(subject, path, name=names.subdomain)
         if "Role" not in roles and not subject.get("namespace"):
             # Only a RoleBinding may omit the namespace of a ServiceAccount. It defaults to the namespace of
             # the binding.

@@ -15,10 +15,8 @@ _OUTCOMES = ("Succeeded", "Failed")
 def migration(tree: JsonObject, errors: FieldErrors) -> None:
     """Validate the name of the resource to migrate. The resource does not have to exist."""
     target = tree.get("spec", {}).get("resource", {})
-    if errors.check_present(target, "resource", "spec.resource"):
-        errors.each("spec.resource.resource", target["resource"], names.label_1035(target["resource"]))
-    if group := target.get("group"):
-        errors.each("spec.resource.group", group, names.subdomain(group))
+    errors.present_and_well_formed(target, "spec.resource", resource=names.label_1035)
+    errors.well_formed(target, "spec.resource", group=names.subdomain)
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:

@@ -19,18 +19,9 @@ def label_selector(selector: JsonObject, path: str, errors: FieldErrors) -> None
     metadata.labels(selector.get("matchLabels", {}), f"{path}.matchLabels", errors)
     for index, term in enumerate(selector.get("matchExpressions", ())):
         item_path = f"{path}.matchExpressions[{index}]"
-        operator = term.get("operator", "")
-        values = term.get("values", ())
-        if operator in _WITH_VALUES and not values:
-            errors.required(f"{item_path}.values", "must be specified when `operator` is 'In' or 'NotIn'")
-        elif operator in _WITHOUT_VALUES and values:
-            errors.forbidden(
-                f"{item_path}.values", "may not be specified when `operator` is 'Exists' or 'DoesNotExist'"
-            )
-        elif operator not in (*_WITH_VALUES, *_WITHOUT_VALUES):
-            errors.invalid(f"{item_path}.operator", operator, "not a valid selector operator")
+        set_operator(term, item_path, errors)
         errors.each(f"{item_path}.key", term.get("key", ""), names.qualified(term.get("key", "")))
-        for number, value in enumerate(values):
+        for number, value in enumerate(term.get("values", ())):
             errors.each(f"{item_path}.values[{number}]", value, names.label_value(value))
 
 
@@ -45,3 +36,17 @@ def matches(selector: JsonObject, labels: JsonObject) -> bool:
         # Unknown operators are skipped here because `label_selector` reports them.
         if term.get("operator") in (*_WITH_VALUES, *_WITHOUT_VALUES)
     )
+
+
+def set_operator(term: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check that a requirement has a set-based operator, and has values only if the operator takes them."""
+    operator = term.get("operator", "")
+    values = term.get("values", ())
+    if operator in _WITH_VALUES and not values:
+        errors.required(f"{path}.values", "must be specified when `operator` is 'In' or 'NotIn'")
+    elif operator in _WITHOUT_VALUES and values:
+        errors.forbidden(
+            f"{path}.values", "may not be specified when `operator` is 'Exists' or 'DoesNotExist'"
+        )
+    elif operator not in (*_WITH_VALUES, *_WITHOUT_VALUES):
+        errors.invalid(f"{path}.operator", operator, "not a valid selector operator")

@@ -2,7 +2,7 @@
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors, repeated
-from edgekube.api.validation.common.label_selector import label_selector
+from edgekube.api.validation.common.label_selector import label_selector, set_operator
 from edgekube.lib.json_types import JsonObject
 
 _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
@@ -33,23 +33,10 @@ def node_requirement(term: JsonObject, path: str, errors: FieldErrors) -> None:
         term: One requirement, with `key`, `operator` and `values`. It is not a whole NodeSelectorTerm.
         path: The field path of the requirement in error messages.
     """
-    operator = term.get("operator", "")
-    values = term.get("values", ())
-    if operator in ("In", "NotIn"):
-        if not values:
-            errors.required(f"{path}.values", "must be specified when `operator` is 'In' or 'NotIn'")
-    elif operator in ("Exists", "DoesNotExist"):
-        if values:
-            errors.forbidden(
-                f"{path}.values", "may not be specified when `operator` is 'Exists' or 'DoesNotExist'"
-            )
-    elif operator in ("Gt", "Lt"):
-        if len(values) != 1:
-            errors.required(
-                f"{path}.values", "must be specified single value when `operator` is 'Lt' or 'Gt'"
-            )
-    else:
-        errors.invalid(f"{path}.operator", operator, "not a valid selector operator")
+    if term.get("operator") not in ("Gt", "Lt"):
+        set_operator(term, path, errors)
+    elif len(term.get("values", ())) != 1:
+        errors.required(f"{path}.values", "must be specified single value when `operator` is 'Lt' or 'Gt'")
     errors.each(f"{path}.key", term.get("key", ""), names.qualified(term.get("key", "")))
 
 
@@ -145,7 +132,7 @@ def _weight(preferred: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _spread(constraints: list[JsonObject], path: str, errors: FieldErrors) -> None:
-    seen = set()
+    seen: set[str] = set()
     for index, constraint in enumerate(constraints):
         item_path = f"{path}[{index}]"
         if constraint.get("maxSkew", 0) <= 0:
@@ -154,9 +141,7 @@ def _spread(constraints: list[JsonObject], path: str, errors: FieldErrors) -> No
             errors.required(f"{item_path}.topologyKey", "can not be empty")
         errors.one_of(constraint, "whenUnsatisfiable", item_path, supported=_UNSATISFIABLE)
         key = f"{{{constraint.get('topologyKey', '')}, {constraint.get('whenUnsatisfiable', '')}}}"
-        if key in seen:
-            errors.duplicate(f"{item_path}.{{topologyKey, whenUnsatisfiable}}", key)
-        seen.add(key)
+        errors.not_repeated(f"{item_path}.{{topologyKey, whenUnsatisfiable}}", key, seen=seen)
         if "labelSelector" in constraint:
             label_selector(constraint["labelSelector"], f"{item_path}.labelSelector", errors)
         _domains(constraint, item_path, errors)
@@ -164,8 +149,7 @@ def _spread(constraints: list[JsonObject], path: str, errors: FieldErrors) -> No
 
 def _domains(constraint: JsonObject, path: str, errors: FieldErrors) -> None:
     min_domains = constraint.get("minDomains")
-    if min_domains is not None and min_domains <= 0:
-        errors.invalid(f"{path}.minDomains", min_domains, "must be greater than 0")
+    errors.at_least(constraint, "minDomains", path, least=1)
     if min_domains is not None and constraint.get("whenUnsatisfiable") != "DoNotSchedule":
         errors.invalid(
             f"{path}.minDomains",

@@ -294,10 +294,7 @@ def _configurations(
 
 
 def _request(request: JsonObject, path: str, errors: FieldErrors) -> None:
-    if errors.check_present(request, "deviceClassName", path):
-        errors.each(
-            f"{path}.deviceClassName", request["deviceClassName"], names.subdomain(request["deviceClassName"])
-        )
+    errors.present_and_well_formed(request, path, deviceClassName=names.subdomain)
     errors.one_of(request, "allocationMode", path, supported=("All", "ExactCount"))
     errors.at_least(request, "count", path, least=1)
     if request.get("allocationMode") == "All" and request.get("count"):
@@ -312,8 +309,7 @@ def _request(request: JsonObject, path: str, errors: FieldErrors) -> None:
         if toleration.get("operator") == "Exists" and "value" in toleration:
             errors.invalid(f"{item_path}.value", toleration["value"], "must be empty for operator `Exists`")
     amounts = request.get("capacity", {}).get("requests", {})
-    if len(amounts) > MAX_ITEMS:
-        errors.too_many(f"{path}.capacity.requests", len(amounts), MAX_ITEMS)
+    errors.at_most_items(f"{path}.capacity.requests", amounts, limit=MAX_ITEMS)
     for name, amount in amounts.items():
         if amount.startswith("-"):
             errors.invalid(f"{path}.capacity.requests[{name}]", amount, NOT_NEGATIVE)

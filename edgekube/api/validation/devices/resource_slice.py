@@ -128,8 +128,7 @@ def _taint(taint: JsonObject, path: str, errors: FieldErrors) -> None:
 def _counters(holder: JsonObject, path: str, errors: FieldErrors) -> None:
     counters = holder.get("counters", {})
     errors.check_present(holder, "counters", path)
-    if len(counters) > MAX_ITEMS:
-        errors.too_many(f"{path}.counters", len(counters), MAX_ITEMS)
+    errors.at_most_items(f"{path}.counters", counters, limit=MAX_ITEMS)
     for name in counters:
         errors.each(f"{path}.counters[{name}]", name, names.label(name))
 

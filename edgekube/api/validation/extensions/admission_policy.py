@@ -58,8 +58,7 @@ def _common(spec: JsonObject, errors: FieldErrors) -> None:
     else:
         constraints = spec["matchConstraints"]
         _match(constraints, "spec.matchConstraints", errors)
-        if not constraints.get("resourceRules"):
-            errors.required("spec.matchConstraints.resourceRules")
+        errors.check_present(constraints, "resourceRules", "spec.matchConstraints")
     match_conditions(
         spec.get("matchConditions", ()), "spec.matchConditions", errors, has_params="paramKind" in spec
     )
@@ -105,11 +104,7 @@ def binding(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def _binding(spec: JsonObject, errors: FieldErrors) -> None:
-    name = spec.get("policyName", "")
-    if name:
-        errors.each("spec.policyName", name, names.subdomain(name))
-    else:
-        errors.required("spec.policyName")
+    errors.present_and_well_formed(spec, "spec", policyName=names.subdomain)
     if "paramRef" in spec:
         _param_ref(spec["paramRef"], "spec.paramRef", errors)
     if "matchResources" in spec:
@@ -214,8 +209,7 @@ def _expression(tree: JsonObject, field: str, path: str, errors: FieldErrors) ->
 
 
 def _annotations(annotations: list[JsonObject], policy_name: str, errors: FieldErrors) -> None:
-    if len(annotations) > MAX_ANNOTATIONS:
-        errors.too_many("spec.auditAnnotations", len(annotations), MAX_ANNOTATIONS)
+    errors.at_most_items("spec.auditAnnotations", annotations, limit=MAX_ANNOTATIONS)
     seen: set[str] = set()
     for index, annotation in enumerate(annotations):
         path = f"spec.auditAnnotations[{index}]"
@@ -223,6 +217,4 @@ def _annotations(annotations: list[JsonObject], policy_name: str, errors: FieldE
         errors.each(f"{path}.key", key, names.qualified(f"{policy_name}/{key}"))
         errors.at_most_bytes(annotation, path, valueExpression=MAX_VALUE_EXPRESSION_BYTES)
         _expression(annotation, "valueExpression", path, errors)
-        if key in seen:
-            errors.duplicate(f"{path}.key", key)
-        seen.add(key)
+        errors.not_repeated(f"{path}.key", key, seen=seen)

@@ -125,7 +125,7 @@ def _name_formats(crd_names: JsonObject, path: str, errors: FieldErrors) -> None
 
 def _versions(spec: JsonObject, errors: FieldErrors) -> None:
     versions = spec.get("versions", ())
-    seen = set()
+    seen: set[str] = set()
     if not versions:
         errors.required("spec.versions", "must have at least one version")
         return
@@ -133,9 +133,7 @@ def _versions(spec: JsonObject, errors: FieldErrors) -> None:
         path = f"spec.versions[{number}]"
         name = version.get("name", "")
         errors.each(f"{path}.name", name, names.label_1035(name))
-        if name in seen:
-            errors.duplicate(f"{path}.name", name)
-        seen.add(name)
+        errors.not_repeated(f"{path}.name", name, seen=seen)
         _version(version, path, errors)
     if sum(bool(version.get("storage")) for version in versions) != 1:
         errors.invalid(
@@ -212,8 +210,7 @@ def _selectable(
         elif text in seen:
             errors.duplicate(field_path, text)
         seen.add(text)
-    if len(seen) > MAX_SELECTABLE_FIELDS:
-        errors.too_many(path, len(seen), MAX_SELECTABLE_FIELDS)
+    errors.at_most_items(path, seen, limit=MAX_SELECTABLE_FIELDS)
 
 
 def _column(column: JsonObject, path: str, errors: FieldErrors) -> None:

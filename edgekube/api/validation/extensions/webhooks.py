@@ -38,9 +38,7 @@ def _hooks(tree: JsonObject, errors: FieldErrors, *, mutating: bool) -> None:
             errors.each(f"{path}.name", name, _fully_qualified(name))
         else:
             errors.required(f"{path}.name")
-        if name in seen:
-            errors.duplicate(f"{path}.name", name)
-        seen.add(name)
+        errors.not_repeated(f"{path}.name", name, seen=seen)
         _hook(hook, path, errors)
         if mutating:
             _choice(hook, "reinvocationPolicy", path, ("IfNeeded", "Never"), errors=errors)
@@ -240,8 +238,7 @@ def match_conditions(
         path: The field path of the list in error messages, such as "spec.matchConditions".
         has_params: Whether the expressions may use the variable `params`.
     """
-    if len(conditions) > MAX_MATCH_CONDITIONS:
-        errors.too_many(path, len(conditions), MAX_MATCH_CONDITIONS)
+    errors.at_most_items(path, conditions, limit=MAX_MATCH_CONDITIONS)
     seen: set[str] = set()
     for index, condition in enumerate(conditions):
         item_path = f"{path}[{index}]"
@@ -254,6 +251,4 @@ def match_conditions(
             errors.required(f"{item_path}.name")
             continue
         errors.each(f"{item_path}.name", name, names.qualified(name))
-        if name in seen:
-            errors.duplicate(f"{item_path}.name", name)
-        seen.add(name)
+        errors.not_repeated(f"{item_path}.name", name, seen=seen)

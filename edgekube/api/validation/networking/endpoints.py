@@ -4,7 +4,7 @@ import re
 
 from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
-from edgekube.api.validation.networking.service import PROTOCOLS, app_protocol
+from edgekube.api.validation.networking.service import PROTOCOLS
 from edgekube.api.validation.networking.service_traffic import special_address
 from edgekube.lib.json_types import JsonObject
 
@@ -44,7 +44,7 @@ def endpoints(tree: JsonObject, errors: FieldErrors) -> None:
                 errors.each(f"{item_path}.name", port["name"], names.label(port["name"]))
             errors.each(f"{item_path}.port", port.get("port", 0), names.port_number(port.get("port", 0)))
             errors.one_of(port, "protocol", item_path, supported=PROTOCOLS)
-            app_protocol(port, item_path, errors)
+            errors.well_formed_if_present(port, item_path, appProtocol=names.qualified)
 
 
 def endpoint_slice(tree: JsonObject, errors: FieldErrors) -> None:
@@ -55,8 +55,7 @@ def endpoint_slice(tree: JsonObject, errors: FieldErrors) -> None:
     elif family not in _FAMILIES:
         errors.unsupported("addressType", family, _FAMILIES)
     entries = tree.get("endpoints", ())
-    if len(entries) > MAX_ENDPOINTS:
-        errors.too_many("endpoints", len(entries), MAX_ENDPOINTS)
+    errors.at_most_items("endpoints", entries, limit=MAX_ENDPOINTS)
     for index, endpoint in enumerate(entries):
         _endpoint(endpoint, f"endpoints[{index}]", tree, errors=errors)
     _slice_ports(tree.get("ports", ()), errors)
@@ -98,15 +97,13 @@ def _endpoint(endpoint: JsonObject, path: str, slice_tree: JsonObject, *, errors
         (("forZones", names.label_value), ("forNodes", names.subdomain)) if "hints" in endpoint else ()
     ):
         hints = endpoint["hints"].get(field, ())
-        if len(hints) > MAX_HINTS:
-            errors.too_many(f"{path}.hints.{field}", len(hints), MAX_HINTS)
+        errors.at_most_items(f"{path}.hints.{field}", hints, limit=MAX_HINTS)
         errors.unique(f"{path}.hints.{field}", hints)
         for index, hint in enumerate(hints):
             errors.each(f"{path}.hints.{field}[{index}].name", hint["name"], rule(hint["name"]))
     if not addresses:
         errors.required(f"{path}.addresses", "must contain at least 1 address")
-    if len(addresses) > MAX_ADDRESSES:
-        errors.too_many(f"{path}.addresses", len(addresses), MAX_ADDRESSES)
+    errors.at_most_items(f"{path}.addresses", addresses, limit=MAX_ADDRESSES)
     for index, address in enumerate(addresses):
         if family == "IPv4" and re.fullmatch(_POD_ADDRESS, address):
             continue
@@ -121,17 +118,14 @@ def _endpoint(endpoint: JsonObject, path: str, slice_tree: JsonObject, *, errors
 
 def _slice_ports(ports: list[JsonObject], errors: FieldErrors) -> None:
     seen: set[str] = set()
-    if len(ports) > MAX_PORTS:
-        errors.too_many("ports", len(ports), MAX_PORTS)
+    errors.at_most_items("ports", ports, limit=MAX_PORTS)
     for index, port in enumerate(ports):
         path = f"ports[{index}]"
         name = port.get("name", "")
         if name:
             errors.each(f"{path}.name", name, names.label(name))
-        if name in seen:
-            errors.duplicate(f"{path}.name", name)
-        seen.add(name)
+        errors.not_repeated(f"{path}.name", name, seen=seen)
         if port.get("port") is not None:
             errors.each(f"{path}.port", port["port"], names.port_number(port["port"]))
         errors.one_of(port, "protocol", path, supported=PROTOCOLS)
-        app_protocol(port, path, errors)
+        errors.well_formed_if_present(port, path, appProtocol=names.qualified)

@@ -39,8 +39,7 @@ def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
     balancer = tree.get("status", {}).get("loadBalancer", {})
     for index, entry in enumerate(balancer.get("ingress", ())):
         path = f"status.loadBalancer.ingress[{index}]"
-        if entry.get("ip"):
-            errors.each(f"{path}.ip", entry["ip"], names.ip_address(entry["ip"]))
+        errors.well_formed(entry, path, ip=names.ip_address)
         if name := entry.get("hostname"):
             errors.each(f"{path}.hostname", name, names.subdomain(name))
             if not names.ip_address(name):
@@ -58,8 +57,7 @@ def _spec(spec: JsonObject, errors: FieldErrors) -> None:
     for index, entry in enumerate(spec.get("tls", ())):
         for number, host in enumerate(entry.get("hosts", ())):
             errors.each(f"spec.tls[{index}].hosts[{number}]", host, _host(host))
-        if secret := entry.get("secretName"):
-            errors.each(f"spec.tls[{index}].secretName", secret, names.subdomain(secret))
+        errors.well_formed(entry, f"spec.tls[{index}]", secretName=names.subdomain)
     name = spec.get("ingressClassName")
     if name is not None:
         errors.each("spec.ingressClassName", name, names.subdomain(name))
@@ -78,8 +76,7 @@ def _rule(rule: JsonObject, path: str, errors: FieldErrors) -> None:
     http = rule.get("http")
     if http is None:
         return
-    if not http.get("paths"):
-        errors.required(f"{path}.http.paths")
+    errors.check_present(http, "paths", f"{path}.http")
     for index, entry in enumerate(http.get("paths", ())):
         item_path = f"{path}.http.paths[{index}]"
         _path(entry, item_path, errors)
@@ -120,11 +117,7 @@ def _backend(backend: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _service(service: JsonObject, path: str, errors: FieldErrors) -> None:
-    name = service.get("name", "")
-    if name:
-        errors.each(f"{path}.service.name", name, names.label(name))
-    else:
-        errors.required(f"{path}.service.name")
+    errors.present_and_well_formed(service, f"{path}.service", name=names.label)
     port = service.get("port", {})
     if port.get("name") and port.get("number"):
         errors.invalid(path, "", "cannot set both port name & port number")

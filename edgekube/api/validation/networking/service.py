@@ -123,17 +123,6 @@ FORBIDDEN_FOR_EXTERNAL_NAME = {
 """The fields that an ExternalName Service must not set, each with the field path for its error."""
 
 
-def app_protocol(port: JsonObject, path: str, errors: FieldErrors) -> None:
-    """Validate the `appProtocol` of a port, if it is set.
-
-    Args:
-        port: One port entry of a Service, an Endpoints object or an EndpointSlice.
-        path: The field path of the port in error messages. This function appends ".appProtocol".
-    """
-    if "appProtocol" in port:
-        errors.each(f"{path}.appProtocol", port["appProtocol"], names.qualified(port["appProtocol"]))
-
-
 def _ports(ports: list[JsonObject], kind: str, errors: FieldErrors) -> None:
     seen_names: set[str] = set()
     seen_numbers = set()
@@ -143,14 +132,12 @@ def _ports(ports: list[JsonObject], kind: str, errors: FieldErrors) -> None:
         number = port.get("port", 0)
         if name:
             errors.each(f"{path}.name", name, names.label(name))
-            if name in seen_names:
-                errors.duplicate(f"{path}.name", name)
-            seen_names.add(name)
+            errors.not_repeated(f"{path}.name", name, seen=seen_names)
         elif len(ports) > 1:
             errors.required(f"{path}.name")
         errors.each(f"{path}.port", number, names.port_number(number))
         errors.one_of(port, "protocol", path, supported=PROTOCOLS)
-        app_protocol(port, path, errors)
+        errors.well_formed_if_present(port, path, appProtocol=names.qualified)
         target = port.get("targetPort") or number
         errors.each(f"{path}.targetPort", target, names.port(target))
         if port.get("nodePort") and kind == "ClusterIP":
@@ -196,9 +183,7 @@ def _families(spec: JsonObject, errors: FieldErrors) -> None:
         path = f"spec.ipFamilies[{index}]"
         if family not in FAMILIES:
             errors.unsupported(path, family, FAMILIES)
-        if family in seen:
-            errors.duplicate(path, family)
-        seen.add(family)
+        errors.not_repeated(path, family, seen=seen)
     if "ipFamilyPolicy" in spec:
         errors.one_of(spec, "ipFamilyPolicy", "spec", supported=FAMILY_POLICIES)
 

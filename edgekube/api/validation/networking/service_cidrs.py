@@ -55,16 +55,11 @@ def ip_address(tree: JsonObject, errors: FieldErrors) -> None:
     if parent is None:
         errors.required("spec.parentRef")
         return
-    if group := parent.get("group"):
-        errors.each("spec.parentRef.group", group, names.subdomain(group))
-    for field in ("resource", "name"):
-        value = parent.get(field)
-        if not value:
-            errors.required(f"spec.parentRef.{field}")
-        else:
-            errors.each(f"spec.parentRef.{field}", value, names.path_segment(value))
-    if namespace := parent.get("namespace"):
-        errors.each("spec.parentRef.namespace", namespace, names.path_segment(namespace))
+    errors.well_formed(parent, "spec.parentRef", group=names.subdomain)
+    errors.present_and_well_formed(
+        parent, "spec.parentRef", resource=names.path_segment, name=names.path_segment
+    )
+    errors.well_formed(parent, "spec.parentRef", namespace=names.path_segment)
 
 
 def ip_address_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:

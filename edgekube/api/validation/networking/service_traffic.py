@@ -56,10 +56,7 @@ def _session_affinity(spec: JsonObject, errors: FieldErrors) -> None:
 def _external_addresses(spec: JsonObject, errors: FieldErrors) -> None:
     for index, text in enumerate(spec.get("externalIPs", ())):
         path = f"spec.externalIPs[{index}]"
-        problems = names.ip_address(text)
-        errors.each(path, text, problems)
-        if not problems:
-            errors.each(path, text, special_address(text))
+        errors.each(path, text, names.ip_address(text) or special_address(text))
 
 
 def special_address(text: str) -> list[str]:
@@ -69,26 +66,17 @@ def special_address(text: str) -> list[str]:
     for all other addresses.
     """
     address = ipaddress.ip_address(text)
+    is_local_multicast = address in LOCAL_MULTICAST[address.version]
     found = {
         f"may not be unspecified ({text})": address.is_unspecified,
         "may not be in the loopback range (127.0.0.0/8, ::1/128)": address.is_loopback,
         "may not be in the link-local range (169.254.0.0/16, fe80::/10)": address.is_link_local,
-        "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)": address in LOCAL_MULTICAST,
+        "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)": is_local_multicast,
     }
     return [message for message, applies in found.items() if applies]
 
 
-class _Networks:
-    """A set of IPv4 and IPv6 networks that supports `address in networks`."""
-
-    def __init__(self, *texts: str) -> None:
-        self._networks = tuple(map(ipaddress.ip_network, texts))
-
-    def __contains__(self, address: object) -> bool:
-        return any(address in network for network in self._networks)
-
-
-LOCAL_MULTICAST = _Networks("224.0.0.0/24", "ff02::/16")
+LOCAL_MULTICAST = {4: ipaddress.ip_network("224.0.0.0/24"), 6: ipaddress.ip_network("ff02::/16")}
 
 
 def _source_ranges(tree: JsonObject, spec: JsonObject, kind: str, errors: FieldErrors) -> None:

@@ -1,7 +1,7 @@
 """Validates VolumeAttachments (pkg/apis/storage/validation)."""
 
 from edgekube.api import names
-from edgekube.api.field_errors import IMMUTABLE, FieldErrors
+from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common.drivers import driver_name
 from edgekube.api.validation.pods.persistent_volumes import inline_spec
 from edgekube.lib.json_types import JsonObject
@@ -34,8 +34,7 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
         tree: The updated VolumeAttachment.
         old: The stored VolumeAttachment.
     """
-    if tree.get("spec") != old.get("spec"):
-        errors.invalid("spec", tree.get("spec"), IMMUTABLE)
+    errors.unchanged(tree, old, "spec", "")
 
 
 def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:

@@ -31,8 +31,7 @@ def container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: froz
         path: The field path of the container, such as "spec.containers[0]".
         volumes: The names of the pod's volumes.
     """
-    if errors.check_present(tree, "name", path):
-        errors.each(f"{path}.name", tree["name"], names.label(tree["name"]))
+    errors.present_and_well_formed(tree, path, name=names.label)
     errors.check_present(tree, "image", path)
     errors.one_of(tree, "imagePullPolicy", path, supported=_PULL_POLICIES)
     errors.one_of(tree, "terminationMessagePolicy", path, supported=("FallbackToLogsOnError", "File"))
@@ -88,25 +87,16 @@ def ports(container_ports: list[JsonObject], path: str, errors: FieldErrors) -> 
         name = port.get("name", "")
         if name:
             errors.each(f"{item_path}.name", name, names.port_name(name))
-            if name in seen:
-                errors.duplicate(f"{item_path}.name", name)
-            seen.add(name)
-        if not port.get("containerPort"):
-            errors.required(f"{item_path}.containerPort")
-        else:
-            errors.each(
-                f"{item_path}.containerPort", port["containerPort"], names.port_number(port["containerPort"])
-            )
-        if port.get("hostPort"):
-            errors.each(f"{item_path}.hostPort", port["hostPort"], names.port_number(port["hostPort"]))
+            errors.not_repeated(f"{item_path}.name", name, seen=seen)
+        errors.present_and_well_formed(port, item_path, containerPort=names.port_number)
+        errors.well_formed(port, item_path, hostPort=names.port_number)
         errors.one_of(port, "protocol", item_path, supported=PROTOCOLS)
 
 
 def _environment(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, variable in enumerate(tree.get("env", ())):
         item_path = f"{path}.env[{index}]"
-        if errors.check_present(variable, "name", item_path):
-            errors.each(f"{item_path}.name", variable["name"], names.variable(variable["name"]))
+        errors.present_and_well_formed(variable, item_path, name=names.variable)
         if "valueFrom" in variable:
             _value_from(variable, f"{item_path}.valueFrom", errors)
     for index, source in enumerate(tree.get("envFrom", ())):

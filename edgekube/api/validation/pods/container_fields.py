@@ -29,8 +29,7 @@ def extras(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozens
     for index, mount in enumerate(tree.get("volumeMounts", ())):
         _mount(mount, f"{path}.volumeMounts[{index}]", errors)
     for index, source in enumerate(tree.get("envFrom", ())):
-        if prefix := source.get("prefix"):
-            errors.each(f"{path}.envFrom[{index}].prefix", prefix, names.variable(prefix))
+        errors.well_formed(source, f"{path}.envFrom[{index}]", prefix=names.variable)
     context = tree.get("securityContext", {})
     item_path = f"{path}.securityContext"
     apparmor(context, item_path, errors)
@@ -109,17 +108,16 @@ def env_files(spec: JsonObject, path: str, errors: FieldErrors) -> None:
         path: The field path of the PodSpec, such as "spec.template.spec".
     """
     volumes = {entry.get("name"): entry for entry in spec.get("volumes", ())}
-    for field in ("initContainers", "containers", "ephemeralContainers"):
-        for index, entry in enumerate(spec.get(field, ())):
-            for number, variable in enumerate(entry.get("env", ())):
-                name = variable.get("valueFrom", {}).get("fileKeyRef", {}).get("volumeName")
-                if not name or "emptyDir" in volumes.get(name, ()):
-                    continue
-                item_path = f"{path}.{field}[{index}].env[{number}].valueFrom.fileKeyRef.volumeName"
-                if name in volumes:
-                    errors.invalid(item_path, name, "referenced volume must be of type emptyDir")
-                else:
-                    errors.not_found(item_path, name)
+    for container_path, entry in all_containers(spec, path):
+        for number, variable in enumerate(entry.get("env", ())):
+            name = variable.get("valueFrom", {}).get("fileKeyRef", {}).get("volumeName")
+            if not name or "emptyDir" in volumes.get(name, ()):
+                continue
+            item_path = f"{container_path}.env[{number}].valueFrom.fileKeyRef.volumeName"
+            if name in volumes:
+                errors.invalid(item_path, name, "referenced volume must be of type emptyDir")
+            else:
+                errors.not_found(item_path, name)
 
 
 def _restart_rules(tree: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -147,9 +145,7 @@ def _resize_policies(policies: list[JsonObject], path: str, errors: FieldErrors)
     seen: set[str] = set()
     for index, policy in enumerate(policies):
         name = policy.get("resourceName", "")
-        if name in seen:
-            errors.duplicate(f"{path}[{index}]", name)
-        seen.add(name)
+        errors.not_repeated(f"{path}[{index}]", name, seen=seen)
         errors.one_of(policy, "resourceName", f"{path}[{index}]", supported=("cpu", "memory"))
         errors.one_of(
             policy, "restartPolicy", f"{path}[{index}]", supported=("NotRequired", "RestartContainer")

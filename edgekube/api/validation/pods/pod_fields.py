@@ -93,9 +93,7 @@ def _gates(spec: JsonObject, path: str, errors: FieldErrors) -> None:
         name = gate.get("name", "")
         item_path = f"{path}.schedulingGates[{index}]"
         errors.each(item_path, name, names.qualified(name))
-        if name in seen:
-            errors.duplicate(item_path, name)
-        seen.add(name)
+        errors.not_repeated(item_path, name, seen=seen)
 
 
 def _dns(config: JsonObject, path: str, errors: FieldErrors) -> None:

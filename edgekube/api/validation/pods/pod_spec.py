@@ -59,8 +59,7 @@ def pod_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _containers(spec: JsonObject, path: str, errors: FieldErrors, *, volume_names: frozenset[str]) -> None:
-    if not spec.get("containers"):
-        errors.required(f"{path}.containers")
+    errors.check_present(spec, "containers", path)
     seen: set[str] = set()
     for field, check in _LISTS:
         for index, entry in enumerate(spec.get(field, ())):
@@ -171,6 +170,4 @@ def _host_ports(spec: JsonObject, path: str, errors: FieldErrors) -> None:
                     "must match `hostPort` when `hostNetwork` is true",
                 )
             key = _host_port_key(port)
-            if key in used_ports:
-                errors.duplicate(f"{item_path}.hostPort", key)
-            used_ports.add(key)
+            errors.not_repeated(f"{item_path}.hostPort", key, seen=used_ports)

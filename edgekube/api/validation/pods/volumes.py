@@ -87,9 +87,7 @@ def volumes(spec: JsonObject, path: str, errors: FieldErrors) -> frozenset[str]:
         if errors.check_present(volume, "name", item_path):
             name = volume["name"]
             errors.each(f"{item_path}.name", name, names.label(name))
-            if name in seen:
-                errors.duplicate(f"{item_path}.name", name)
-            seen.add(name)
+            errors.not_repeated(f"{item_path}.name", name, seen=seen)
         if source(volume, SOURCES, item_path, errors=errors) is None:
             errors.required(item_path, "must specify a volume type")
         network_volumes.iscsi_interface(volume, volume.get("name", ""), item_path, errors=errors)

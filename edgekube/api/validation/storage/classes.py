@@ -80,8 +80,7 @@ def parameters(entries: dict[str, str], path: str, errors: FieldErrors) -> None:
     Args:
         path: The field path of the parameters, for error messages.
     """
-    if len(entries) > MAX_PARAMETERS:
-        errors.too_many(path, len(entries), MAX_PARAMETERS)
+    errors.at_most_items(path, entries, limit=MAX_PARAMETERS)
     for key in entries:
         if not key:
             errors.invalid(path, key, "field can not be empty.")
@@ -100,11 +99,6 @@ def _topology(requirement: JsonObject, path: str, seen: set[str], *, errors: Fie
     values = requirement.get("values", ())
     if not values:
         errors.required(f"{path}.values")
-    duplicates = repeated(values)
-    for index, value in enumerate(values):
-        if index in duplicates:
-            errors.duplicate(f"{path}.values[{index}]", value)
+    errors.unique(f"{path}.values", values)
     errors.each(f"{path}.key", key, names.qualified(key))
-    if key in seen:
-        errors.duplicate(f"{path}.key", key)
-    seen.add(key)
+    errors.not_repeated(f"{path}.key", key, seen=seen)

@@ -27,9 +27,7 @@ def csi_driver(tree: JsonObject, errors: FieldErrors) -> None:
     for index, request in enumerate(spec.get("tokenRequests", ())):
         path = f"spec.tokenRequests[{index}]"
         audience = request.get("audience", "")
-        if audience in seen:
-            errors.duplicate(f"{path}.audience", audience)
-        seen.add(audience)
+        errors.not_repeated(f"{path}.audience", audience, seen=seen)
         seconds = request.get("expirationSeconds")
         if seconds is not None and seconds < _MIN_TOKEN_SECONDS:
             errors.invalid(
@@ -66,9 +64,7 @@ def csi_node(tree: JsonObject, errors: FieldErrors) -> None:
         path = f"spec.drivers[{index}]"
         name = driver.get("name", "")
         driver_name(name, f"{path}.name", errors)
-        if name in seen:
-            errors.duplicate(f"{path}.name", name)
-        seen.add(name)
+        errors.not_repeated(f"{path}.name", name, seen=seen)
         _node_driver(driver, path, errors)
 
 
@@ -96,9 +92,7 @@ def _node_driver(driver: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.required(f"{path}.nodeID")
     elif len(node) > _NODE_ID_LENGTH:
         errors.invalid(f"{path}.nodeID", node, f"must be {_NODE_ID_LENGTH} characters or less")
-    count = driver.get("allocatable", {}).get("count")
-    if count is not None and count < 0:
-        errors.invalid(f"{path}.allocatable.count", count, NOT_NEGATIVE)
+    errors.at_least(driver.get("allocatable", {}), "count", f"{path}.allocatable")
     keys = driver.get("topologyKeys", ())
     duplicates = repeated(keys)
     for index, key in enumerate(keys):

@@ -29,8 +29,7 @@ def autoscaler(tree: JsonObject, errors: FieldErrors) -> None:
     spec = tree.get("spec", {})
     min_replicas = spec.get("minReplicas")
     max_replicas = spec.get("maxReplicas", 0)
-    if min_replicas is not None and min_replicas < 0:
-        errors.invalid("spec.minReplicas", min_replicas, "must be greater than or equal to 0")
+    errors.at_least(spec, "minReplicas", "spec")
     if min_replicas == 0 and all(
         entry.get("type") not in {"Object", "External"} for entry in spec.get("metrics", ())
     ):
@@ -60,9 +59,7 @@ def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
 
 
 def _reference(reference: JsonObject, path: str, errors: FieldErrors) -> None:
-    for field in ("kind", "name"):
-        if errors.check_present(reference, field, path):
-            errors.each(f"{path}.{field}", reference[field], names.path_segment(reference[field]))
+    errors.present_and_well_formed(reference, path, kind=names.path_segment, name=names.path_segment)
     errors.well_formed(reference, path, apiVersion=names.group_version)
 
 
@@ -84,11 +81,12 @@ def _metric(metric: JsonObject, path: str, errors: FieldErrors) -> None:
         if not source.get("name"):
             errors.required(f"{item_path}.name", "must specify a resource name")
         if kind == "ContainerResource":
-            errors.check_present(source, "container", item_path)
-            errors.well_formed(source, item_path, container=names.label)
+            errors.present_and_well_formed(source, item_path, container=names.label)
             container_resource(source.get("name") or "cpu", f"{item_path}.name", errors)
     else:
-        _identifier(source.get("metric", {}), f"{item_path}.metric", errors)
+        errors.present_and_well_formed(
+            source.get("metric", {}), f"{item_path}.metric", name=names.path_segment
+        )
     if kind == "Object":
         _reference(source.get("describedObject", {}), f"{item_path}.describedObject", errors)
     _target(source.get("target", {}), f"{item_path}.target", errors)
@@ -108,16 +106,9 @@ def _one_target(kind: str, target: JsonObject, item_path: str, errors: FieldErro
         errors.required(f"{item_path}.target.{_TARGETS[kind][0]}", f"must set {' or '.join(_TARGETS[kind])}")
 
 
-def _identifier(metric: JsonObject, path: str, errors: FieldErrors) -> None:
-    if errors.check_present(metric, "name", path):
-        errors.each(f"{path}.name", metric["name"], names.path_segment(metric["name"]))
-
-
 def _target(target: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.one_of(target, "type", path, supported=("Utilization", "Value", "AverageValue"))
-    utilization = target.get("averageUtilization")
-    if utilization is not None and utilization < 1:
-        errors.invalid(f"{path}.averageUtilization", utilization, "must be greater than 0")
+    errors.at_least(target, "averageUtilization", path, least=1)
     for field in ("value", "averageValue"):
         if field in target and quantity.parse(target[field]) <= 0:
             errors.invalid(f"{path}.{field}", target[field], "must be positive")

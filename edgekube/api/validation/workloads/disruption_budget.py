@@ -1,11 +1,10 @@
 """Validates PodDisruptionBudgets (pkg/apis/policy/validation)."""
 
-from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common import conditions
 from edgekube.api.validation.common.label_selector import label_selector
 from edgekube.api.validation.workloads import workload
-from edgekube.api.validation.workloads.deployment import int_or_percent
+from edgekube.api.validation.workloads.deployment import share_of_pods
 from edgekube.lib.json_types import JsonObject
 
 
@@ -15,12 +14,8 @@ def disruption_budget(tree: JsonObject, errors: FieldErrors) -> None:
     if "minAvailable" in spec and "maxUnavailable" in spec:
         errors.invalid("spec", spec, "minAvailable and maxUnavailable cannot be both set")
     for field in ("minAvailable", "maxUnavailable"):
-        value = spec.get(field)
-        if value is None:
-            continue
-        int_or_percent(value, f"spec.{field}", errors)
-        if isinstance(value, str) and not names.percent(value) and int(value[:-1]) > 100:
-            errors.invalid(f"spec.{field}", value, "must not be greater than 100%")
+        if spec.get(field) is not None:
+            share_of_pods(spec[field], f"spec.{field}", errors)
     if "selector" in spec:
         label_selector(spec["selector"], "spec.selector", errors)
     if "unhealthyPodEvictionPolicy" in spec:

@@ -2,6 +2,7 @@
 
 from edgekube.api import cron, names
 from edgekube.api.field_errors import FieldErrors
+from edgekube.api.helpers.conditions import is_condition_true
 from edgekube.api.validation.common.label_selector import label_selector, matches
 from edgekube.api.validation.workloads import job_policies, workload
 from edgekube.lib.json_types import JsonObject
@@ -107,9 +108,7 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     template = spec.get("template", {})
     previous = before.get("template", {})
     status = old.get("status", {})
-    is_suspended = any(
-        (entry["type"], entry["status"]) == ("Suspended", "True") for entry in status.get("conditions", ())
-    )
+    is_suspended = is_condition_true(old, "Suspended")
     if before.get("suspend") and not status.get("active") and (is_suspended or not status.get("startTime")):
         template = _without_mutable_fields(template)
         previous = _without_mutable_fields(previous)

@@ -27,8 +27,7 @@ def failure_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
         return
     field_path = f"{path}.podFailurePolicy.rules"
     rules = spec["podFailurePolicy"].get("rules", ())
-    if len(rules) > MAX_FAILURE_RULES:
-        errors.too_many(field_path, len(rules), MAX_FAILURE_RULES)
+    errors.at_most_items(field_path, rules, limit=MAX_FAILURE_RULES)
     inner = spec.get("template", {}).get("spec", {})
     containers = {
         container.get("name")
@@ -60,8 +59,7 @@ def success_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.required(
             field_path, "at least one rules must be specified when the successPolicy is specified"
         )
-    if len(rules) > MAX_SUCCESS_RULES:
-        errors.too_many(field_path, len(rules), MAX_SUCCESS_RULES)
+    errors.at_most_items(field_path, rules, limit=MAX_SUCCESS_RULES)
     for index, rule in enumerate(rules):
         _success_rule(rule, spec.get("completions") or 0, f"{field_path}[{index}]", errors=errors)
 
@@ -72,8 +70,7 @@ def _rule(rule: JsonObject, path: str, errors: FieldErrors, *, containers: set[A
     patterns = rule.get("onPodConditions", ())
     if codes is not None:
         _exit_codes(codes, f"{path}.onExitCodes", errors, containers=containers)
-    if len(patterns) > MAX_PATTERNS:
-        errors.too_many(f"{path}.onPodConditions", len(patterns), MAX_PATTERNS)
+    errors.at_most_items(f"{path}.onPodConditions", patterns, limit=MAX_PATTERNS)
     for index, pattern in enumerate(patterns):
         field_path = f"{path}.onPodConditions[{index}]"
         errors.each(f"{field_path}.type", pattern.get("type", ""), names.qualified(pattern.get("type", "")))

@@ -38,8 +38,7 @@ def stateful_set(tree: JsonObject, errors: FieldErrors) -> None:
         errors.one_of(
             retention, name, "spec.persistentVolumeClaimRetentionPolicy", supported=("Delete", "Retain")
         )
-    if service := spec.get("serviceName"):
-        errors.each("spec.serviceName", service, names.label(service))
+    errors.well_formed(spec, "spec", serviceName=names.label)
     for number, claim in enumerate(spec.get("volumeClaimTemplates", ())):
         path = f"spec.volumeClaimTemplates[{number}].metadata"
         meta = claim.get("metadata", {})
