@@ -5,7 +5,6 @@ It follows kube-aggregator's availability controller.
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -65,20 +64,10 @@ class Availability:
         """Whether the extension API server is available, so that requests may be proxied to it."""
         return self.resources is not None
 
-    def condition(self, old: JsonObject | None, now: str) -> JsonObject:
-        """Build an APIService's Available condition.
-
-        The old lastTransitionTime is kept if the condition's status is unchanged.
-        """
+    def condition(self) -> JsonObject:
+        """Return the APIService's Available condition, without its time."""
         status = "True" if self.available else "False"
-        since = old["lastTransitionTime"] if old and old["status"] == status else now
-        return {
-            "lastTransitionTime": since,
-            "message": self.message,
-            "reason": self.reason,
-            "status": status,
-            "type": "Available",
-        }
+        return {"message": self.message, "reason": self.reason, "status": status, "type": "Available"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,11 +116,12 @@ class AvailabilityProber:
 
     async def _probe_endpoint(self, remote: ExtensionServer, endpoint: Endpoint) -> Availability:
         try:
-            async with time_limit(PROBE_TIMEOUT_SECONDS), AsyncExitStack() as stack:
-                host, port = await stack.enter_async_context(self._dialer.endpoint(endpoint))
-                return await self._check_discovery(remote, host, port)
+            response = await self._get(remote, endpoint, path=remote.root, max_bytes=MAX_DISCOVERY_BYTES)
         except (TimeoutError, OSError) as error:
             return _failed(remote, str(error) or "context deadline exceeded")
+        if not 200 <= response.code < 300:
+            return _failed(remote, f"bad status {response.code}")
+        return Availability("Passed", "all checks passed", resources_of(response.body))
 
     async def get(self, remote: ExtensionServer, path: str, *, tag: str = "") -> ExtensionResponse:
         """Download a document from an extension API server.
@@ -146,9 +136,16 @@ class AvailabilityProber:
             TimeoutError: The server did not respond in time.
             StatusError: The Service does not exist or has no endpoints.
         """
+        endpoint = await self._dialer.find(remote.namespace, remote.service, remote.port)
+        return await self._get(remote, endpoint, path=path, max_bytes=MAX_DOCUMENT_BYTES, tag=tag)
+
+    async def _get(
+        self, remote: ExtensionServer, endpoint: Endpoint, *, path: str, max_bytes: int, tag: str = ""
+    ) -> ExtensionResponse:
         import aiohttp  # noqa: PLC0415 - only needed for extension API servers
 
-        endpoint = await self._dialer.find(remote.namespace, remote.service, remote.port)
+        from edgekube.lib.net.single_use_connector import SingleUseConnector  # noqa: PLC0415
+
         headers = [*headers_of(AGGREGATOR), ("Host", remote.host), ("Accept", "application/json")]
         if tag:
             headers.append(("If-None-Match", tag))
@@ -157,9 +154,9 @@ class AvailabilityProber:
             async with (
                 time_limit(PROBE_TIMEOUT_SECONDS),
                 self._dialer.endpoint(endpoint) as (host, port),
-                _new_session() as session,
+                aiohttp.ClientSession(connector=SingleUseConnector()) as session,
                 session.get(
-                    f"https://{f'[{host}]' if ':' in host else host}:{port}{path}",
+                    f"https://{url_host(host)}:{port}{path}",
                     headers=headers,
                     ssl=context,
                     server_hostname=remote.host,
@@ -168,44 +165,11 @@ class AvailabilityProber:
             ):
                 return ExtensionResponse(
                     response.status,
-                    await _read_limited(response.content, MAX_DOCUMENT_BYTES),
+                    await _read_limited(response.content, max_bytes),
                     response.headers.get("ETag", ""),
                 )
         except (aiohttp.ClientError, InvalidCaBundle) as error:
             raise OSError(str(error) or type(error).__name__) from error
-
-    async def _check_discovery(self, remote: ExtensionServer, host: str, port: int) -> Availability:
-        import aiohttp  # noqa: PLC0415 - only needed for extension API servers
-
-        formatted_host = url_host(host)
-        headers = [*headers_of(AGGREGATOR), ("Host", remote.host), ("Accept", "application/json")]
-        try:
-            context = tls_context(remote.bundle, self._proxy, insecure=remote.insecure)
-            async with (
-                _new_session() as session,
-                session.get(
-                    f"https://{formatted_host}:{port}{remote.root}",
-                    headers=headers,
-                    ssl=context,
-                    server_hostname=remote.host,
-                    allow_redirects=False,
-                ) as response,
-            ):
-                body = await _read_limited(response.content, MAX_DISCOVERY_BYTES)
-                if not 200 <= response.status < 300:
-                    return _failed(remote, f"bad status {response.status}")
-        except (aiohttp.ClientError, InvalidCaBundle) as error:
-            return _failed(remote, str(error) or type(error).__name__)
-        return Availability("Passed", "all checks passed", resources_of(body))
-
-
-def _new_session() -> "aiohttp.ClientSession":
-    """Return a session for one request to an extension API server, whose node may be compromised."""
-    import aiohttp  # noqa: PLC0415 - only needed for extension API servers
-
-    from edgekube.lib.net.single_use_connector import SingleUseConnector  # noqa: PLC0415
-
-    return aiohttp.ClientSession(connector=SingleUseConnector())
 
 
 async def _read_limited(content: "aiohttp.StreamReader", max_bytes: int) -> bytes:

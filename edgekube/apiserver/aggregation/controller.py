@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.errors import Expired, NotFound, StatusError, Timeout
+from edgekube.api.helpers.conditions import conditions_with
 from edgekube.api.kinds.apiregistration_v1 import API_SERVICES
 from edgekube.apiserver.aggregation.availability import LOCAL, Availability, AvailabilityProber
 from edgekube.apiserver.aggregation.extension_server import ExtensionServer, extension_server_of
@@ -254,22 +255,15 @@ class ApiServiceController:
         stored = await self._registry.storage.find(API_SERVICES, target.key)
         if stored is None:
             return
-        old = _available(stored)
-        desired = availability.condition(old, format_time(utcnow()))
-        if old == desired:
+        now = format_time(utcnow())
+        status = stored.get("status") or {}
+        if conditions_with(status, availability.condition(), now=now)[-1] in (status.get("conditions") or ()):
             return
 
         def update(tree: JsonObject) -> JsonObject:
-            others = [
-                c for c in (tree.get("status") or {}).get("conditions") or () if c["type"] != "Available"
-            ]
-            return {**tree, "status": {**(tree.get("status") or {}), "conditions": [*others, desired]}}
+            conditions = conditions_with(tree.get("status"), availability.condition(), now=now)
+            return {**tree, "status": {**(tree.get("status") or {}), "conditions": conditions}}
 
         await self._registry.guaranteed_update(
             WriteRequest(target=target, user=SERVER_USER), update, strategy=STATUS
         )
-
-
-def _available(api_service: JsonObject) -> JsonObject | None:
-    conditions = (api_service.get("status") or {}).get("conditions") or ()
-    return next((condition for condition in conditions if condition["type"] == "Available"), None)

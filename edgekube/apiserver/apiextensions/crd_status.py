@@ -116,14 +116,11 @@ def _find_conflict(desired: JsonObject, resources: Iterable[AnyResource]) -> tup
 
 def _set_condition(conditions: list[JsonObject], kind: str, state: tuple[str, str, str], now: str) -> None:
     status, reason, message = state
+    new = {"type": kind, "status": status, "lastTransitionTime": now, "reason": reason, "message": message}
     for index, old in enumerate(conditions):
         if old["type"] == kind:
-            since = old["lastTransitionTime"] if old["status"] == status else now
-            conditions[index] = _condition(kind, state, since)
+            if old["status"] == status:
+                new["lastTransitionTime"] = old["lastTransitionTime"]
+            conditions[index] = new
             return
-    conditions.append(_condition(kind, (status, reason, message), now))
-
-
-def _condition(kind: str, state: tuple[str, str, str], since: str) -> JsonObject:
-    status, reason, message = state
-    return {"type": kind, "status": status, "lastTransitionTime": since, "reason": reason, "message": message}
+    conditions.append(new)

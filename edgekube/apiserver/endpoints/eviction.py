@@ -11,7 +11,7 @@ from datetime import datetime
 import msgspec
 
 from edgekube.api.errors import BadRequest, Cause, Conflict, Forbidden, InternalError, TooManyRequests
-from edgekube.api.helpers.conditions import is_condition_true
+from edgekube.api.helpers.conditions import conditions_with, is_condition_true
 from edgekube.api.validation.common.label_selector import matches
 from edgekube.apiserver.base.request import Response
 from edgekube.apiserver.base.request_info import RequestTarget
@@ -91,14 +91,9 @@ def needs_budget(pod: JsonObject) -> bool:
     return phase in GUARDED_PHASES and "deletionTimestamp" not in pod["metadata"]
 
 
-def is_ready(pod: JsonObject) -> bool:
-    """Return True if a pod is Ready, which is how disruption budgets define healthy."""
-    return is_condition_true(pod, "Ready")
-
-
 def may_evict_unhealthy(budget: JsonObject, pod: JsonObject) -> bool:
     """Return True if a pod is not ready and its PodDisruptionBudget allows evicting it (KEP-3017)."""
-    if is_ready(pod):
+    if is_condition_true(pod, "Ready"):
         return False
     if budget["spec"].get("unhealthyPodEvictionPolicy") == "AlwaysAllow":
         return True
@@ -208,20 +203,7 @@ def _check_uid(target: RequestTarget, options: DeleteOptions, pod: JsonObject) -
 def _set_condition(obj: JsonObject, condition: JsonObject, now: datetime) -> None:
     """Set a condition. Its lastTransitionTime changes only if its status changes."""
     state = obj.setdefault("status", {})
-    others = []
-    before = None
-    for existing in state.get("conditions") or ():
-        if existing.get("type") == condition["type"]:
-            before = existing
-        else:
-            others.append(existing)
-    same = before is not None and before.get("status") == condition["status"]
-    since = (
-        before["lastTransitionTime"]
-        if same and before and "lastTransitionTime" in before
-        else format_time(now)
-    )
-    state["conditions"] = [*others, {**condition, "lastTransitionTime": since}]
+    state["conditions"] = conditions_with(state, condition, now=format_time(now))
 
 
 def _mark_exhausted(budget: JsonObject, now: datetime) -> None:

@@ -186,12 +186,10 @@ async def self_subject_rules_review(context: RequestContext, tree: JsonObject) -
         rules = [*ALL_RULES, *rules]
     status = {
         "resourceRules": [
-            _rule_to_json(rule, "api_groups", "resources", "resource_names")
-            for rule in rules
-            if rule.resources
+            _rule_to_json(rule, "apiGroups", "resources", "resourceNames") for rule in rules if rule.resources
         ],
         "nonResourceRules": [
-            _rule_to_json(rule, "non_resource_urls") for rule in rules if rule.non_resource_urls
+            _rule_to_json(rule, "nonResourceURLs") for rule in rules if rule.non_resource_urls
         ],
         "incomplete": False,
     }
@@ -202,17 +200,11 @@ ALL_RULES = (
     PolicyRule(verbs=("*",), api_groups=("*",), resources=("*",)),
     PolicyRule(verbs=("*",), non_resource_urls=("*",)),
 )
-_NAMES = {
-    "api_groups": "apiGroups",
-    "resources": "resources",
-    "resource_names": "resourceNames",
-    "non_resource_urls": "nonResourceURLs",
-}
 
 
 def _rule_to_json(rule: PolicyRule, *fields: str) -> JsonObject:
-    parts = {_NAMES[name]: list(getattr(rule, name)) for name in fields}
-    return {"verbs": list(rule.verbs), **{name: values for name, values in parts.items() if values}}
+    parts = msgspec.to_builtins(rule)
+    return {"verbs": list(rule.verbs), **{name: parts[name] for name in fields if parts.get(name)}}
 
 
 async def create_binding(context: RequestContext, tree: JsonObject) -> Response:
@@ -223,10 +215,10 @@ async def create_binding(context: RequestContext, tree: JsonObject) -> Response:
     return await bind_pod(context, RequestTarget(PODS, context.target.namespace, name), tree)
 
 
-def _create_only_resource(
-    group: str, kind: str, struct: type[Any], scope: Scope = Scope.CLUSTER
-) -> AnyResource:
-    return Resource(group, "v1", kind, f"{kind.lower()}s", struct, scope=scope, verbs=("create",))
+def _review(group: str, struct: type[Any], *, answer: Answer, scope: Scope = Scope.CLUSTER) -> ReviewResource:
+    kind = struct.__name__
+    resource = Resource(group, "v1", kind, f"{kind.lower()}s", struct, scope=scope, verbs=("create",))
+    return ReviewResource(resource, answer)
 
 
 NOT_STORED: Sequence[ReviewResource | ReadOnlyResource] = (
@@ -234,43 +226,21 @@ NOT_STORED: Sequence[ReviewResource | ReadOnlyResource] = (
         component_status.COMPONENT_STATUSES, {"get": component_status.get, "list": component_status.list_}
     ),
     ReadOnlyResource(SERVER_PROBLEMS, {"get": server_problems.get, "list": server_problems.list_}),
-    ReviewResource(_create_only_resource("", "Binding", core_v1.Binding, Scope.NAMESPACED), create_binding),
-    ReviewResource(
-        _create_only_resource(
-            "authentication.k8s.io", "SelfSubjectReview", authentication_v1.SelfSubjectReview
-        ),
-        self_subject_review,
+    _review("", core_v1.Binding, answer=create_binding, scope=Scope.NAMESPACED),
+    _review("authentication.k8s.io", authentication_v1.SelfSubjectReview, answer=self_subject_review),
+    _review("authentication.k8s.io", authentication_v1.TokenReview, answer=token_review),
+    _review(
+        "authorization.k8s.io", authorization_v1.SelfSubjectAccessReview, answer=self_subject_access_review
     ),
-    ReviewResource(
-        _create_only_resource("authentication.k8s.io", "TokenReview", authentication_v1.TokenReview),
-        token_review,
+    _review(
+        "authorization.k8s.io", authorization_v1.SelfSubjectRulesReview, answer=self_subject_rules_review
     ),
-    ReviewResource(
-        _create_only_resource(
-            "authorization.k8s.io", "SelfSubjectAccessReview", authorization_v1.SelfSubjectAccessReview
-        ),
-        self_subject_access_review,
-    ),
-    ReviewResource(
-        _create_only_resource(
-            "authorization.k8s.io", "SelfSubjectRulesReview", authorization_v1.SelfSubjectRulesReview
-        ),
-        self_subject_rules_review,
-    ),
-    ReviewResource(
-        _create_only_resource(
-            "authorization.k8s.io", "SubjectAccessReview", authorization_v1.SubjectAccessReview
-        ),
-        subject_access_review,
-    ),
-    ReviewResource(
-        _create_only_resource(
-            "authorization.k8s.io",
-            "LocalSubjectAccessReview",
-            authorization_v1.LocalSubjectAccessReview,
-            Scope.NAMESPACED,
-        ),
-        local_subject_access_review,
+    _review("authorization.k8s.io", authorization_v1.SubjectAccessReview, answer=subject_access_review),
+    _review(
+        "authorization.k8s.io",
+        authorization_v1.LocalSubjectAccessReview,
+        answer=local_subject_access_review,
+        scope=Scope.NAMESPACED,
     ),
 )
 

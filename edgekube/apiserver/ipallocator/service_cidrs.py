@@ -14,6 +14,7 @@ from contextlib import suppress
 import msgspec
 
 from edgekube.api.errors import AlreadyExists, Expired, NotFound, StatusError, Timeout
+from edgekube.api.helpers.conditions import conditions_with
 from edgekube.api.kinds.networking_v1 import IP_ADDRESSES, SERVICE_CIDRS
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.base.user import User
@@ -58,17 +59,8 @@ def ready_conditions(cidr: JsonObject, desired: tuple[str, str, str], now: str) 
         now: The current time as an RFC 3339 string, which is used if the status changes.
     """
     status, reason, message = desired
-    before = (cidr.get("status") or {}).get("conditions") or []
-    old: JsonObject = next((condition for condition in before if condition["type"] == "Ready"), {})
-    since = old.get("lastTransitionTime", now) if old.get("status") == status else now
-    ready = {
-        "lastTransitionTime": since,
-        "message": message,
-        "reason": reason,
-        "status": status,
-        "type": "Ready",
-    }
-    return [*(condition for condition in before if condition["type"] != "Ready"), ready]
+    ready = {"message": message, "reason": reason, "status": status, "type": "Ready"}
+    return conditions_with(cidr.get("status"), ready, now=now)
 
 
 def in_use(networks: Iterable[Network], others: Iterable[Network], allocated: Iterable[str]) -> bool:

@@ -3,6 +3,7 @@
 from datetime import datetime
 from typing import Any
 
+from edgekube.api.helpers.conditions import is_condition_true
 from edgekube.apiserver.printers.base import (
     AGE,
     NONE,
@@ -29,17 +30,13 @@ If none is true, the Job is running.
 """
 
 
-def _has_condition(job: JsonObject, kind: str) -> bool:
-    return any(c["type"] == kind and c.get("status") == "True" for c in status(job).get("conditions") or ())
-
-
 def _state(job: JsonObject) -> str:
     for kind in ("Complete", "Failed"):
-        if _has_condition(job, kind):
+        if is_condition_true(job, kind):
             return kind
     if "deletionTimestamp" in job["metadata"]:
         return "Terminating"
-    return next((kind for kind in STATES[2:] if _has_condition(job, kind)), "Running")
+    return next((kind for kind in STATES[2:] if is_condition_true(job, kind)), "Running")
 
 
 def _completions(job: JsonObject) -> str:

@@ -5,6 +5,7 @@ and flow control objects.
 """
 
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from edgekube.apiserver.printers.base import (
@@ -86,20 +87,12 @@ def webhooks_cells(configuration: JsonObject, now: datetime) -> list[Any]:
     return [name(configuration), len(configuration.get("webhooks") or ()), age(configuration, now)]
 
 
-def policy_cells(policy: JsonObject, now: datetime) -> list[Any]:
-    """Return the table row for a ValidatingAdmissionPolicy."""
+def policy_cells(rules: str, policy: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for an admission policy. `rules` is the field whose entries are counted."""
     object_spec = spec(policy)
     kind = object_spec.get("paramKind")
     param_kind = f"{kind['apiVersion']}/{kind['kind']}" if kind else UNSET
-    return [name(policy), len(object_spec.get("validations") or ()), param_kind, age(policy, now)]
-
-
-def mutations_cells(policy: JsonObject, now: datetime) -> list[Any]:
-    """Return the table row for a MutatingAdmissionPolicy."""
-    object_spec = spec(policy)
-    kind = object_spec.get("paramKind")
-    param_kind = f"{kind['apiVersion']}/{kind['kind']}" if kind else UNSET
-    return [name(policy), len(object_spec.get("mutations") or ()), param_kind, age(policy, now)]
+    return [name(policy), len(object_spec.get(rules) or ()), param_kind, age(policy, now)]
 
 
 def binding_cells(binding: JsonObject, now: datetime) -> list[Any]:
@@ -180,13 +173,13 @@ PRINTERS = {
     f"validatingwebhookconfigurations.{_ADMISSION}": _WEBHOOKS,
     f"mutatingwebhookconfigurations.{_ADMISSION}": _WEBHOOKS,
     f"validatingadmissionpolicies.{_ADMISSION}": Printer(
-        columns(integer("Validations"), "ParamKind", AGE), policy_cells
+        columns(integer("Validations"), "ParamKind", AGE), partial(policy_cells, "validations")
     ),
     f"validatingadmissionpolicybindings.{_ADMISSION}": Printer(
         columns("PolicyName", "ParamRef", AGE), binding_cells
     ),
     f"mutatingadmissionpolicies.{_ADMISSION}": Printer(
-        columns(integer("Mutations"), "ParamKind", AGE), mutations_cells
+        columns(integer("Mutations"), "ParamKind", AGE), partial(policy_cells, "mutations")
     ),
     f"mutatingadmissionpolicybindings.{_ADMISSION}": Printer(
         columns("PolicyName", "ParamRef", AGE), binding_cells

@@ -163,7 +163,7 @@ async def _forward(
 ) -> web.StreamResponse:
 
     async def connect(port: int) -> Stream:
-        return await gateway.open(pod.spec.node_name, replace_port(stream_request, port))
+        return await gateway.open(pod.spec.node_name, msgspec.structs.replace(stream_request, port=port))
 
     if is_spdy_upgrade(request):
         response, transport = await spdy_upgrade(
@@ -190,11 +190,6 @@ async def _forward(
     else:
         await port_forward.forward_channels(socket, ports, connect)
     return socket
-
-
-def replace_port(stream_request: StreamRequest, port: int) -> StreamRequest:
-    """Return a copy of a port-forward request that targets the given pod port."""
-    return msgspec.structs.replace(stream_request, port=port)
 
 
 def _require_websocket(request: web.BaseRequest) -> None:

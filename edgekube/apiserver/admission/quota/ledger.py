@@ -8,45 +8,20 @@ charge. The refund is dropped if the quota's usage was recalculated in the meant
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any
 
 from edgekube.api.errors import Conflict
 from edgekube.api.kinds.core_v1 import RESOURCE_QUOTAS
 from edgekube.api.quota import evaluation
-from edgekube.api.resource import AnyResource, Durability, Key
+from edgekube.api.resource import Key
 from edgekube.apiserver.base.codec import encode
-from edgekube.apiserver.registry.storage import StoredObject
+from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.registry.strategy import strategy_of
 from edgekube.apiserver.store.base import RevisionMismatch
 from edgekube.lib.json_types import JsonObject
 
 CHARGE_ATTEMPTS = 20
 Cost = Mapping[str, str]
-
-
-class QuotaStorage(Protocol):
-    """The storage operations that `QuotaLedger` needs to read and update ResourceQuotas."""
-
-    async def list_stored(self, resource: AnyResource, namespace: str) -> Sequence[StoredObject]:
-        """Return the stored objects of a resource in one namespace."""
-        ...
-
-    async def write(
-        self, resource: AnyResource, key: Key, value: bytes, *, expected: int, durability: Durability
-    ) -> StoredObject:
-        """Write an object if it has not changed since it was read.
-
-        Args:
-            resource: The resource that the object belongs to.
-            key: The object's namespace and name.
-            value: The encoded object.
-            expected: The revision that the stored object must still have.
-            durability: How durably the store must record the write.
-
-        Raises:
-            RevisionMismatch: The stored object has a different revision.
-        """
-        ...
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -76,7 +51,7 @@ class _NamespaceAccount:
 class QuotaLedger:
     """Updates the usage in ResourceQuotas, and batches concurrent changes into one write."""
 
-    def __init__(self, storage: QuotaStorage) -> None:
+    def __init__(self, storage: ObjectStorage) -> None:
         self._storage = storage
         self._accounts: dict[str, _NamespaceAccount] = {}
 

@@ -5,8 +5,9 @@ It runs last, because it must charge the object in its final form.
 
 from edgekube.api.kinds.core_v1 import RESOURCE_QUOTAS
 from edgekube.api.quota.evaluation import EVALUATORS, evaluator_of
-from edgekube.apiserver.admission.quota.ledger import QuotaLedger, QuotaRequest, QuotaStorage
+from edgekube.apiserver.admission.quota.ledger import QuotaLedger, QuotaRequest
 from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.registry.storage import ObjectStorage
 
 RESIZE = "resize"
 DEADLINE = "activeDeadlineSeconds"
@@ -18,7 +19,7 @@ class ResourceQuota:
     verbs = frozenset({"create", "update"})
     resources: frozenset[str] = frozenset()
 
-    def __init__(self, storage: QuotaStorage) -> None:
+    def __init__(self, storage: ObjectStorage) -> None:
         self._storage = storage
         self._ledger = QuotaLedger(storage)
 
