@@ -146,24 +146,13 @@ class Client:
             items, raw.metadata.resource_version, raw.metadata.continue_, raw.metadata.quarantined
         )
 
-    async def create(
-        self,
-        resource: Resource[T],
-        obj: T,
-        *,
-        namespace: str = "",
-        name: str = "",
-        subresource: str = "",
-        dry_run: bool = False,
-    ) -> T:
+    async def create(self, resource: Resource[T], obj: T, *, namespace: str = "", dry_run: bool = False) -> T:
         """Create an object and return it as it was stored.
 
         Args:
             resource: The resource type.
             obj: The object to create.
             namespace: The namespace, or "" to use the one in the object's metadata.
-            name: The name of the parent object. It is only needed with a subresource.
-            subresource: The subresource to post to, such as "binding".
             dry_run: Run admission and validation, but do not store the object.
         """
         target_namespace = namespace or _meta(obj).namespace
@@ -171,8 +160,6 @@ class Client:
             verb="create",
             resource=resource,
             namespace=target_namespace,
-            name=name,
-            subresource=subresource,
             query=self._write | {"dryRun": "All"} if dry_run else self._write,
             body=msgspec.json.encode(obj),
         )

@@ -24,6 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, ObjectIdentifier
 
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.formats.certificate_request import CertificateRequestInfo
 
 BACKDATE = timedelta(days=1)
 """A CA is valid from a day before its creation, so that a node whose clock is behind accepts it."""
@@ -83,23 +84,6 @@ class Subject:
     serial: str = ""
     is_peer: bool = False
     """Whether a server certificate is also valid for client authentication, as etcd members require."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CertificateRequestInfo:
-    """The subject, the alternative names and the key of a certificate request."""
-
-    name: str
-    organizations: tuple[str, ...] = ()
-    uid: str = ""
-    serial: str = ""
-    """The serial number of the device."""
-    key: str = ""
-    """The SHA-256 digest of the public key in hex, or "" if the request's signature is invalid."""
-    dns: tuple[str, ...] = ()
-    addresses: tuple[str, ...] = ()
-    emails: tuple[str, ...] = ()
-    uris: tuple[str, ...] = ()
 
 
 def new_key() -> bytes:

@@ -6,6 +6,8 @@ the UID as a precondition, so they never remove a newer object with the same nam
 
 from typing import Any, Generic, TypeVar
 
+from msgspec import Struct, structs
+
 from edgekube.api.errors import Conflict, NotFound
 from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.client.control.informer import Informer
@@ -33,6 +35,13 @@ class ObjectWriter(Generic[T]):
             Conflict: The object has changed since it was read.
         """
         return self._update_cache(await self._client.update(self.resource, obj, subresource=subresource))
+
+    async def update_status(self, obj: T, status: Struct) -> T:
+        """Replace an object's status if it differs, and return the resulting object."""
+        current: Any = obj
+        if status == current.status:
+            return obj
+        return await self.update(structs.replace(current, status=status), subresource="status")
 
     async def patch(self, key: Key, patch: object, *, kind: str = MERGE_PATCH, subresource: str = "") -> T:
         """Patch an object and return the result.
@@ -86,3 +95,14 @@ class ObjectWriter(Generic[T]):
 def metadata_patch(uid: str, **fields: Any) -> dict[str, Any]:
     """Return a merge patch for metadata that applies only to the object with this UID."""
     return {"metadata": {"uid": uid, **fields}}
+
+
+def guarded_patch(obj: Object, **fields: Any) -> dict[str, Any]:
+    """Return a merge patch for metadata that fails if the object has changed since it was read."""
+    return metadata_patch(obj.metadata.uid, resourceVersion=obj.metadata.resource_version, **fields)
+
+
+def finalizer_patch(obj: Object, finalizer: str, *, present: bool, **fields: Any) -> dict[str, Any]:
+    """Return a guarded patch that adds or removes a finalizer, and sets other metadata `fields`."""
+    others = [name for name in obj.metadata.finalizers if name != finalizer]
+    return guarded_patch(obj, finalizers=[*others, finalizer] if present else others or None, **fields)

@@ -6,7 +6,7 @@ match. This follows Kubernetes' ControllerRefManager.
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -16,8 +16,7 @@ from edgekube.api.resource import Key, Object, key_of
 from edgekube.api.types import meta_v1
 from edgekube.client.control.events import InvolvedObject
 from edgekube.client.control.index import Index
-from edgekube.client.control.object_cache import Lister
-from edgekube.client.control.writer import ObjectWriter
+from edgekube.client.control.writer import ObjectWriter, guarded_patch
 
 T = TypeVar("T", bound=Object)
 
@@ -62,18 +61,6 @@ def is_outside_replica_sets(obj: Object) -> bool:
     """
     reference = get_controller_of(obj)
     return reference is None or reference.kind != "ReplicaSet"
-
-
-def count_owned(owners: Lister[Object], owned: Index[Any, str], key: Key) -> int:
-    """Return the number of objects that a workload controls, or 0 if the workload does not exist.
-
-    Args:
-        owners: The cache of workloads.
-        owned: The controlled objects, indexed by `owner_or_namespace`.
-        key: The key of the workload.
-    """
-    owner = owners.get(key)
-    return owned.count(owner.metadata.uid) if owner is not None else 0
 
 
 def owner_keys(obj: Object, kind: str) -> Iterable[Key]:
@@ -159,34 +146,29 @@ def plan_ownership(
     return OwnershipPlan(tuple(owned), tuple(adopt), tuple(release))
 
 
-class LiveReader(Protocol):
-    """Reads objects from the API server, bypassing the cache."""
-
-    async def get_live(self, key: Key) -> Object | None:
-        """Return the object from the API server, or None if it does not exist."""
-        ...
-
-
 async def claim_objects(
     owner: InvolvedObject,
     selector: meta_v1.LabelSelector,
-    candidates: Iterable[T],
+    by_owner: Index[T, str],
     *,
-    owners: LiveReader,
+    owners: ObjectWriter[Any],
     objects: ObjectWriter[T],
     finalizer: str = "",
+    may_adopt: Callable[[T], bool] = lambda _orphan: True,
 ) -> Sequence[T]:
     """Adopt and release objects for a workload, and return those that it controls afterward.
 
     Args:
         owner: The workload.
         selector: The workload's label selector.
-        candidates: The objects that the workload owns or could adopt.
+        by_owner: The candidates, indexed by `owner_or_namespace`.
         owners: Reads the workload from the API server, to confirm that it still exists before it adopts.
         objects: Patches the candidates.
         finalizer: A finalizer to add to adopted objects and remove from released ones, or "" for none.
+        may_adopt: A condition that an orphan must meet in addition to the selector.
     """
-    claimed = plan_ownership(owner, selector, candidates)
+    orphans = filter(may_adopt, by_owner.of(owner.metadata.namespace))
+    claimed = plan_ownership(owner, selector, (*by_owner.of(owner.metadata.uid), *orphans))
     for obj in claimed.release:
         await objects.patch(key_of(obj), release_patch(obj, owner, finalizer))
     if not claimed.adopt:
@@ -212,14 +194,7 @@ def references_patch(
         finalizers: The new finalizers, or None to leave them unchanged.
     """
     changes = {} if finalizers is None else {"finalizers": list(finalizers)}
-    return {
-        "metadata": {
-            "uid": obj.metadata.uid,
-            "resourceVersion": obj.metadata.resource_version,
-            "ownerReferences": [msgspec.to_builtins(reference) for reference in references],
-            **changes,
-        }
-    }
+    return guarded_patch(obj, ownerReferences=msgspec.to_builtins(list(references)), **changes)
 
 
 def adoption_patch(obj: Object, owner: InvolvedObject, finalizer: str = "") -> dict[str, Any]:

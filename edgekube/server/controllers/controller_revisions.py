@@ -6,7 +6,7 @@ patch. This follows Kubernetes' pkg/controller/history.
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -15,7 +15,6 @@ from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.names import with_suffix
 from edgekube.api.resource import key_of
 from edgekube.api.types import apps_v1, core_v1, meta_v1
-from edgekube.client.control.events import InvolvedObject
 from edgekube.client.control.index import Index
 from edgekube.client.control.writer import ObjectWriter, metadata_patch
 from edgekube.server.controllers.context import ControllerContext
@@ -30,33 +29,7 @@ from edgekube.server.controllers.template_hash import safe_hash
 REVISION_LABEL = "controller-revision-hash"
 DEFAULT_HISTORY_LIMIT = 10
 
-
-class RevisionedSpec(Protocol):
-    """The fields of a workload's spec that its revision history depends on."""
-
-    @property
-    def selector(self) -> meta_v1.LabelSelector:
-        """The label selector for the workload's pods and ControllerRevisions."""
-        ...
-
-    @property
-    def template(self) -> core_v1.PodTemplateSpec:
-        """The workload's pod template, which its ControllerRevisions record."""
-        ...
-
-    @property
-    def revision_history_limit(self) -> int | None:
-        """The number of old ControllerRevisions to keep. None means the default of 10."""
-        ...
-
-
-class RevisionedWorkload(InvolvedObject, Protocol):
-    """A workload that keeps its history in ControllerRevisions: a StatefulSet or a DaemonSet."""
-
-    @property
-    def spec(self) -> RevisionedSpec:
-        """The workload's pod template, selector and revision history limit."""
-        ...
+RevisionedWorkload = apps_v1.StatefulSet | apps_v1.DaemonSet
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,12 +173,8 @@ class ControllerRevisions:
         Returns:
             The updated history and the new collision count.
         """
-        candidates = (
-            *self._by_owner.of(owner.metadata.uid),
-            *self._by_owner.of(owner.metadata.namespace),
-        )
         known = await claim_objects(
-            owner, owner.spec.selector, candidates, owners=owners, objects=self._writer
+            owner, owner.spec.selector, self._by_owner, owners=owners, objects=self._writer
         )
         history = plan_history(owner, known, collisions)
         if history.renumber:

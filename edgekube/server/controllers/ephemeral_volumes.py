@@ -14,7 +14,7 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.server.controllers.context import ControllerContext
-from edgekube.server.controllers.controller_refs import controller_reference, get_controller_of
+from edgekube.server.controllers.controller_refs import controller_reference, is_controlled_by, owner_keys
 from edgekube.server.controllers.pods import is_active
 
 
@@ -53,9 +53,7 @@ def plan(pod: core_v1.Pod, claims: dict[str, core_v1.PersistentVolumeClaim]) -> 
         existing = claims.get(name)
         if existing is None:
             create.append(_new_claim(pod, volume, name))
-            continue
-        owner = get_controller_of(existing)
-        if owner is None or owner.uid != pod.metadata.uid:
+        elif not is_controlled_by(existing, pod):
             foreign.append(name)
     return Plan(tuple(create), tuple(foreign))
 
@@ -108,15 +106,10 @@ class EphemeralVolumeReconciler:
         return None
 
 
-def _owner_pod_keys(claim: core_v1.PersistentVolumeClaim) -> Iterable[Key]:
-    owner = get_controller_of(claim)
-    return [Key(claim.metadata.namespace, owner.name)] if owner is not None and owner.kind == "Pod" else []
-
-
 def build(context: ControllerContext) -> Controller[Key]:
     """Create the ephemeral volume controller."""
     reconciler = EphemeralVolumeReconciler(context)
     controller = Controller("ephemeral-volume", reconciler)
     controller.watch(reconciler.pods, lambda pod: [key_of(pod)] if ephemeral_volumes_of(pod) else [])
-    controller.watch(reconciler.claims, _owner_pod_keys)
+    controller.watch(reconciler.claims, lambda claim: owner_keys(claim, "Pod"))
     return controller

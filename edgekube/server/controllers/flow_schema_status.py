@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import msgspec
 
+from edgekube.api.helpers.conditions import conditions_with
 from edgekube.api.kinds.flowcontrol_v1 import FLOW_SCHEMAS, PRIORITY_LEVELS
 from edgekube.api.resource import AnyResource, Key, Resource, key_of
 from edgekube.api.types import meta_v1
@@ -47,18 +48,15 @@ def conditions(schema: FlowControlObject, *, found: bool, now: str) -> Sequence[
         now: The current time in RFC 3339 format.
     """
     desired = {
+        "type": DANGLING,
         "status": "False" if found else "True",
         "reason": "Found" if found else "NotFound",
         "message": f'This FlowSchema references the PriorityLevelConfiguration object named "{schema.level}" '
         + ("and it exists" if found else "but there is no such object"),
     }
-    current = schema.status.get("conditions") or []
-    old: JsonObject = next((condition for condition in current if condition["type"] == DANGLING), {})
-    if desired.items() <= old.items():
+    if any(desired.items() <= old.items() for old in schema.status.get("conditions") or ()):
         return None
-    since = old["lastTransitionTime"] if old.get("status") == desired["status"] else now
-    others = [condition for condition in current if condition["type"] != DANGLING]
-    return [*others, {"type": DANGLING, "lastTransitionTime": since, **desired}]
+    return conditions_with(schema.status, desired, now=now)
 
 
 class FlowSchemaStatusReconciler:

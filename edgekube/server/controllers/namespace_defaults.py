@@ -1,12 +1,10 @@
 """Creates the `default` ServiceAccount and the kube-root-ca.crt ConfigMap in every namespace."""
 
-from collections.abc import Iterable
-
 import msgspec
 
 from edgekube.api.errors import AlreadyExists
 from edgekube.api.kinds import core_v1 as core
-from edgekube.api.resource import Key
+from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
@@ -73,15 +71,11 @@ class RootCaPublisher:
         return None
 
 
-def _namespace_keys(namespace: core_v1.Namespace) -> Iterable[Key]:
-    return [Key("", namespace.metadata.name)]
-
-
 def build_service_accounts(context: ControllerContext) -> Controller[Key]:
     """Create the controller that adds the `default` ServiceAccount to each namespace."""
     reconciler = DefaultServiceAccountReconciler(context)
     controller = Controller("serviceaccount", reconciler)
-    controller.watch(reconciler.namespaces, _namespace_keys)
+    controller.watch(reconciler.namespaces, lambda namespace: [key_of(namespace)])
     controller.watch(
         reconciler.accounts, lambda a: [Key("", a.metadata.namespace)] if a.metadata.name == DEFAULT else []
     )
@@ -92,6 +86,6 @@ def build_root_ca(context: ControllerContext) -> Controller[Key]:
     """Create the controller that adds the kube-root-ca.crt ConfigMap to each namespace."""
     reconciler = RootCaPublisher(context)
     controller = Controller("root-ca", reconciler)
-    controller.watch(reconciler.namespaces, _namespace_keys)
+    controller.watch(reconciler.namespaces, lambda namespace: [key_of(namespace)])
     controller.watch(reconciler.maps, lambda found: [Key("", found.metadata.namespace)])
     return controller

@@ -151,9 +151,9 @@ class NamespaceReconciler:
             )
             return None
         desired = conditions(namespace.status.conditions, remaining, self._clock())
-        if desired != namespace.status.conditions:
-            status = msgspec.structs.replace(namespace.status, conditions=desired)
-            await self._writer.update(msgspec.structs.replace(namespace, status=status), subresource="status")
+        await self._writer.update_status(
+            namespace, msgspec.structs.replace(namespace.status, conditions=desired)
+        )
         self._attempts[key] += 1
         return RETRY_SECONDS if self._attempts[key] < PROMPT_ATTEMPTS else SLOW_RETRY_SECONDS
 

@@ -44,10 +44,7 @@ from edgekube.api.validation.certificates.certificate_request import pkcs10
 from edgekube.apiserver.authn.tokens import BOOTSTRAP_TOKEN
 from edgekube.apiserver.base.request import Request as ApiRequest
 from edgekube.apiserver.base.request import Response
-from edgekube.apiserver.base.routes import (
-    TOKEN_ID_ANNOTATION,
-    json_response,
-)
+from edgekube.apiserver.base.routes import TOKEN_ID_ANNOTATION, json_response
 from edgekube.client.typed import Client
 from edgekube.config import membership
 from edgekube.config.joining.messages import JoinAnswer, JoinPending, JoinRequest
@@ -55,6 +52,7 @@ from edgekube.config.membership import PEM_HEADER, ClusterFacts
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
+from edgekube.lib.formats.certificate_request import CertificateRequestInfo
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.rate_limit import SourceBuckets, SourceRateLimit, TokenBucket
@@ -77,7 +75,7 @@ class _ValidatedRequest:
     """A validated join request, with its parsed CSR, its verified join token and its source IP."""
 
     message: JoinRequest
-    csr_info: signers.CertificateRequestInfo
+    csr_info: CertificateRequestInfo
     token: TokenTerms | None
     address: str
 

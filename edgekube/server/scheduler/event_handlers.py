@@ -12,8 +12,8 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import policy_v1 as policy
 from edgekube.api.kinds import resource_v1 as resource
 from edgekube.api.kinds import storage_v1 as storage
-from edgekube.api.resource import key_of
-from edgekube.api.types import core_v1, storage_v1
+from edgekube.api.resource import Object, key_of
+from edgekube.api.types import core_v1
 from edgekube.client.control.informer import Informers
 from edgekube.server.scheduler.cache import SchedulerCache
 from edgekube.server.scheduler.node_info import pod_info
@@ -45,8 +45,8 @@ class EventHandlers:
             (informers.of(core.NAMESPACES), self._on_namespace),
             (informers.of(core.NODES), self._on_node),
             (informers.of(core.PERSISTENT_VOLUME_CLAIMS), self._on_claim),
-            (informers.of(core.PERSISTENT_VOLUMES), self._on_volume),
-            (informers.of(storage.STORAGE_CLASSES), self._on_storage_class),
+            (informers.of(core.PERSISTENT_VOLUMES), partial(self._on_storage_object, cache.volumes)),
+            (informers.of(storage.STORAGE_CLASSES), partial(self._on_storage_object, cache.classes)),
             (
                 informers.of(resource.DEVICE_CLASSES),
                 partial(self._on_device_object, cache.devices.class_changed),
@@ -110,20 +110,11 @@ class EventHandlers:
             self._cache.claims.pop(key_of(old), None)
         self._notify_storage_changed()
 
-    def _on_volume(self, old: core_v1.PersistentVolume | None, new: core_v1.PersistentVolume | None) -> None:
+    def _on_storage_object(self, by_name: dict[str, Any], old: Object | None, new: Object | None) -> None:
         if new is not None:
-            self._cache.volumes[new.metadata.name] = new
+            by_name[new.metadata.name] = new
         elif old is not None:
-            self._cache.volumes.pop(old.metadata.name, None)
-        self._notify_storage_changed()
-
-    def _on_storage_class(
-        self, old: storage_v1.StorageClass | None, new: storage_v1.StorageClass | None
-    ) -> None:
-        if new is not None:
-            self._cache.classes[new.metadata.name] = new
-        elif old is not None:
-            self._cache.classes.pop(old.metadata.name, None)
+            by_name.pop(old.metadata.name, None)
         self._notify_storage_changed()
 
     def _on_device_object(self, handler: Callable[[Any, Any], None], old: object, new: object) -> None:

@@ -7,7 +7,7 @@ them, and set the weight of score plugins.
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from edgekube.lib.errors import EdgekubeError
 from edgekube.server.scheduler.plugins import FilterPlugin, Plugins, ScorePlugin
@@ -20,14 +20,7 @@ class InvalidProfile(EdgekubeError):
     """The KubeSchedulerConfiguration is invalid. The message names the field."""
 
 
-class _NamedPlugin(Protocol):
-    @property
-    def name(self) -> str:
-        """The plugin's name."""
-        ...
-
-
-R = TypeVar("R", bound=_NamedPlugin)
+R = TypeVar("R", FilterPlugin, ScorePlugin)
 
 
 def parse_profiles(configuration: Mapping[str, Any], available: Plugins) -> Mapping[str, Plugins]:

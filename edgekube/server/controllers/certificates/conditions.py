@@ -1,7 +1,8 @@
 """Builds patches that add an Approved, Denied or Failed condition to a CertificateSigningRequest."""
 
-from collections.abc import Sequence
 from typing import Any
+
+from msgspec import to_builtins
 
 from edgekube.api.types import certificates_v1 as certificates
 from edgekube.lib.clock import format_time
@@ -23,22 +24,5 @@ def condition_patch(
     new = {"type": kind, "status": "True", "reason": reason, "message": message, "lastUpdateTime": time}
     return {
         "metadata": {"resourceVersion": request.metadata.resource_version},
-        "status": {"conditions": [*_conditions_to_json(request.status.conditions), new]},
+        "status": {"conditions": [*to_builtins(request.status.conditions), new]},
     }
-
-
-def _conditions_to_json(
-    conditions: Sequence[certificates.CertificateSigningRequestCondition],
-) -> list[dict[str, str]]:
-    names = {
-        "type": "type",
-        "status": "status",
-        "reason": "reason",
-        "message": "message",
-        "last_update_time": "lastUpdateTime",
-        "last_transition_time": "lastTransitionTime",
-    }
-    return [
-        {name: value for field, name in names.items() if (value := getattr(condition, field))}
-        for condition in conditions
-    ]

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION, SERIAL_ANNOTATION
 from edgekube.api.types import core_v1
+from edgekube.lib.formats.certificate_request import CertificateRequestInfo
 from edgekube.server.controllers.certificates import signers
 
 KNOWN_KEY = "KnownKey"
@@ -45,7 +46,7 @@ class JoinDecision:
         return self.reason in {NEW_CARD, NAME_TAKEN}
 
 
-def decide(info: signers.CertificateRequestInfo, nodes: Iterable[core_v1.Node]) -> JoinDecision:
+def decide(info: CertificateRequestInfo, nodes: Iterable[core_v1.Node]) -> JoinDecision:
     """Decide which Node object represents a machine that requests to join the cluster.
 
     Args:
@@ -86,7 +87,7 @@ def decide(info: signers.CertificateRequestInfo, nodes: Iterable[core_v1.Node]) 
     return JoinDecision(name)
 
 
-def distinct_name(info: signers.CertificateRequestInfo) -> str:
+def distinct_name(info: CertificateRequestInfo) -> str:
     """Return a joining node's requested name with a suffix that distinguishes it from other machines.
 
     The suffix is derived from the machine's serial number or public key.

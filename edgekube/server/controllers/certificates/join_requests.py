@@ -34,6 +34,7 @@ from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.certificate_request import CertificateRequestInfo
 from edgekube.server.controllers.certificates import signers
 from edgekube.server.controllers.certificates.conditions import condition_patch
 from edgekube.server.controllers.certificates.join_plan import KNOWN_KEY, JoinDecision, decide, distinct_name
@@ -43,7 +44,7 @@ log = logging.getLogger(__name__)
 
 ADMIN_GROUP = "system:masters"
 Request = certificates.CertificateSigningRequest
-RequestInfo = signers.CertificateRequestInfo
+RequestInfo = CertificateRequestInfo
 
 
 class BoardRequestReconciler:

@@ -5,11 +5,11 @@ See "Kubernetes signers" in the Kubernetes documentation. The functions in this 
 
 import re
 from collections.abc import Callable, Mapping
-from typing import Protocol
 
 from edgekube.api.edge.board_annotations import SIGNER
 from edgekube.api.types.certificates_v1 import CertificateSigningRequest, CertificateSigningRequestStatus
 from edgekube.lib.clock import format_time
+from edgekube.lib.formats.certificate_request import CertificateRequestInfo
 
 API_CLIENT = "kubernetes.io/kube-apiserver-client"
 KUBELET_CLIENT = "kubernetes.io/kube-apiserver-client-kubelet"
@@ -24,58 +24,6 @@ MIN_LIFETIME_SECONDS = 600.0
 """The lower limit for `spec.expirationSeconds`."""
 MAX_LIFETIME_SECONDS = 365 * 86400.0
 """The upper limit and the default for `spec.expirationSeconds`."""
-
-
-class CertificateRequestInfo(Protocol):
-    """The subject and the subject alternative names of a PKCS#10 certificate request."""
-
-    @property
-    def name(self) -> str:
-        """The common name (CN) in the certificate request's subject."""
-        ...
-
-    @property
-    def organizations(self) -> tuple[str, ...]:
-        """The organizations in the certificate request's subject, which Kubernetes treats as groups."""
-        ...
-
-    @property
-    def uid(self) -> str:
-        """The user ID in the certificate request's subject. A valid request has no user ID."""
-        ...
-
-    @property
-    def serial(self) -> str:
-        """The serial number of the machine that requests the certificate."""
-        ...
-
-    @property
-    def key(self) -> str:
-        """The SHA-256 hash of the certificate request's public key, in hex.
-
-        It is "" if the request's signature does not match that key.
-        """
-        ...
-
-    @property
-    def dns(self) -> tuple[str, ...]:
-        """The DNS names among the certificate request's subject alternative names."""
-        ...
-
-    @property
-    def addresses(self) -> tuple[str, ...]:
-        """The IP addresses among the certificate request's subject alternative names."""
-        ...
-
-    @property
-    def emails(self) -> tuple[str, ...]:
-        """The email addresses among the certificate request's subject alternative names."""
-        ...
-
-    @property
-    def uris(self) -> tuple[str, ...]:
-        """The URIs among the certificate request's subject alternative names."""
-        ...
 
 
 def _check_api_client(info: CertificateRequestInfo, usages: frozenset[str]) -> str:

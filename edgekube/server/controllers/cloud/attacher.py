@@ -12,10 +12,10 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import storage_v1
 from edgekube.api.validation.pods.attachments import MAX_MESSAGE_BYTES
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter, metadata_patch
+from edgekube.client.control.writer import ObjectWriter, finalizer_patch, metadata_patch
 from edgekube.server.cloud.base import CloudError, VolumeProvider
 from edgekube.server.controllers.cloud.load_balancers import IdleReconciler
-from edgekube.server.controllers.cloud.plan import VOLUME_FINALIZER, finalizer_patch
+from edgekube.server.controllers.cloud.plan import VOLUME_FINALIZER
 from edgekube.server.controllers.context import ControllerContext
 
 HANDLE = f"{CLOUD_DRIVER}/volume-handle"
@@ -67,7 +67,10 @@ class CloudAttacher:
             await self._writer.patch(
                 key_of(attachment),
                 finalizer_patch(
-                    attachment.metadata, present=True, annotations={HANDLE: handle, PROVIDER_ID: provider_id}
+                    attachment,
+                    VOLUME_FINALIZER,
+                    present=True,
+                    annotations={HANDLE: handle, PROVIDER_ID: provider_id},
                 ),
             )
         paths = await self._disks.attach(handle, provider_id)
@@ -80,7 +83,9 @@ class CloudAttacher:
         if VOLUME_FINALIZER in attachment.metadata.finalizers:
             annotations = attachment.metadata.annotations
             await self._disks.detach(annotations[HANDLE], annotations[PROVIDER_ID])
-            await self._writer.patch(key_of(attachment), finalizer_patch(attachment.metadata, present=False))
+            await self._writer.patch(
+                key_of(attachment), finalizer_patch(attachment, VOLUME_FINALIZER, present=False)
+            )
 
     async def _set_status(self, attachment: storage_v1.VolumeAttachment, status: dict[str, Any]) -> None:
         await self._writer.patch(

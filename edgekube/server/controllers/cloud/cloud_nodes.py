@@ -8,7 +8,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter, metadata_patch
+from edgekube.client.control.writer import ObjectWriter, guarded_patch, metadata_patch
 from edgekube.server.cloud.base import CloudError, CloudProvider, InstanceMetadata, InstanceProvider
 from edgekube.server.controllers.cloud.config import CloudConfig
 from edgekube.server.controllers.cloud.load_balancers import IdleReconciler
@@ -82,8 +82,7 @@ class CloudNodeReconciler:
         desired = taints_with_shutdown(node, instance)
         if desired != node.spec.taints:
             taints = [{"key": taint.key, "effect": taint.effect, "value": taint.value} for taint in desired]
-            meta = metadata_patch(node.metadata.uid, resourceVersion=node.metadata.resource_version)
-            await self._writer.patch(key, {**meta, "spec": {"taints": taints or None}})
+            await self._writer.patch(key, guarded_patch(node) | {"spec": {"taints": taints or None}})
         return SYNC_PERIOD_SECONDS
 
     async def _sync_provider_id_and_addresses(
@@ -106,9 +105,8 @@ class CloudNodeReconciler:
             if entry.type != "ExternalIP"
         ]
         addresses += [{"type": "ExternalIP", "address": entry} for entry in instance.external_addresses]
-        meta = metadata_patch(node.metadata.uid, resourceVersion=node.metadata.resource_version)
         return await self._writer.patch(
-            key_of(node), {**meta, "status": {"addresses": addresses}}, subresource="status"
+            key_of(node), guarded_patch(node) | {"status": {"addresses": addresses}}, subresource="status"
         )
 
 

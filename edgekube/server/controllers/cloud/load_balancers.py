@@ -7,7 +7,6 @@ soon as that controller has written an address, and it removes only what it wrot
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any
 
 import msgspec
 
@@ -26,7 +25,7 @@ from edgekube.client.control.overwrites import (
     read_field_owners,
 )
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter, metadata_patch
+from edgekube.client.control.writer import ObjectWriter, guarded_patch
 from edgekube.client.typed import Client
 from edgekube.server.cloud.base import (
     AddressUnavailable,
@@ -200,7 +199,7 @@ class LoadBalancerReconciler:
     async def _add_finalizer(self, service: core_v1.Service) -> core_v1.Service:
         """Add the finalizer that keeps a deleted Service until its load balancer is released (KEP-980)."""
         self._events.normal(service, "EnsuringLoadBalancer", "Ensuring load balancer")
-        patch = _guarded_patch(service, finalizers=[*service.metadata.finalizers, FINALIZER])
+        patch = guarded_patch(service, finalizers=[*service.metadata.finalizers, FINALIZER])
         return await self._writer.patch(key_of(service), patch)
 
     async def _update_status(
@@ -219,7 +218,7 @@ class LoadBalancerReconciler:
     async def _set_announcer(self, service: core_v1.Service, announcer: str) -> core_v1.Service:
         if service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION, "") == announcer:
             return service
-        patch = _guarded_patch(service, annotations={ANNOUNCED_BY_ANNOTATION: announcer or None})
+        patch = guarded_patch(service, annotations={ANNOUNCED_BY_ANNOTATION: announcer or None})
         return await self._writer.patch(key_of(service), patch)
 
     async def _set_status(
@@ -228,7 +227,7 @@ class LoadBalancerReconciler:
         if _status_of(service) == desired:
             return service
         ingress = msgspec.to_builtins(desired.ingress)
-        patch = {**_guarded_patch(service), "status": {"loadBalancer": {"ingress": ingress or None}}}
+        patch = {**guarded_patch(service), "status": {"loadBalancer": {"ingress": ingress or None}}}
         service = await self._writer.patch(key_of(service), patch, subresource="status")
         self._overwrites.record(key_of(service), desired)
         if desired.ingress:
@@ -261,7 +260,7 @@ class LoadBalancerReconciler:
                 service = await self._set_status(service, core_v1.LoadBalancerStatus())
             if has_finalizer:
                 remaining = [name for name in meta.finalizers if name != FINALIZER]
-                await self._writer.patch(key, _guarded_patch(service, finalizers=remaining or None))
+                await self._writer.patch(key, guarded_patch(service, finalizers=remaining or None))
         except NotFound:
             return
         finally:
@@ -283,11 +282,6 @@ def _other_managers(owners: FieldOwners, path: Sequence[str]) -> frozenset[str]:
     """Return the managers of a field, or nothing if this controller is one of them."""
     managers = owners.of(path)
     return frozenset() if FIELD_MANAGER in managers else managers
-
-
-def _guarded_patch(service: core_v1.Service, **fields: Any) -> dict[str, Any]:
-    """Return a metadata patch that fails if another client has changed the Service since it was read."""
-    return metadata_patch(service.metadata.uid, resourceVersion=service.metadata.resource_version, **fields)
 
 
 def build(context: ControllerContext) -> Controller[Key]:

@@ -7,13 +7,11 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from ipaddress import ip_address, ip_network
-from typing import Any
 
 from edgekube.api.edge.reserved_ports import MACHINE_PORTS
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
-from edgekube.api.types import core_v1, discovery_v1, meta_v1
+from edgekube.api.types import core_v1, discovery_v1
 from edgekube.api.validation.networking.service_traffic import SOURCE_RANGES
-from edgekube.client.control.writer import metadata_patch
 from edgekube.server.cloud.base import CloudNode, LoadBalancer, LoadBalancerStatus
 from edgekube.server.controllers.nodes.health import is_node_ready
 
@@ -58,18 +56,6 @@ def load_balancer_of(service: core_v1.Service) -> LoadBalancer:
         source_ranges=tuple(ranges.replace(",", " ").split()),
         provider=(spec.load_balancer_class or "").removeprefix(CLASS_PREFIX),
     )
-
-
-def finalizer_patch(meta: meta_v1.ObjectMeta, *, present: bool, **fields: Any) -> dict[str, Any]:
-    """Return a merge patch that adds or removes `VOLUME_FINALIZER`.
-
-    Args:
-        meta: The metadata of the object to patch.
-        present: True to add the finalizer, or False to remove it.
-        **fields: Other metadata fields to set in the same patch.
-    """
-    names = [name for name in meta.finalizers if name != VOLUME_FINALIZER] + [VOLUME_FINALIZER] * present
-    return metadata_patch(meta.uid, finalizers=names or None, resourceVersion=meta.resource_version, **fields)
 
 
 def server_addresses(slices: Iterable[discovery_v1.EndpointSlice]) -> frozenset[str]:

@@ -12,11 +12,11 @@ from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter, metadata_patch
+from edgekube.client.control.writer import ObjectWriter, finalizer_patch, metadata_patch
 from edgekube.server.cloud.base import CloudError, CloudVolume, VolumeProvider, VolumeRequest
 from edgekube.server.controllers.cloud.cloud_nodes import LABELS
 from edgekube.server.controllers.cloud.load_balancers import IdleReconciler
-from edgekube.server.controllers.cloud.plan import VOLUME_FINALIZER, finalizer_patch
+from edgekube.server.controllers.cloud.plan import VOLUME_FINALIZER
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.volumes.local_path_provisioner import MODES
 from edgekube.server.controllers.volumes.plan import PROVISIONER
@@ -130,7 +130,9 @@ class CloudProvisioner:
         elif VOLUME_FINALIZER in claim.metadata.finalizers:
             if claim.spec.volume_name != name and not await self._volume_writer.get_live(Key("", name)):
                 await self._disks.delete(name)
-            await self._claim_writer.patch(key_of(claim), finalizer_patch(claim.metadata, present=False))
+            await self._claim_writer.patch(
+                key_of(claim), finalizer_patch(claim, VOLUME_FINALIZER, present=False)
+            )
 
     async def _provision(self, claim: Claim) -> None:
         storage_class = self.classes.get(Key("", rules.storage_class_name(claim)))
@@ -161,7 +163,9 @@ class CloudProvisioner:
             )
         request = volume_request(claim, storage_class, zone=min(zones))
         if VOLUME_FINALIZER not in claim.metadata.finalizers:
-            await self._claim_writer.patch(key_of(claim), finalizer_patch(claim.metadata, present=True))
+            await self._claim_writer.patch(
+                key_of(claim), finalizer_patch(claim, VOLUME_FINALIZER, present=True)
+            )
         await self._volume_writer.create(
             new_volume(claim, storage_class, disk=await self._disks.create(request))
         )
@@ -180,7 +184,9 @@ class CloudProvisioner:
             return
         if spec.csi and spec.persistent_volume_reclaim_policy == "Delete":
             await self._disks.delete(spec.csi.volume_handle)
-        await self._volume_writer.patch(key_of(volume), finalizer_patch(meta, present=False))
+        await self._volume_writer.patch(
+            key_of(volume), finalizer_patch(volume, VOLUME_FINALIZER, present=False)
+        )
 
 
 def _is_cloud_claim(claim: Claim) -> bool:

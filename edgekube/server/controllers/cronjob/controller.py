@@ -1,11 +1,8 @@
 """Creates Jobs on the schedule of each CronJob, like Kubernetes' pkg/controller/cronjob."""
 
-from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, tzinfo
 from functools import partial
-
-import msgspec
 
 from edgekube.api import cron
 from edgekube.api.edge.offline_pods import pinned_node
@@ -99,17 +96,13 @@ class CronJobReconciler:
                     raise
                 job = existing
             status = with_started_job(status, job, planned.start)
-        await self._write_status(owner, status)
+        await self._writer.update_status(owner, status)
 
     async def _report_create_failure(
         self, owner: batch_v1.CronJob, status: batch_v1.CronJobStatus, error: StatusError
     ) -> None:
         self._events.warning(owner, "FailedCreate", f"Error creating job: {error}")
-        await self._write_status(owner, status)
-
-    async def _write_status(self, owner: batch_v1.CronJob, status: batch_v1.CronJobStatus) -> None:
-        if status != owner.status:
-            await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
+        await self._writer.update_status(owner, status)
 
 
 def _new_job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.Job:
@@ -131,15 +124,11 @@ def _new_job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.
     )
 
 
-def _cron_job_keys(job: batch_v1.Job) -> Iterable[Key]:
-    return owner_keys(job, KIND)
-
-
 def build(context: ControllerContext) -> Controller[Key]:
     """Create the CronJob controller."""
     reconciler = CronJobReconciler(context)
     controller = Controller("cronjob", reconciler, workers=WORKERS)
     controller.watch(reconciler.cron_jobs, lambda cron_job: [key_of(cron_job)])
-    controller.watch(reconciler.jobs, _cron_job_keys)
+    controller.watch(reconciler.jobs, partial(owner_keys, kind=KIND))
     controller.wait_for(reconciler.nodes)
     return controller

@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 from datetime import UTC, tzinfo
 from itertools import islice
 
+from msgspec import structs
+
 from edgekube.api import cron
 from edgekube.api.types import batch_v1, core_v1
 from edgekube.client.control.events import NORMAL, WARNING, EventToRecord
@@ -101,9 +103,7 @@ def with_started_job(status: batch_v1.CronJobStatus, job: batch_v1.Job, due: flo
     active = status.active
     if all(ref.uid != job.metadata.uid for ref in active):
         active = (*active, _reference(job))
-    return batch_v1.CronJobStatus(
-        active=active, last_schedule_time=format_time(due), last_successful_time=status.last_successful_time
-    )
+    return structs.replace(status, active=active, last_schedule_time=format_time(due))
 
 
 def _plan_run(
@@ -123,7 +123,7 @@ def _plan_run(
             planned,
             status=with_started_job(planned.status, existing, due)
             if existing in running
-            else _with_finished_job(planned.status, due),
+            else structs.replace(planned.status, last_schedule_time=format_time(due)),
         )
     if deadline is not None and due + deadline < now:
         missed = f"Missed scheduled time to start a job: {format_time(due)}"
@@ -137,14 +137,6 @@ def _plan_run(
         )
     stop = tuple(running) if policy == "Replace" else ()
     return replace(planned, start=due, replace=stop)
-
-
-def _with_finished_job(status: batch_v1.CronJobStatus, due: float) -> batch_v1.CronJobStatus:
-    return batch_v1.CronJobStatus(
-        active=status.active,
-        last_schedule_time=format_time(due),
-        last_successful_time=status.last_successful_time,
-    )
 
 
 def _earliest(owner: batch_v1.CronJob, now: float) -> float:

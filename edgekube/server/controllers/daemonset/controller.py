@@ -1,9 +1,6 @@
 """Runs one pod of each DaemonSet on every eligible node, like Kubernetes' pkg/controller/daemon."""
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
-
-import msgspec
 
 from edgekube.api.errors import StatusError
 from edgekube.api.helpers.selectors import is_empty
@@ -11,20 +8,12 @@ from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import apps_v1, core_v1
-from edgekube.client.control.index import Index, namespace_of
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.tasks import TaskGroup
 from edgekube.server.controllers.context import ControllerContext
-from edgekube.server.controllers.controller_refs import (
-    claim_objects,
-    count_owned,
-    is_outside_replica_sets,
-    owner_keys,
-    owner_or_adopter_keys,
-    owner_or_namespace,
-)
+from edgekube.server.controllers.controller_refs import owner_keys
 from edgekube.server.controllers.controller_revisions import (
     REVISION_LABEL,
     ControllerRevisions,
@@ -33,7 +22,7 @@ from edgekube.server.controllers.controller_revisions import (
 from edgekube.server.controllers.daemonset.daemon_pods import new_pod
 from edgekube.server.controllers.daemonset.plan import ObservedDaemonSet, Plan, plan, status
 from edgekube.server.controllers.daemonset.rollout import at_revision, describe
-from edgekube.server.controllers.pod_creation import create_in_batches, reporting_refusal
+from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
 from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
 from edgekube.server.controllers.rollouts.workload import policy_name, without_successors
 
@@ -50,26 +39,17 @@ class DaemonSetReconciler:
 
     def __init__(self, context: ControllerContext) -> None:
         self.sets = context.informers.of(apps.DAEMON_SETS)
-        self.pods = context.informers.of(core.PODS)
+        self.pods = PodControl(context, self.sets)
         self.nodes = context.informers.of(core.NODES)
         self.revisions = ControllerRevisions(context)
         self.rollouts = RolloutReconciler(context, KIND)
         self._writer = ObjectWriter(context.client, self.sets)
-        self._pod_writer = ObjectWriter(context.client, self.pods)
         self._clock = context.clock
         self._times = context.recorded_times()
         self._tick = context.tick
         self._events = context.events.recorder("daemonset-controller")
-        self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
-        self._in_namespace = Index(self.sets, namespace_of)
         self._failures = Backoff[tuple[str, str]](first=1.0, limit=MAX_REPLACE_DELAY_SECONDS)
         self._backoff_until: dict[tuple[str, str], float] = {}
-
-    def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Return the keys of the DaemonSets to reconcile when a pod changes."""
-        return owner_or_adopter_keys(
-            pod, KIND, by_namespace=self._in_namespace, selector_of=lambda owner: owner.spec.selector
-        )
 
     def all_keys(self) -> Iterable[Key]:
         """Return the keys of all DaemonSets, which are reconciled whenever a node changes."""
@@ -81,13 +61,7 @@ class DaemonSetReconciler:
         if owner is None or is_empty(owner.spec.selector):
             self.rollouts.forget(key)
             return None
-        candidates = (
-            *self._by_owner.of(owner.metadata.uid),
-            *self._by_owner.of(owner.metadata.namespace),
-        )
-        pods = await claim_objects(
-            owner, owner.spec.selector, candidates, owners=self._writer, objects=self._pod_writer
-        )
+        pods = await self.pods.claim(owner, owner.spec.selector)
         if owner.metadata.deletion_timestamp:
             return None
         previous_collisions = (owner.status.collision_count or 0) if owner.status else 0
@@ -98,7 +72,7 @@ class DaemonSetReconciler:
             nodes = self.nodes if policy_name(owner) else ()
             workload = describe(owner, pods, templates=templates, nodes=nodes)
             directions = await self.rollouts.reconcile(workload)
-            pods = self._by_owner.of(owner.metadata.uid)
+            pods = self.pods.by_owner.of(owner.metadata.uid)
 
         def revision_on(node: str) -> str:
             return directions.revision_for(node) if directions.rollout else templates.current
@@ -117,12 +91,14 @@ class DaemonSetReconciler:
             staged_owner=owner_on if directions.rollout else None,
         )
         planned = plan(observed)
-        async with reporting_refusal(lambda _error: self._write_status(owner, status(observed, collisions))):
+        async with reporting_refusal(
+            lambda _error: self._writer.update_status(owner, status(observed, collisions))
+        ):
             backoff_delay = await self._apply_plan(
                 owner, planned, lambda node: new_pod(owner_on(node), node, revision_on(node))
             )
         if not planned.has_changes:
-            await self._write_status(owner, status(observed, collisions))
+            await self._writer.update_status(owner, status(observed, collisions))
             live = {pod.metadata.labels.get(REVISION_LABEL, "") for pod in pods}
             await self.revisions.truncate(
                 owner, history, templates.names(live | directions.revisions_in_use())
@@ -142,10 +118,10 @@ class DaemonSetReconciler:
         try:
             async with TaskGroup() as group:
                 for pod in (*planned.delete, *failed)[:BURST]:
-                    group.create_task(self._delete(owner, pod))
+                    group.create_task(self.pods.delete(owner, pod))
             await create_in_batches(
                 planned.create[:BURST],
-                lambda node: self._create(owner, pod_for(node)),
+                lambda node: self.pods.create(owner, pod_for(node)),
                 owner=owner,
                 owners=self.sets,
             )
@@ -182,27 +158,12 @@ class DaemonSetReconciler:
             due.append(pod)
         return due, min(delays, default=None)
 
-    async def _create(self, owner: apps_v1.DaemonSet, pod: core_v1.Pod) -> None:
-        pod = await self._pod_writer.create(pod)
-        self._events.normal(owner, "SuccessfulCreate", f"Created pod: {pod.metadata.name}")
-
-    async def _delete(self, owner: apps_v1.DaemonSet, pod: core_v1.Pod) -> None:
-        if await self._pod_writer.delete(pod):
-            self._events.normal(owner, "SuccessfulDelete", f"Deleted pod: {pod.metadata.name}")
-
-    async def _write_status(self, owner: apps_v1.DaemonSet, desired: apps_v1.DaemonSetStatus) -> None:
-        if desired != owner.status:
-            await self._writer.update(msgspec.structs.replace(owner, status=desired), subresource="status")
-
 
 def build(context: ControllerContext) -> Controller[Key]:
     """Create the DaemonSet controller."""
     reconciler = DaemonSetReconciler(context)
     controller = Controller("daemonset", reconciler, workers=WORKERS)
-    controller.watch(reconciler.sets, lambda found: [key_of(found)])
-    owned = context.informers.index(core.PODS, owner_or_namespace)
-    pods = context.informers.subset(core.PODS, is_outside_replica_sets)
-    controller.watch(pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned))
+    reconciler.pods.watch(controller, lambda owner: owner.spec.selector)
     controller.watch(
         reconciler.nodes, lambda _node: reconciler.all_keys(), size=lambda _key: len(reconciler.nodes)
     )

@@ -21,6 +21,7 @@ from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.controller_refs import (
     claim_objects,
     get_controller_of,
+    is_controlled_by,
     owner_or_adopter_keys,
     owner_or_namespace,
 )
@@ -104,7 +105,7 @@ class DeploymentReconciler:
         sets = await claim_objects(
             deployment,
             deployment.spec.selector,
-            self._candidates(deployment),
+            self._by_owner,
             owners=self._writer,
             objects=self._set_writer,
         )
@@ -195,14 +196,13 @@ class DeploymentReconciler:
                 await self._set_writer.create(rs)
         except AlreadyExists:
             existing = await self._set_writer.get_live(key_of(rs))
-            reference = get_controller_of(existing) if existing else None
-            is_owned = reference is not None and reference.uid == owner.metadata.uid
             if existing is None or not (
-                is_owned and is_same_template(existing.spec.template, rs.spec.template)
+                is_controlled_by(existing, owner)
+                and is_same_template(existing.spec.template, rs.spec.template)
             ):
                 count = (owner.status.collision_count or 0) + 1
                 status = msgspec.structs.replace(owner.status, collision_count=count)
-                await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
+                await self._writer.update_status(owner, status)
             return False
         if desired_replicas(rs):
             self._record_scaling(owner, rs, 0)
@@ -217,8 +217,7 @@ class DeploymentReconciler:
         conditions = Conditions(owner.status.conditions, self._clock())
         conditions.set(PROGRESSING, "False", reason, message)
         status = msgspec.structs.replace(owner.status, conditions=conditions.all())
-        if status != owner.status:
-            await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
+        await self._writer.update_status(owner, status)
 
     def _record_scaling(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet, before: int) -> None:
         if desired_replicas(rs) != before:
@@ -227,9 +226,6 @@ class DeploymentReconciler:
                 f"Scaled {direction} replica set {rs.metadata.name} from {before} to {desired_replicas(rs)}"
             )
             self._events.normal(owner, "ScalingReplicaSet", message)
-
-    def _candidates(self, owner: apps_v1.Deployment) -> Sequence[apps_v1.ReplicaSet]:
-        return (*self._by_owner.of(owner.metadata.uid), *self._by_owner.of(owner.metadata.namespace))
 
     def _running_pod_counts(
         self, owner: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet]

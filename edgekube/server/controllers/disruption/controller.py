@@ -66,14 +66,14 @@ class DisruptionReconciler:
             cause = str(error)
             message = f"Failed to calculate the number of expected pods: {cause}"
             self._events.warning(budget, "CalculateExpectedPodCountFailed", message)
-            await self._write_status(budget, with_sync_failed(budget, cause, now=self._clock()))
+            await self._writer.update_status(budget, with_sync_failed(budget, cause, now=self._clock()))
             return 60.0
         target = desired_healthy(budget.spec, pods=len(pods), scale=expected.scale)
         planned = plan(budget, pods, target, now=self._clock(), parse=self._times.parse)
         for pod in planned.not_deleted:
             message = f"Pod was expected by PDB {key.namespace}/{key.name} to be deleted but it wasn't"
             self._events.warning(pod, "NotDeleted", message)
-        await self._write_status(budget, planned.status)
+        await self._writer.update_status(budget, planned.status)
         return planned.requeue_after
 
     async def _expected_scale(
@@ -86,12 +86,6 @@ class DisruptionReconciler:
             selector = msgspec.json.encode(budget.spec.selector).decode()
             self._events.warning(budget, "UnmanagedPods", UNMANAGED.format(selector=selector))
         return expected
-
-    async def _write_status(
-        self, budget: policy_v1.PodDisruptionBudget, status: policy_v1.PodDisruptionBudgetStatus
-    ) -> None:
-        if status != budget.status:
-            await self._writer.update(msgspec.structs.replace(budget, status=status), subresource="status")
 
 
 def build(context: ControllerContext) -> Controller[Key]:

@@ -16,7 +16,8 @@ from edgekube.api.types import autoscaling_v1, core_v1, meta_v1
 from edgekube.client.control.informer import Informer
 from edgekube.lib.errors import EdgekubeError
 from edgekube.server.controllers.context import ControllerContext
-from edgekube.server.controllers.controller_refs import get_controller_of
+from edgekube.server.controllers.controller_refs import get_controller_of, is_controlled_by, owner_keys
+from edgekube.server.controllers.pods import desired_replicas
 
 
 class UnknownScale(EdgekubeError):
@@ -76,28 +77,15 @@ class ScaleFinder:
         if (reference.api_version, reference.kind) == ("apps/v1", "ReplicaSet"):
             found = self.replica_sets.get(key)
             if found is not None and found.metadata.uid == reference.uid:
-                return self._replica_set_scale(key.namespace, found.metadata, found.spec.replicas)
+                for deployment in map(self.deployments.get, owner_keys(found, "Deployment")):
+                    if deployment is not None and is_controlled_by(found, deployment):
+                        return deployment.metadata.uid, desired_replicas(deployment)
+                return reference.uid, desired_replicas(found)
         reader = self._readers.get((reference.api_version, reference.kind))
         owner = reader.get(key) if reader is not None else None
         if owner is not None and owner.metadata.uid == reference.uid:
-            replicas = owner.spec.replicas
-            return reference.uid, 1 if replicas is None else replicas
+            return reference.uid, desired_replicas(owner)
         return reference.uid, await self._by_subresource(pod, reference)
-
-    def _replica_set_scale(
-        self, namespace: str, meta: meta_v1.ObjectMeta, replicas: int | None
-    ) -> tuple[str, int]:
-        """Return the UID and desired replica count of the Deployment that owns a ReplicaSet.
-
-        If no Deployment owns it, return the UID and replica count of the ReplicaSet itself.
-        """
-        for reference in meta.owner_references:
-            if reference.controller and reference.kind == "Deployment":
-                deployment = self.deployments.get(Key(namespace, reference.name))
-                if deployment is not None and deployment.metadata.uid == reference.uid:
-                    desired = deployment.spec.replicas
-                    return reference.uid, 1 if desired is None else desired
-        return meta.uid, 1 if replicas is None else replicas
 
     async def _by_subresource(self, pod: core_v1.Pod, reference: meta_v1.OwnerReference) -> int:
         resource = self._scheme.by_kind(reference.api_version, reference.kind)

@@ -6,6 +6,8 @@ The functions in this module do no I/O.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from msgspec import structs
+
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1, meta_v1, policy_v1
@@ -89,7 +91,7 @@ def plan(
         disruptions_allowed=allowed,
         disrupted_pods=pending,
         observed_generation=budget.metadata.generation,
-        conditions=_conditions(budget, allowed, now),
+        conditions=_conditions(budget, "SufficientPods" if allowed else "InsufficientPods", now=now),
     )
     return Plan(status, timed_out, min(delays, default=None))
 
@@ -104,16 +106,11 @@ def with_sync_failed(
         message: The message for the DisruptionAllowed condition.
         now: The current time in Unix seconds.
     """
-    old = budget.status
-    condition = _condition(budget, "False", "SyncFailed", message=message, now=now)
-    return policy_v1.PodDisruptionBudgetStatus(
-        current_healthy=old.current_healthy,
-        desired_healthy=old.desired_healthy,
-        expected_pods=old.expected_pods,
+    return structs.replace(
+        budget.status,
         disruptions_allowed=0,
-        disrupted_pods=old.disrupted_pods,
         observed_generation=budget.metadata.generation,
-        conditions=(*(c for c in old.conditions if c.type != ALLOWED), condition),
+        conditions=_conditions(budget, "SyncFailed", message=message, now=now),
     )
 
 
@@ -147,20 +144,13 @@ def _disrupted(
 
 
 def _conditions(
-    budget: policy_v1.PodDisruptionBudget, allowed: int, now: float
+    budget: policy_v1.PodDisruptionBudget, reason: str, *, message: str = "", now: float
 ) -> tuple[meta_v1.Condition, ...]:
-    status, reason = ("True", "SufficientPods") if allowed else ("False", "InsufficientPods")
-    others = [c for c in budget.status.conditions if c.type != ALLOWED]
-    return (*others, _condition(budget, status, reason, message="", now=now))
-
-
-def _condition(
-    budget: policy_v1.PodDisruptionBudget, status: str, reason: str, *, message: str, now: float
-) -> meta_v1.Condition:
+    status = "True" if reason == "SufficientPods" else "False"
     before = find_condition(budget.status.conditions, ALLOWED)
     same = before is not None and before.status == status
     since = before.last_transition_time if before is not None and same else format_time(now)
-    return meta_v1.Condition(
+    condition = meta_v1.Condition(
         type=ALLOWED,
         status=status,
         reason=reason,
@@ -168,3 +158,4 @@ def _condition(
         last_transition_time=since,
         observed_generation=budget.metadata.generation,
     )
+    return (*(c for c in budget.status.conditions if c.type != ALLOWED), condition)

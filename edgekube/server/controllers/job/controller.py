@@ -1,8 +1,5 @@
 """Runs the pods of each Job to completion, like Kubernetes' pkg/controller/job."""
 
-from collections.abc import Iterable
-from functools import partial
-
 import msgspec
 
 from edgekube.api.errors import StatusError
@@ -11,24 +8,16 @@ from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import batch_v1, core_v1
-from edgekube.client.control.index import Index, namespace_of
+from edgekube.client.control.index import Index
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter
+from edgekube.client.control.writer import ObjectWriter, finalizer_patch
 from edgekube.lib.tasks import TaskGroup
 from edgekube.server.controllers.context import ControllerContext
-from edgekube.server.controllers.controller_refs import (
-    claim_objects,
-    count_owned,
-    get_controller_of,
-    is_outside_replica_sets,
-    owner_keys,
-    owner_or_adopter_keys,
-    owner_or_namespace,
-)
+from edgekube.server.controllers.controller_refs import get_controller_of, is_outside_replica_sets, owner_keys
 from edgekube.server.controllers.job.outcome import COMPLETE, FAILED
-from edgekube.server.controllers.job.plan import Plan, PodToCreate, plan
-from edgekube.server.controllers.job.pods import TRACKING_FINALIZER, is_tracked, new_pod, untracking_patch
-from edgekube.server.controllers.pod_creation import create_in_batches
+from edgekube.server.controllers.job.plan import Plan, plan
+from edgekube.server.controllers.job.pods import TRACKING_FINALIZER, is_tracked, new_pod
+from edgekube.server.controllers.pod_creation import PodControl, create_in_batches
 
 KIND = "Job"
 WORKERS = 4
@@ -43,21 +32,13 @@ class JobReconciler:
 
     def __init__(self, context: ControllerContext) -> None:
         self.jobs = context.informers.of(batch.JOBS)
-        self.pods = context.informers.of(core.PODS)
+        self.pods = PodControl(context, self.jobs)
         self._writer = ObjectWriter(context.client, self.jobs)
-        self._pod_writer = ObjectWriter(context.client, self.pods)
         self._clock = context.clock
         self._times = context.recorded_times()
         self._events = context.events.recorder("job-controller")
-        self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
-        self._in_namespace = Index(self.jobs, namespace_of)
-        self._by_job = Index(context.informers.subset(core.PODS, is_outside_replica_sets), _job_key)
-
-    def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Return the keys of the Jobs to reconcile when a pod changes."""
-        return owner_or_adopter_keys(
-            pod, KIND, by_namespace=self._in_namespace, selector_of=lambda owner: owner.spec.selector
-        )
+        candidates = context.informers.subset(core.PODS, is_outside_replica_sets)
+        self._by_job = Index(candidates, lambda pod: owner_keys(pod, KIND))
 
     async def reconcile(self, key: Key) -> float | None:
         """Update one Job's status, and create or delete its pods as needed."""
@@ -68,15 +49,7 @@ class JobReconciler:
         selector = job.spec.selector
         if selector is None or is_empty(selector):
             return None
-        candidates = (*self._by_owner.of(job.metadata.uid), *self._by_owner.of(job.metadata.namespace))
-        pods = await claim_objects(
-            job,
-            selector,
-            candidates,
-            owners=self._writer,
-            objects=self._pod_writer,
-            finalizer=TRACKING_FINALIZER,
-        )
+        pods = await self.pods.claim(job, selector, finalizer=TRACKING_FINALIZER)
         planned = plan(job, pods, self._clock(), parse=self._times.parse)
         await self._write_status(job, planned.status)
         for pod in planned.finalize:
@@ -99,9 +72,12 @@ class JobReconciler:
                 for pod in planned.delete_uncounted:
                     group.create_task(self._delete_uncounted(job, pod))
                 for pod in planned.delete_as_failed:
-                    group.create_task(self._delete(job, pod))
+                    group.create_task(self.pods.delete(job, pod))
             await create_in_batches(
-                planned.create, lambda wanted: self._create(job, wanted), owner=job, owners=self.jobs
+                planned.create,
+                lambda wanted: self.pods.create(job, new_pod(job, wanted.index, failures=wanted.failures)),
+                owner=job,
+                owners=self.jobs,
             )
         except ExceptionGroup as group_error:
             error = group_error.exceptions[0]
@@ -109,22 +85,14 @@ class JobReconciler:
                 self._events.warning(job, "FailedCreate", f"Error creating: {error}")
             raise error from group_error
 
-    async def _create(self, job: batch_v1.Job, request: PodToCreate) -> None:
-        pod = await self._pod_writer.create(new_pod(job, request.index, failures=request.failures))
-        self._events.normal(job, "SuccessfulCreate", f"Created pod: {pod.metadata.name}")
-
     async def _delete_uncounted(self, job: batch_v1.Job, pod: core_v1.Pod) -> None:
         await self._remove_finalizer(pod)
-        await self._delete(job, pod)
-
-    async def _delete(self, job: batch_v1.Job, pod: core_v1.Pod) -> None:
-        if await self._pod_writer.delete(pod):
-            self._events.normal(job, "SuccessfulDelete", f"Deleted pod: {pod.metadata.name}")
+        await self.pods.delete(job, pod)
 
     async def _remove_finalizer(self, pod: core_v1.Pod) -> None:
         if not is_tracked(pod):
             return
-        await self._pod_writer.patch(key_of(pod), untracking_patch(pod))
+        await self.pods.writer.patch(key_of(pod), finalizer_patch(pod, TRACKING_FINALIZER, present=False))
 
     async def _write_status(self, job: batch_v1.Job, status: batch_v1.JobStatus) -> None:
         """Write a Job's status if it has changed, and record events for new conditions."""
@@ -142,16 +110,9 @@ class JobReconciler:
                 self._events.normal(job, reason, f"Job {reason.lower()}")
 
 
-def _job_key(pod: core_v1.Pod) -> Iterable[Key]:
-    return owner_keys(pod, KIND)
-
-
 def build(context: ControllerContext) -> Controller[Key]:
     """Create the Job controller."""
     reconciler = JobReconciler(context)
     controller = Controller("job", reconciler, workers=WORKERS)
-    controller.watch(reconciler.jobs, lambda job: [key_of(job)])
-    owned = context.informers.index(core.PODS, owner_or_namespace)
-    pods = context.informers.subset(core.PODS, is_outside_replica_sets)
-    controller.watch(pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.jobs, owned))
+    reconciler.pods.watch(controller, lambda owner: owner.spec.selector)
     return controller

@@ -1,15 +1,13 @@
 """Removes the tracking finalizer from pods that no Job controls anymore (syncOrphanPod in Kubernetes)."""
 
-from collections.abc import Iterable
-
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter
+from edgekube.client.control.writer import ObjectWriter, finalizer_patch
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.controller_refs import get_controller_of
-from edgekube.server.controllers.job.pods import is_tracked, untracking_patch
+from edgekube.server.controllers.job.pods import TRACKING_FINALIZER, is_tracked
 
 OTHER_CONTROLLERS = frozenset({"v1", "apps/v1"})
 """The API versions of workloads that can adopt a Job's pod but never remove its tracking finalizer."""
@@ -32,7 +30,7 @@ class OrphanPodReconciler:
         """Remove the Job tracking finalizer from one orphaned pod."""
         pod = self.pods.get(key)
         if pod is not None and is_orphan(pod):
-            await self._writer.patch(key, untracking_patch(pod))
+            await self._writer.patch(key, finalizer_patch(pod, TRACKING_FINALIZER, present=False))
         return None
 
 
@@ -41,8 +39,5 @@ def build(context: ControllerContext) -> Controller[Key]:
     reconciler = OrphanPodReconciler(context)
     controller = Controller("job-orphan-pods", reconciler)
 
-    def keys(pod: core_v1.Pod) -> Iterable[Key]:
-        return [key_of(pod)] if is_orphan(pod) else []
-
-    controller.watch(reconciler.pods, keys)
+    controller.watch(reconciler.pods, lambda pod: [key_of(pod)] if is_orphan(pod) else [])
     return controller

@@ -1,11 +1,8 @@
 """Builds the pods of a Job, and handles their tracking finalizer and failure counts."""
 
-from typing import Any
-
 import msgspec
 
 from edgekube.api.types import batch_v1, core_v1, meta_v1
-from edgekube.client.control.writer import metadata_patch
 from edgekube.lib.clock import ParseTime
 from edgekube.server.controllers.controller_refs import controller_reference
 from edgekube.server.controllers.job.indexes import COMPLETION_INDEX
@@ -30,17 +27,6 @@ def has_backoff_limit_per_index(job: batch_v1.Job) -> bool:
 def is_tracked(pod: core_v1.Pod) -> bool:
     """Return whether a pod has the Job tracking finalizer."""
     return TRACKING_FINALIZER in pod.metadata.finalizers
-
-
-def untracking_patch(pod: core_v1.Pod) -> dict[str, Any]:
-    """Return a merge patch that removes the Job tracking finalizer from a pod.
-
-    The patch fails if the pod has changed since it was read.
-    """
-    remaining = [finalizer for finalizer in pod.metadata.finalizers if finalizer != TRACKING_FINALIZER]
-    return metadata_patch(
-        pod.metadata.uid, finalizers=remaining, resourceVersion=pod.metadata.resource_version
-    )
 
 
 def index_failure_count(pod: core_v1.Pod) -> int:

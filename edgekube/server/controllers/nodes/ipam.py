@@ -3,13 +3,12 @@
 from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
-from typing import Any
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter
+from edgekube.client.control.writer import ObjectWriter, guarded_patch
 from edgekube.server.controllers.context import ControllerContext
 
 Network = IPv4Network | IPv6Network
@@ -72,10 +71,7 @@ class NodeIpamReconciler:
         if len(chosen) < len(found):
             self._events.normal(node, "CIDRNotAvailable", f"Node {key.name} status is now: CIDRNotAvailable")
             return 30.0
-        patch: dict[str, Any] = {
-            "metadata": {"uid": node.metadata.uid, "resourceVersion": node.metadata.resource_version},
-            "spec": {"podCIDR": chosen[0], "podCIDRs": chosen},
-        }
+        patch = guarded_patch(node) | {"spec": {"podCIDR": chosen[0], "podCIDRs": chosen}}
         await self._writer.patch(key_of(node), patch)
         return None
 

@@ -16,7 +16,7 @@ from edgekube.api.resource import key_of
 from edgekube.api.types import coordination_v1, core_v1
 from edgekube.client.control.object_errors import ObjectsFailed
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter
+from edgekube.client.control.writer import ObjectWriter, guarded_patch
 from edgekube.lib.tasks import gather_outcomes
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.nodes.health import Heartbeat, is_node_ready, plan, update_heartbeats
@@ -187,13 +187,10 @@ class NodeLifecycleReconciler:
         planned = plan(node, now, lost=lost, evict=evict)
         if planned.conditions is not None:
             status = msgspec.structs.replace(node.status, conditions=planned.conditions)
-            node = await self._writer.update(
-                msgspec.structs.replace(node, status=status), subresource="status"
-            )
+            node = await self._writer.update_status(node, status)
         if planned.taints is not None:
-            meta = {"uid": node.metadata.uid, "resourceVersion": node.metadata.resource_version}
             taints = [msgspec.to_builtins(taint) for taint in planned.taints]
-            await self._writer.patch(key_of(node), {"metadata": meta, "spec": {"taints": taints or None}})
+            await self._writer.patch(key_of(node), guarded_patch(node) | {"spec": {"taints": taints or None}})
 
 
 def build(context: ControllerContext) -> Controller[str]:

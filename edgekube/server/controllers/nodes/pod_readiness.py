@@ -11,7 +11,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.index import node_of
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter, metadata_patch
+from edgekube.client.control.writer import ObjectWriter, guarded_patch
 from edgekube.server.controllers.context import ControllerContext
 
 WORKERS = 64
@@ -42,10 +42,8 @@ class PodReadinessReconciler:
             return None
         status = status_on_node(pod.status, self._node_of(pod))
         if status is not pod.status:
-            patch = metadata_patch(pod.metadata.uid, resourceVersion=pod.metadata.resource_version)
-            await self._writer.patch(
-                key, patch | {"status": {"conditions": status.conditions}}, subresource="status"
-            )
+            patch = guarded_patch(pod) | {"status": {"conditions": status.conditions}}
+            await self._writer.patch(key, patch, subresource="status")
         return None
 
     def _node_of(self, pod: core_v1.Pod) -> core_v1.Node | None:

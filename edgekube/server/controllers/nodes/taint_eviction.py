@@ -26,7 +26,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.index import node_of
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter, metadata_patch
+from edgekube.client.control.writer import ObjectWriter, guarded_patch
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH
 from edgekube.lib.clock import format_time
 from edgekube.server.controllers.context import ControllerContext
@@ -272,10 +272,8 @@ class TaintEvictionReconciler:
         if reason == offline_reason(pod):
             return
         conditions = conditions_with(pod, reason, now=format_time(self._options.clock()))
-        patch = metadata_patch(pod.metadata.uid, resourceVersion=pod.metadata.resource_version)
-        await self._writer.patch(
-            key_of(pod), patch | {"status": {"conditions": conditions}}, subresource="status"
-        )
+        patch = guarded_patch(pod) | {"status": {"conditions": conditions}}
+        await self._writer.patch(key_of(pod), patch, subresource="status")
         self._reason_since.pop(key_of(pod), None)
         if reason in {PINNED, REPLACEABLE}:
             self._events.warning(pod, "NodeOffline", MESSAGES[reason])

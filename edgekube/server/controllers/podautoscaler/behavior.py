@@ -1,6 +1,6 @@
 """Applies the stabilization windows and rate limits in an autoscaler's `spec.behavior` (KEP-853)."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from math import ceil
 
@@ -133,12 +133,12 @@ def limit_rate(
         now: The current time in Unix seconds.
     """
     if desired > current:
-        rate_limit = max(current, _scale_up_limit(rules.up, changes, current, now))
+        rate_limit = current + _allowed_change(rules.up, changes, direction=1, current=current, now=now)
         upper_bound = min(high, rate_limit)
         if desired > upper_bound:
             return ReplicaDecision(upper_bound, *(TOO_FAST_UP if rate_limit < high else TOO_MANY))
     elif desired < current:
-        rate_limit = min(current, _scale_down_limit(rules.down, changes, current, now))
+        rate_limit = current - _allowed_change(rules.down, changes, direction=-1, current=current, now=now)
         lower_bound = max(low, rate_limit)
         if desired < lower_bound:
             return ReplicaDecision(lower_bound, *(TOO_FAST_DOWN if rate_limit > low else TOO_FEW))
@@ -154,41 +154,18 @@ TOO_MANY = ("TooManyReplicas", "the desired replica count is more than the maxim
 TOO_FEW = ("TooFewReplicas", "the desired replica count is less than the minimum replica count")
 
 
-def _scale_up_limit(
-    rules: v2.HPAScalingRules, changes: Sequence[ReplicaSample], current: int, now: float
+def _allowed_change(
+    rules: v2.HPAScalingRules, changes: Sequence[ReplicaSample], *, direction: int, current: int, now: float
 ) -> int:
+    """Return how many replicas may be added now if `direction` is 1, or removed if it is -1."""
     if rules.select_policy == "Disabled":
-        return current
-
-    def limit(policy: v2.HPAScalingPolicy) -> int:
-        period_start_replicas = current - sum(_within(changes, now - policy.period_seconds))
-        return (
-            period_start_replicas + policy.value
-            if policy.type == "Pods"
-            else ceil(period_start_replicas * (100 + policy.value) / 100)
-        )
-
-    choose: Callable[[Iterable[int]], int] = min if rules.select_policy == "Min" else max
-    return choose(limit(policy) for policy in rules.policies)
-
-
-def _scale_down_limit(
-    rules: v2.HPAScalingRules, changes: Sequence[ReplicaSample], current: int, now: float
-) -> int:
-    if rules.select_policy == "Disabled":
-        return current
-
-    def limit(policy: v2.HPAScalingPolicy) -> int:
-        period_start_replicas = current - sum(_within(changes, now - policy.period_seconds))
-        return (
-            period_start_replicas - policy.value
-            if policy.type == "Pods"
-            else period_start_replicas * (100 - policy.value) // 100
-        )
-
-    # "Max" selects the largest change, which leaves the fewest pods.
-    choose: Callable[[Iterable[int]], int] = max if rules.select_policy == "Min" else min
-    return choose(limit(policy) for policy in rules.policies)
+        return 0
+    remaining = []
+    for policy in rules.policies:
+        changed = sum(_within(changes, now - policy.period_seconds))
+        per_period = policy.value if policy.type == "Pods" else ceil((current - changed) * policy.value / 100)
+        remaining.append(max(0, per_period - direction * changed))
+    return min(remaining) if rules.select_policy == "Min" else max(remaining)
 
 
 def _window(rules: v2.HPAScalingRules) -> float:

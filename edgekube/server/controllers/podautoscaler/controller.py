@@ -104,7 +104,9 @@ class HorizontalPodAutoscalerReconciler:
     async def _report_get_scale_failure(self, owner: v2.HorizontalPodAutoscaler, cause: str) -> None:
         self._events.warning(owner, "FailedGetScale", cause)
         text = f"the HPA controller was unable to get the target's current scale: {cause}"
-        await self._write_status(owner, with_failed_scale(owner, self._clock(), "FailedGetScale", text))
+        await self._writer.update_status(
+            owner, with_failed_scale(owner, self._clock(), "FailedGetScale", text)
+        )
 
     async def _update_replicas(
         self, owner: v2.HorizontalPodAutoscaler, scale: v1.Scale, resource: Resource[v1.Scale]
@@ -132,7 +134,7 @@ class HorizontalPodAutoscalerReconciler:
         if planned.desired != current:
             planned = await self._scale(owner, scale, resource, planned=planned, current=current)
         self._last_sync[key] = dataclasses.replace(self._last_sync[key], history=planned.history)
-        await self._write_status(owner, planned.status)
+        await self._writer.update_status(owner, planned.status)
 
     async def _scale(
         self,
@@ -174,12 +176,6 @@ class HorizontalPodAutoscalerReconciler:
             and not is_mirror_pod(pod)
             and offline_reason(pod) != REPLACEABLE
         ]
-
-    async def _write_status(
-        self, owner: v2.HorizontalPodAutoscaler, status: v2.HorizontalPodAutoscalerStatus
-    ) -> None:
-        if status != owner.status:
-            await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
 
 
 def build(context: ControllerContext) -> Controller[Key]:

@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec.structs import replace
+
 from edgekube.api import quantity
 from edgekube.api.errors import StatusError
 from edgekube.api.helpers.conditions import has_condition
@@ -199,14 +201,7 @@ class MetricsClient:
 
     async def _items(self, request: ApiRequest, selector: str) -> list[dict[str, Any]]:
         if selector:
-            request = ApiRequest(
-                verb=request.verb,
-                resource=request.resource,
-                namespace=request.namespace,
-                name=request.name,
-                subresource=request.subresource,
-                query={**request.query, "labelSelector": selector},
-            )
+            request = replace(request, query={**request.query, "labelSelector": selector})
         body = decode_json(await self._client.transport.do(request))
         items: list[dict[str, Any]] = body.get("items") or []
         if not items:

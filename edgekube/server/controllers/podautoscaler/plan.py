@@ -8,11 +8,10 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
-from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.types import autoscaling_v2 as v2
 from edgekube.lib.clock import format_time
 from edgekube.server.controllers.podautoscaler.behavior import (
-    ReplicaDecision,
     ReplicaSample,
     ScalingRules,
     limit_rate,
@@ -192,9 +191,7 @@ def plan(
 def is_paused(owner: v2.HorizontalPodAutoscaler, current: int) -> bool:
     """Return whether autoscaling is paused because something else scaled the target to zero (KEP-2021)."""
     conditions = owner.status.conditions if owner.status else ()
-    return not current and all(
-        (condition.type, condition.status) != (SCALED_TO_ZERO, "True") for condition in conditions
-    )
+    return not current and not has_condition(conditions, SCALED_TO_ZERO)
 
 
 def after_rescale(planned: Plan, current: int, now: float) -> Plan:
@@ -284,7 +281,7 @@ def _apply_behavior(
     final = limit_rate(
         stabilized.replicas, rules, history.changes, current=current, low=low, high=high, now=now
     )
-    final = _within_bounds(final, low, high)
+    final = replace(final, replicas=max(low, min(high, final.replicas)))
     if final.reason:
         conditions.set(LIMITED, "True", final.reason, final.message)
     else:
@@ -294,7 +291,3 @@ def _apply_behavior(
     return final.replicas, ScalingHistory(
         (*recommendations, ReplicaSample(now, recommended)), history.changes
     )
-
-
-def _within_bounds(decision: ReplicaDecision, low: int, high: int) -> ReplicaDecision:
-    return ReplicaDecision(max(low, min(high, decision.replicas)), decision.reason, decision.message)

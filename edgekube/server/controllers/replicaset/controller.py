@@ -6,7 +6,6 @@ plain map, so `ReplicaSetAdapter` converts it and the same code handles both.
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Generic, TypeVar
 
 import msgspec
@@ -17,21 +16,13 @@ from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.api.types import apps_v1, core_v1
-from edgekube.client.control.index import Index, namespace_of
+from edgekube.client.control.index import Index
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.tasks import TaskGroup
 from edgekube.server.controllers.context import ControllerContext
-from edgekube.server.controllers.controller_refs import (
-    claim_objects,
-    count_owned,
-    get_controller_of,
-    is_controlled_by,
-    owner_keys,
-    owner_or_adopter_keys,
-    owner_or_namespace,
-)
-from edgekube.server.controllers.pod_creation import create_in_batches
+from edgekube.server.controllers.controller_refs import get_controller_of, is_controlled_by, owner_keys
+from edgekube.server.controllers.pod_creation import PodControl, create_in_batches
 from edgekube.server.controllers.replicaset import replication_controller
 from edgekube.server.controllers.replicaset.plan import (
     Plan,
@@ -56,7 +47,6 @@ class ReplicaSetAdapter(Generic[T]):
     """
 
     resource: Resource[T]
-    kind: str
     as_replica_set: Callable[[T], apps_v1.ReplicaSet]
     status: Callable[[T, apps_v1.ReplicaSetStatus], T]
     """Returns a copy of the object with the given status."""
@@ -67,43 +57,21 @@ class ReplicaSetReconciler(Generic[T]):
 
     def __init__(self, context: ControllerContext, adapter: ReplicaSetAdapter[T]) -> None:
         self.sets = context.informers.of(adapter.resource)
-        self.pods = context.informers.of(core.PODS)
+        self.pods = PodControl(context, self.sets)
         self.deployments = context.informers.subset(apps.DEPLOYMENTS, _has_policy)
         self._adapter = adapter
         self._set_writer = ObjectWriter(context.client, self.sets)
-        self._pod_writer = ObjectWriter(context.client, self.pods)
         self._clock = context.clock
         self._times = context.recorded_times()
-        self._events = context.events.recorder(f"{adapter.kind.lower()}-controller")
-        self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
+        self._events = context.events.recorder(f"{adapter.resource.kind.lower()}-controller")
         self._sets_by_owner = Index(self.sets, lambda rs: [ref.uid for ref in [get_controller_of(rs)] if ref])
-        self._in_namespace = Index(self.sets, namespace_of)
-
-    def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Return the keys of the ReplicaSets to reconcile when a pod changes."""
-        return owner_or_adopter_keys(
-            pod,
-            self._adapter.kind,
-            by_namespace=self._in_namespace,
-            selector_of=lambda owner: self._adapter.as_replica_set(owner).spec.selector,
-        )
 
     async def reconcile(self, key: Key) -> float | None:
         """Create or delete one ReplicaSet's pods, and update its status."""
         stored = self.sets.get(key)
         if stored is None or is_empty((replica_set := self._adapter.as_replica_set(stored)).spec.selector):
             return None
-        candidates = (
-            *self._by_owner.of(replica_set.metadata.uid),
-            *self._by_owner.of(replica_set.metadata.namespace),
-        )
-        pods = await claim_objects(
-            replica_set,
-            replica_set.spec.selector,
-            candidates,
-            owners=self._set_writer,
-            objects=self._pod_writer,
-        )
+        pods = await self.pods.claim(replica_set, replica_set.spec.selector)
         planned = plan(
             replica_set, pods, self._related_pods(replica_set), self._clock(), parse=self._times.parse
         )
@@ -134,21 +102,18 @@ class ReplicaSetReconciler(Generic[T]):
         """Return the pods of all ReplicaSets that have the same controller as this one."""
         reference = get_controller_of(owner)
         siblings = self._sets_by_owner.of(reference.uid) if reference else (owner,)
-        return (pod for sibling in siblings for pod in self._by_owner.of(sibling.metadata.uid))
+        return (pod for sibling in siblings for pod in self.pods.by_owner.of(sibling.metadata.uid))
 
     async def _apply_plan(self, owner: apps_v1.ReplicaSet, planned: Plan) -> None:
-        await create_in_batches([owner] * planned.create, self._create, owner=owner, owners=self.sets)
+        await create_in_batches(
+            range(planned.create),
+            lambda _: self.pods.create(owner, new_pod(owner)),
+            owner=owner,
+            owners=self.sets,
+        )
         async with TaskGroup() as group:
             for pod in planned.delete:
-                group.create_task(self._delete(owner, pod))
-
-    async def _create(self, owner: apps_v1.ReplicaSet) -> None:
-        pod = await self._pod_writer.create(new_pod(owner))
-        self._events.normal(owner, "SuccessfulCreate", f"Created pod: {pod.metadata.name}")
-
-    async def _delete(self, owner: apps_v1.ReplicaSet, pod: core_v1.Pod) -> None:
-        if await self._pod_writer.delete(pod):
-            self._events.normal(owner, "SuccessfulDelete", f"Deleted pod: {pod.metadata.name}")
+                group.create_task(self.pods.delete(owner, pod))
 
     async def _report_failure(self, owner: T, planned: Plan, error: StatusError) -> None:
         reason, action = ("FailedCreate", "creating") if planned.create else ("FailedDelete", "deleting")
@@ -173,10 +138,9 @@ def _set_status(owner: apps_v1.ReplicaSet, status: apps_v1.ReplicaSetStatus) -> 
     return msgspec.structs.replace(owner, status=status)
 
 
-REPLICA_SETS = ReplicaSetAdapter(apps.REPLICA_SETS, "ReplicaSet", lambda rs: rs, _set_status)
+REPLICA_SETS = ReplicaSetAdapter(apps.REPLICA_SETS, lambda rs: rs, _set_status)
 REPLICATION_CONTROLLERS = ReplicaSetAdapter(
     core.REPLICATION_CONTROLLERS,
-    "ReplicationController",
     replication_controller.as_replica_set,
     replication_controller.with_status,
 )
@@ -184,12 +148,8 @@ REPLICATION_CONTROLLERS = ReplicaSetAdapter(
 
 def _build_controller(context: ControllerContext, adapter: ReplicaSetAdapter[T]) -> Controller[Key]:
     reconciler = ReplicaSetReconciler(context, adapter)
-    controller = Controller(adapter.kind.lower(), reconciler, workers=WORKERS)
-    controller.watch(reconciler.sets, lambda rs: [key_of(rs)])
-    owned = context.informers.index(core.PODS, owner_or_namespace)
-    controller.watch(
-        reconciler.pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned)
-    )
+    controller = Controller(adapter.resource.kind.lower(), reconciler, workers=WORKERS)
+    reconciler.pods.watch(controller, lambda owner: adapter.as_replica_set(owner).spec.selector)
     controller.watch(reconciler.deployments, reconciler.keys_of_deployment)
     return controller
 

@@ -29,9 +29,5 @@ def with_status(
     owner: core_v1.ReplicationController, status: apps_v1.ReplicaSetStatus
 ) -> core_v1.ReplicationController:
     """Return a copy of a ReplicationController with its status converted from a ReplicaSet status."""
-    fields = {name: getattr(status, name) for name in core_v1.ReplicationControllerStatus.__struct_fields__}
-    fields["conditions"] = tuple(
-        msgspec.convert(c, core_v1.ReplicationControllerCondition, from_attributes=True)
-        for c in status.conditions
-    )
-    return msgspec.structs.replace(owner, status=core_v1.ReplicationControllerStatus(**fields))
+    converted = msgspec.convert(status, core_v1.ReplicationControllerStatus, from_attributes=True)
+    return msgspec.structs.replace(owner, status=converted)

@@ -1,7 +1,6 @@
 """Manages the pods and claims of StatefulSets, like Kubernetes' pkg/controller/statefulset."""
 
 from collections.abc import Coroutine, Iterable, Sequence
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -13,26 +12,17 @@ from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import apps_v1, core_v1
-from edgekube.client.control.index import Index, namespace_of
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.server.controllers.context import ControllerContext
-from edgekube.server.controllers.controller_refs import (
-    claim_objects,
-    count_owned,
-    is_outside_replica_sets,
-    owner_keys,
-    owner_or_adopter_keys,
-    owner_or_namespace,
-    references_patch,
-)
+from edgekube.server.controllers.controller_refs import owner_keys, references_patch
 from edgekube.server.controllers.controller_revisions import (
     ControllerRevisions,
     RevisionHistory,
     RevisionTemplates,
     revision_template,
 )
-from edgekube.server.controllers.pod_creation import create_in_batches, reporting_refusal
+from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
 from edgekube.server.controllers.pods import desired_replicas
 from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
 from edgekube.server.controllers.statefulset.plan import ObservedStatefulSet, Plan, plan, revision_of, status
@@ -55,28 +45,19 @@ class StatefulSetReconciler:
 
     def __init__(self, context: ControllerContext) -> None:
         self.sets = context.informers.of(apps.STATEFUL_SETS)
-        self.pods = context.informers.of(core.PODS)
+        self.pods = PodControl(context, self.sets)
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
         self.revisions = ControllerRevisions(context)
         self.rollouts = RolloutReconciler(context, KIND)
         self._writer = ObjectWriter(context.client, self.sets)
-        self._pod_writer = ObjectWriter(context.client, self.pods)
         self._claim_writer = ObjectWriter(context.client, self.claims)
         self._clock = context.clock
         self._times = context.recorded_times()
         self._events = context.events.recorder("statefulset-controller")
-        self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
-        self._in_namespace = Index(self.sets, namespace_of)
-
-    def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Return the keys of the StatefulSets to reconcile when a pod changes."""
-        return owner_or_adopter_keys(
-            pod, KIND, by_namespace=self._in_namespace, selector_of=lambda owner: owner.spec.selector
-        )
 
     def keys_of_claim(self, claim: core_v1.PersistentVolumeClaim) -> Iterable[Key]:
         """Return the keys of the StatefulSets that may be waiting for a PVC or must recreate it."""
-        candidates = self._in_namespace.of(claim.metadata.namespace)
+        candidates = self.pods.owners_by_namespace.of(claim.metadata.namespace)
         return [
             key_of(stateful_set)
             for stateful_set in candidates
@@ -90,8 +71,9 @@ class StatefulSetReconciler:
         if owner is None or is_empty(owner.spec.selector):
             self.rollouts.forget(key)
             return None
-        pods = await claim_objects(
-            owner, owner.spec.selector, self._candidates(owner), owners=self._writer, objects=self._pod_writer
+        # Only pods named <set>-<ordinal> can be adopted.
+        pods = await self.pods.claim(
+            owner, owner.spec.selector, may_adopt=lambda pod: ordinal_of(owner, pod) >= 0
         )
         if owner.metadata.deletion_timestamp:
             return None
@@ -101,25 +83,21 @@ class StatefulSetReconciler:
         directions = Directions()
         if self.rollouts.concerns(owner):
             directions = await self.rollouts.reconcile(describe(owner, pods, templates=templates))
-            pods = self._by_owner.of(owner.metadata.uid)
+            pods = self.pods.by_owner.of(owner.metadata.uid)
         observed = self._observe(owner, pods, history, directions=directions)
         planned = plan(observed)
         await self._sync_claim_owners(owner, pods)
         for pod in planned.delete:
             await self._delete(owner, pod)
-        async with reporting_refusal(lambda _error: self._write_status(owner, status(observed, collisions))):
+        async with reporting_refusal(
+            lambda _error: self._writer.update_status(owner, status(observed, collisions))
+        ):
             await self._create(owner, planned, history, directions=directions)
         if not planned.has_changes:
-            await self._write_status(owner, status(observed, collisions))
+            await self._writer.update_status(owner, status(observed, collisions))
             in_use = _revisions_in_use(observed) | templates.names(directions.revisions_in_use())
             await self.revisions.truncate(owner, history, in_use)
         return earliest(planned.requeue_after, directions.requeue_after)
-
-    def _candidates(self, owner: apps_v1.StatefulSet) -> Sequence[core_v1.Pod]:
-        orphans = self._by_owner.of(owner.metadata.namespace)
-        # Only pods named <set>-<ordinal> can be adopted.
-        named = (pod for pod in orphans if ordinal_of(owner, pod) >= 0)
-        return (*self._by_owner.of(owner.metadata.uid), *named)
 
     def _observe(
         self,
@@ -166,10 +144,10 @@ class StatefulSetReconciler:
         try:
             for claim in claims_for_ordinal(owner, ordinal):
                 await self._ensure_claim(owner, claim, pod)
-            await self._pod_writer.create(pod)
+            await self.pods.writer.create(pod)
         except AlreadyExists:
             # Either the cache is stale, or a pod with a different owner has this name.
-            await self._pod_writer.get_live(key_of(pod))
+            await self.pods.writer.get_live(key_of(pod))
             raise
         except StatusError as error:
             self._events.warning(owner, "FailedCreate", f"create {name} failed error: {error}")
@@ -227,13 +205,9 @@ class StatefulSetReconciler:
             full_name = f"{owner.metadata.namespace}/{owner.metadata.name}"
             text = f"StatefulSet {full_name} is recreating {pod.status.phase.lower()} Pod {pod.metadata.name}"
             self._events.warning(owner, "RecreatingFailedPod", text)
-        if await self._pod_writer.delete(pod):
+        if await self.pods.writer.delete(pod):
             name = f"Pod {pod.metadata.name} in StatefulSet {owner.metadata.name}"
             self._events.normal(owner, "SuccessfulDelete", f"delete {name} successful")
-
-    async def _write_status(self, owner: apps_v1.StatefulSet, desired: apps_v1.StatefulSetStatus) -> None:
-        if desired != owner.status:
-            await self._writer.update(msgspec.structs.replace(owner, status=desired), subresource="status")
 
 
 def _check_not_deleted(claim: core_v1.PersistentVolumeClaim) -> None:
@@ -250,10 +224,7 @@ def build(context: ControllerContext) -> Controller[Key]:
     """Create the StatefulSet controller."""
     reconciler = StatefulSetReconciler(context)
     controller = Controller("statefulset", reconciler, workers=WORKERS)
-    controller.watch(reconciler.sets, lambda found: [key_of(found)])
-    owned = context.informers.index(core.PODS, owner_or_namespace)
-    pods = context.informers.subset(core.PODS, is_outside_replica_sets)
-    controller.watch(pods, reconciler.keys_of_pod, size=partial(count_owned, reconciler.sets, owned))
+    reconciler.pods.watch(controller, lambda owner: owner.spec.selector)
     controller.watch(reconciler.revisions.reader, lambda revision: owner_keys(revision, KIND))
     controller.watch(reconciler.claims, reconciler.keys_of_claim)
     reconciler.rollouts.watch(controller)

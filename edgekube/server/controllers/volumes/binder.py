@@ -58,7 +58,7 @@ class ClaimBinder:
         if planned.event is not None and not (planned.lost and claim.status and claim.status.phase == "Lost"):
             self._events.record(claim, planned.event)
         if planned.lost:
-            await self._write_status(claim, core_v1.PersistentVolumeClaimStatus(phase="Lost"))
+            await self._writer.update_status(claim, core_v1.PersistentVolumeClaimStatus(phase="Lost"))
             return None
         if planned.provisioner and claim.metadata.annotations.get(PROVISIONER) != planned.provisioner:
             annotations = {**claim.metadata.annotations, PROVISIONER: planned.provisioner}
@@ -76,15 +76,10 @@ class ClaimBinder:
             volume = await self._volume_writer.update(desired)
         if volume.status is None or volume.status.phase != "Bound":
             status = core_v1.PersistentVolumeStatus(phase="Bound")
-            bound = msgspec.structs.replace(volume, status=status)
-            volume = await self._volume_writer.update(bound, subresource="status")
+            volume = await self._volume_writer.update_status(volume, status)
         if not rules.is_fully_bound(claim):
             claim = await self._writer.update(with_volume(claim, volume))
-        await self._write_status(claim, bound_claim_status(claim, volume))
-
-    async def _write_status(self, claim: Claim, status: core_v1.PersistentVolumeClaimStatus) -> None:
-        if status != claim.status:
-            await self._writer.update(msgspec.structs.replace(claim, status=status), subresource="status")
+        await self._writer.update_status(claim, bound_claim_status(claim, volume))
 
 
 def _lacks_class(claim: Claim) -> bool:
@@ -116,9 +111,7 @@ class VolumeReclaimer:
         old = volume.status or core_v1.PersistentVolumeStatus()
         if (old.phase, old.message) != (planned.phase, planned.message):
             status = core_v1.PersistentVolumeStatus(phase=planned.phase, message=planned.message)
-            volume = await self._writer.update(
-                msgspec.structs.replace(volume, status=status), subresource="status"
-            )
+            volume = await self._writer.update_status(volume, status)
         if planned.delete and not volume.metadata.deletion_timestamp:
             await self._writer.delete(volume)
         return None

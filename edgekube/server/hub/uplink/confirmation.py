@@ -4,8 +4,7 @@ They confirm each written report to its node, and limit the number of pending re
 """
 
 from collections import Counter
-from collections.abc import Iterable
-from typing import Protocol
+from collections.abc import Callable, Iterable
 
 from edgekube.server.hub.sessions.registry import ReportId
 
@@ -23,13 +22,8 @@ def add_report_id(report_ids: list[ReportId], report_id: ReportId) -> None:
         report_ids.append(report_id)
 
 
-class MarkWritten(Protocol):
-    """A callback that confirms to a node that its reports were processed.
-
-    It takes the node name and the IDs of the reports.
-    """
-
-    def __call__(self, node: str, report_ids: Iterable[ReportId]) -> None: ...  # noqa: D102 - the class docstring describes the call
+MarkWritten = Callable[[str, Iterable[ReportId]], None]
+"""Confirms to a node that its reports were processed. It takes the node name and the IDs of the reports."""
 
 
 class PendingLimit:

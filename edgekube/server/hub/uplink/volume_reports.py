@@ -10,7 +10,7 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.client.control.informer import Informers
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter, metadata_patch
+from edgekube.client.control.writer import ObjectWriter, finalizer_patch
 from edgekube.client.typed import Client
 from edgekube.protocol.wire import VolumeDeleted
 from edgekube.server.hub.sessions.registry import ReportId
@@ -97,8 +97,4 @@ class VolumeReportWriter:
             return
         # A node may release only the volumes that are stored on it.
         if LOCAL_PATH in volume.metadata.finalizers and is_usable_on_node(volume, name, node.metadata.labels):
-            rest = [finalizer for finalizer in volume.metadata.finalizers if finalizer != LOCAL_PATH]
-            version = volume.metadata.resource_version
-            await self._writer.patch(
-                Key("", volume_name), metadata_patch(uid, finalizers=rest, resourceVersion=version)
-            )
+            await self._writer.patch(Key("", volume_name), finalizer_patch(volume, LOCAL_PATH, present=False))
