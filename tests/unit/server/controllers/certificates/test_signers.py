@@ -107,3 +107,16 @@ def test_certificate_needs_a_signed_request_and_can_only_authenticate_a_client()
     ]
     with pytest.raises(pki.BadCertificateRequest, match="invalid signature"):
         pki.sign_request(AUTHORITY, forged_csr(), SUBJECT, NOW)
+
+
+def test_only_a_valid_kubelet_request_can_be_approved_automatically():
+    request = msgspec.convert(
+        join_request({"spec.signerName": signers.KUBELET_CLIENT}), CertificateSigningRequest
+    )
+    assert signers.auto_approval_permissions(request, NODE)
+    assert not signers.auto_approval_permissions(request, replace(NODE, organizations=("system:masters",)))
+
+
+def test_denied_board_stays_denied_for_30_days():
+    denied = join_request({"status.conditions": [{"type": "Denied", "status": "True"}]})
+    assert signers.expiry_seconds(msgspec.convert(denied, CertificateSigningRequest)) == 30 * 86400

@@ -1,5 +1,6 @@
 """Tests of the messages that the hub drops before any handler receives them."""
 
+import asyncio
 from unittest.mock import Mock
 
 import pytest
@@ -37,3 +38,18 @@ async def test_repeated_oversized_and_excessive_messages_are_dropped(payloads, h
     for payload in payloads:
         uplink.receive(Message("ek/home/n/pi/up", payload))
     assert [each.args[0] for each in handler.call_args_list] == ["pi"] * handled
+
+
+@pytest.mark.looptime
+async def test_second_agent_with_the_same_key_is_notified_once_and_ignored():
+    handler = Mock()
+    sessions = NodeSessions("hub")
+    uplink = Uplink(sessions, Mock())
+    uplink.register(KIND, None, handler)
+    for number in range(1, 20):
+        handler.reset_mock()
+        for epoch in ("original", "clone"):
+            uplink.receive(Message("ek/home/n/pi/up", encode(epoch, number, KIND)))
+            await asyncio.sleep(60)
+    assert [each.args[1].epoch for each in handler.call_args_list] == ["original"]
+    assert [kind for kind, _ in sessions.get("pi").pending_replies] == [MessageKind.DUPLICATE_AGENT]
