@@ -144,3 +144,13 @@ def test_size_of_an_index_is_limited(media_type, count, padding, message):
     assert len(references_of(INDEX_TYPE, index(32))) == 32
     with pytest.raises(MalformedData, match=message):
         references_of(media_type, index(count) + b" " * padding)
+
+
+def test_number_of_protected_layers_is_limited(tmp_path, monkeypatch):
+    monkeypatch.setattr("edgekube.server.images.storage.MAX_PROTECTED_BLOBS", 1)
+    storage = ImageStorage(tmp_path)
+    digests = [store_layer(tmp_path, "a", data)[0] for data in (b"first", b"second")]
+    for digest in digests:
+        storage.protect("a", digest)
+    storage.collect_garbage({})
+    assert [storage.has("a", digest) for digest in digests] == [False, True]

@@ -327,3 +327,12 @@ async def test_image_gc_removes_only_as_many_unused_images_as_necessary(users, f
         **no_users | users,
     ).collect()
     assert {call.args[0] for call in images.remove.mock_calls} == set(removed)
+
+
+@pytest.mark.parametrize("digests", [(), (PINNED_BY_DIGEST,)])
+def test_image_that_cannot_be_pulled_again_is_kept_while_a_digest_names_it(digests):
+    loaded = ImageInfo(id="a", names=(), digests=digests, size=1)
+    found = removable_images(
+        [loaded], {"a": ImageRecord(0)}, set(), SETTINGS, pulled=lambda _id: False, now=1000
+    )
+    assert found == ([] if digests else [loaded])

@@ -99,3 +99,8 @@ def test_deletion_is_durable_and_follows_no_link(disk, tmp_path, operations):
     disk.delete()
     assert (list(disk.directory.parent.iterdir()), operations[-1]) == ([], "fsync ssd")
     assert (tmp_path / "other/rows").exists()
+
+
+def test_data_stays_usable_if_one_identity_file_is_damaged(disk):
+    (disk.private_dir / "identity/volume").write_text("damaged")
+    assert disk.inspect().holds(1)

@@ -1,12 +1,13 @@
 """Tests a volume's worker when its spec changes or its disk fails in the middle of a step."""
 
 import asyncio
+import shutil
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
-from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures
+from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures, VolumeTask
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.local_volumes.manager import LocalVolumes
 from edgekube.agent.kubelet.local_volumes.worker import VolumeWorker
@@ -40,6 +41,7 @@ class Node:
         )
         self.may_stop = asyncio.Event()
         self.may_stop.set()
+        self.is_copying = False
         self.users = Mock(stop=lambda _volume: self.may_stop.wait())
         self.handle = NodeVolume(self.volume, placement, users=self.users, send=Mock())
         self.file = self.handle.directory / "rows"
@@ -50,10 +52,20 @@ class Node:
         self.worker = VolumeWorker(
             self.handle,
             users=self.users,
-            features=VolumeFeatures(sources={"Backup": self.restore}),
+            features=VolumeFeatures(
+                tasks=(VolumeTask(name="copy", role="Primary", run=self._copy),),
+                sources={"Backup": self.restore},
+            ),
             has_synchronized=lambda: True,
             is_handed_over=False,
         )
+
+    async def _copy(self, _handle):
+        self.is_copying = True
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self.is_copying = False
 
     def changed(self, **spec):
         return replace(self.volume, spec=replace(self.volume.spec, **spec))
@@ -196,5 +208,34 @@ async def test_container_may_use_only_the_directory_that_a_worker_has_checked(tm
     async with running(volumes.run()):
         await volumes.check(node.volume)
         assert volumes.refusal(node.volume, directory) == ""
+        directory.rename(tmp_path / "away")
+        await volumes.check(node.volume)
+        assert "data is missing" in volumes.refusal(node.volume, directory)
         assert "not yet available" in volumes.refusal(node.volume, tmp_path)
         assert "being deleted" in volumes.refusal(node.changed(placements=()), directory)
+
+
+@pytest.mark.parametrize("fault", ["disk error", "data is lost", "data is replaced", "worker fails"])
+async def test_data_that_is_in_doubt_is_neither_used_nor_copied(tmp_path, fault):
+    node = Node(tmp_path)
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+        assert (node.is_copying, node.worker.refusal()) == (True, "")
+        node.may_stop.clear()
+        disk = node.handle.disk
+        if fault == "data is lost":
+            shutil.rmtree(disk.directory)
+        elif fault == "data is replaced":
+            disk.begin_install(disk.new_scratch(), 2)
+        else:
+            disk.inspect = Mock(side_effect=OSError if fault == "disk error" else ZeroDivisionError)
+        await asyncio.sleep(61)
+        assert not node.is_copying
+        assert node.worker.refusal()
+
+
+async def test_features_learn_about_a_handover_at_once(tmp_path):
+    node = Node(tmp_path)
+    with node.handle.changes() as changed:
+        node.worker.update(node.changed(handover="move"))
+        assert changed.is_set()

@@ -280,3 +280,33 @@ async def test_second_successor_waits_while_the_first_one_is_on_trial(node):
     node.put(replacing(app_pod("twin", "example.org/twin")))
     await node.until(lambda: "Another pod is replacing" in node.condition("twin", SWITCHED)[2])
     assert never_both(node)
+
+
+async def test_trial_keeps_the_downloaded_image_after_its_tag_has_moved(node):
+    await begin(node, new=ALWAYS)
+    await node.runs_only(NEW)
+    downloaded = node.machine.image(NEW).info.id
+    node.machine.untag(NEW)
+    await node.reboot()
+    await node.runs_only(NEW)
+    assert {info.image_id for info in node.containers() if info.image == NEW} == {downloaded}
+
+
+async def test_predecessor_keeps_its_devices_and_ports_until_it_has_stopped(node):
+    await node.run_pod(announcing(app_pod("old", "fake/stubborn"), NEW))
+    node.put(replacing(app_pod("new", NEW)))
+    await node.reach("new", SWITCHED, "Trial")
+    assert [pod.metadata.name for pod in node.cache.parked_pods] == ["new"]
+    await node.runs_only(NEW)
+    assert [pod.metadata.name for pod in node.cache.parked_pods] == ["old"]
+
+
+async def test_predecessor_resumes_with_its_own_image_after_the_update_was_withdrawn(node):
+    successor = await begin(node, old=ALWAYS)
+    await node.runs_only(NEW)
+    own = node.machine.image(OLD).info.id
+    node.machine.untag(OLD)
+    node.put(app_pod("old", OLD, container=ALWAYS))
+    node.delete(successor)
+    await node.runs_only(OLD)
+    assert {info.image_id for info in node.containers() if info.image == OLD} == {own}

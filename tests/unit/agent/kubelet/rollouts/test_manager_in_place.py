@@ -20,7 +20,10 @@ def database(image, *, trial="", **fields):
 async def test_new_image_is_committed_and_stays_after_the_annotation_is_removed(node):
     await node.run_pod(database(OLD))
     node.put(database(NEW, trial="u1"))
+    await node.reach("db", SWITCHED, "Trial")
+    assert node.condition("db", SWITCHED)[0] == "False"
     assert (await node.reach("db", SWITCHED, "Committed")).startswith("Update u1: ")
+    assert node.condition("db", SWITCHED)[0] == "True"
     node.put(database(NEW))
     await node.reach("db", SWITCHED, "")
     assert node.machine.history == [{OLD}, set(), {NEW}]

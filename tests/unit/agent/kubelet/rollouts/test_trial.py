@@ -6,7 +6,7 @@ import pytest
 
 from edgekube.agent.kubelet.common.container_labels import ATTEMPT, CONTAINER_NAME, IMAGE
 from edgekube.agent.kubelet.rollouts.plan import SwitchRecord, Trial
-from edgekube.agent.kubelet.rollouts.switch import first_in_place_record, has_started
+from edgekube.agent.kubelet.rollouts.switch import activity_of, first_in_place_record, has_started
 from edgekube.agent.kubelet.rollouts.trial import TrialMeter
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase
 from tests.support.pods import build_pod
@@ -74,3 +74,24 @@ def test_node_goes_back_to_the_last_image_that_has_passed_a_trial(phase, image):
     assert (record.previous_images, record.image_ids[image]) == ({"main": image}, f"id-{image}")
     assert not has_started(POD, record, infos=infos)
     assert has_started(POD, record, infos=[*infos, container(2)])
+
+
+@cases(
+    "change",
+    {
+        "terminated": {"active": False},
+        "evicted": {"state": SimpleNamespace(termination="Evicted")},
+        "deleted": {"pod": build_pod("app", deletion_timestamp="2026-01-01T00:00:00Z")},
+    },
+)
+def test_pod_that_is_ending_cannot_take_the_place_of_the_other(change):
+    worker = {"pod": POD, "active": True, "running": True, "state": SimpleNamespace(termination=None)}
+    assert activity_of(SimpleNamespace(**worker)).is_wanted
+    assert not activity_of(SimpleNamespace(**worker | change)).is_wanted
+
+
+def test_successor_has_started_once_it_has_a_container():
+    assert [has_started(POD, SwitchRecord(id="1"), infos=infos) for infos in ([], [container()])] == [
+        False,
+        True,
+    ]

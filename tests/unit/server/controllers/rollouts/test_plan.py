@@ -107,6 +107,7 @@ def test_downloads_and_broken_pods_do_not_wait_for_max_unavailable():
 def test_rollback_also_obeys_max_unavailable(age, expected):
     pods = [pod("a"), announced("b", revision="new", update_id="old-0")]
     assert actions(planned(pods, status=ROLLED_BACK, age=age)) == expected
+    assert not planned([pod("a", ready=False), pods[1]], status=ROLLED_BACK, age=age).steps
 
 
 @cases(
@@ -211,6 +212,11 @@ def test_offline_canary_is_replaced_only_if_the_revision_cannot_have_disconnecte
             "Progressing",
         ),
         "only node is unstable": ([pod("a", "new")], {"interruptions": 3} | TOLERANT, "RolledBack"),
+        "failed after its soak": (
+            [pod("a", "new")],
+            {"interruptions": 3, "status": stored("a", "Updated", soaked=True)} | TOLERANT,
+            "RolledBack",
+        ),
         "already rolled back": ([pod("a", "new")], {"status": ROLLED_BACK | CANARY_PASSED}, "RolledBack"),
     },
 )
@@ -449,3 +455,11 @@ def test_retry_does_not_undo_the_waves_that_are_open():
         [pod("a", "new"), pod("b")], policy={"waves": CANARY}, status=CANARY_PASSED, spec={"attempt": 1}
     )
     assert result.revisions == {"a": "new", "b": "new"}
+
+
+@pytest.mark.parametrize(
+    ("pods", "state"),
+    [([pod("a", "new")], "Updated"), ([pod("a", "new", ready=False)], "Switching"), ([], "Switching")],
+)
+def test_node_is_shown_as_updated_only_while_its_new_pod_is_ready(pods, state):
+    assert planned(pods, **DAEMONS).status.nodes[0].state == state

@@ -1,7 +1,7 @@
 """Tests that a rollout stores its decisions before it acts on them, and what it requires of controllers."""
 
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -90,3 +90,12 @@ def test_new_pods_get_the_stable_revision_and_the_history_keeps_what_a_rollback_
     directions = reconciler.Directions(rollout=stored, revisions={"a": "new"})
     assert [directions.revision_for(name) for name in "abcd"] == ["new", "pinned", "old", "old"]
     assert directions.revisions_in_use() >= {"old", "older", "pinned"}
+
+
+async def test_rollout_reacts_to_its_owner_its_policy_and_its_nodes():
+    reconciler.RolloutReconciler(offline_context({}), "Deployment").watch(controller := Mock())
+    assert [call.args[0].resource for call in controller.watch.mock_calls] == [
+        STAGED_ROLLOUTS,
+        ROLLOUT_POLICIES,
+        NODES,
+    ]

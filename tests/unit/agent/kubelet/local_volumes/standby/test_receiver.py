@@ -20,6 +20,8 @@ from tests.support.disk_operations import record_disk_operations, simulate_free_
 from tests.support.kubelet.copy_channel import ScriptedChannel
 from tests.support.kubelet.standby import Handle
 from tests.support.tables import cases
+from tests.support.tasks import running
+from tests.support.waiting import until
 
 PASS = Pass(b"", 0)
 
@@ -181,3 +183,21 @@ async def test_canceled_promotion_waits_until_its_thread_has_stopped_changing_th
     done.set()
     await asyncio.wait([task])
     assert not has_returned_early
+
+
+async def test_new_connection_replaces_one_that_hangs(standby):
+    dead = Mock(send=AsyncMock(), receive=lambda *_: asyncio.Event().wait())
+    async with running(standby.volume.run()):
+        standby.volume.offer(dead)
+        await until(lambda: dead.send.called)
+        standby.volume.offer(ScriptedChannel(Begin(), PASS, Commit()))
+        await until(lambda: standby.handle.is_complete)
+        dead.close.assert_called_once()
+
+
+@pytest.mark.looptime
+async def test_unauthenticated_connection_is_counted_and_has_a_time_limit():
+    listener = receiver.Receiver(Mock(accept=lambda *_: asyncio.sleep(600)))
+    async with asyncio.timeout(20):
+        await listener._admit("socket", "client", limit=(limit := Mock()))
+    assert [name for name, *_ in limit.mock_calls] == ["add", "pop"]

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from edgekube.agent.kubelet.local_volumes.standby import scan
-from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError
+from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError, Pass
 from edgekube.agent.kubelet.local_volumes.standby.scan import HashSet
 from tests.support.kubelet.standby import overwrite
 
@@ -53,3 +53,18 @@ def test_number_of_files_is_limited(tmp_path, monkeypatch):
     (tmp_path / "file").touch()
     with pytest.raises(CopyError, match="more than 1 files"):
         scan.scan(tmp_path, None)
+
+
+def test_primary_cannot_change_a_file_of_the_standby_through_a_link(tmp_path):
+    (tmp_path / "host").touch()
+    before = (tmp_path / "host").stat()
+    file = tmp_path / "copy/file"
+    file.parent.mkdir()
+    file.touch()
+    _, request = scan.scan(file.parent, None)
+    file.unlink()
+    file.symlink_to(tmp_path / "host")
+    scan.invalidate(file.parent, request)
+    assert (tmp_path / "host").stat() == before
+    with pytest.raises(CopyError, match="malformed"):
+        scan.invalidate(file.parent, Pass(b"", 0, holes=b"x"))

@@ -63,3 +63,10 @@ def test_copies_leave_a_tenth_of_the_space_and_of_the_inodes_free(tmp_path, monk
     setattr(disk, resource, 99)
     with pytest.raises(DiskFull):
         CopyStore(tmp_path).require_space()
+
+
+def test_next_copy_is_newer_than_all_others(tmp_path):
+    assert (
+        store_with(tmp_path, "complete-1-epoch-1", "complete-2-epoch-1").next_copy(1).name
+        == "complete-3-epoch-1"
+    )
