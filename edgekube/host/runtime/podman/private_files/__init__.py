@@ -16,7 +16,7 @@ Repairs do not change what they do not recognize:
 - `layers.json`, `images.json`, `containers.json`, their locks and the images' metadata (`index`). Images are
   neither saved nor repaired, so pulls fail and `keeper` reports ImageStoreFailing.
 - Each layer's `diff`, `link`, `lower` and short link (`image_store`). The result is the same, and the cleanup
-  at boot skips a directory with unknown contents.
+  at boot skips a directory with unknown contents. An unknown name in a single saved layer counts as damage.
 - `overlay-true` (`image_store`). If podman ignores it and replaces the link to the layers, `index` refuses.
 - The options of /dev in `config.json` (`oci_runtime`). /dev stays read-only if the root file system is.
 - `userdata` and the exit files (`oci_runtime`). A missed start is not noticed, and a lost exit code is 137.

@@ -341,12 +341,17 @@ class ImageStore:
         return [index.name_of(key) for key in affected.images]
 
     def _require_known_layers(self, layers: Collection[str]) -> None:
-        """Raise UnknownFormat if a layer's directory has an unknown entry. A missing entry is only damage."""
+        """Raise UnknownFormat if a layer's directory has an unknown entry that is not caused by damage."""
         for layer in layers:
             # Unlike pathlib, glob ignores an unreadable directory, and hidden temporary files.
             for name in glob.glob("*", root_dir=self._paths.layers / layer):  # noqa: PTH207
-                if not LAYER_FILE.fullmatch(name):
+                if not LAYER_FILE.fullmatch(name) and not self._is_damaged_name(layer, name):
                     raise UnknownFormat(self._paths.layers / layer / name)
+
+    def _is_damaged_name(self, layer: str, name: str) -> bool:
+        """Return whether only this saved layer has the entry `name`. A new format changes all layers."""
+        others = (folder for folder in self._paths.layers.iterdir() if folder.name != layer)
+        return layer in self.catalog().layers and not any(os.path.lexists(each / name) for each in others)
 
     @contextlib.contextmanager
     def _index(self) -> Iterator[Index]:

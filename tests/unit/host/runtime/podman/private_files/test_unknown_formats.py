@@ -117,6 +117,11 @@ def keeper_of(paths, problems):
     return ImageKeeper(paths, problems=problems, remove_container=AsyncMock(), on_discarded=AsyncMock())
 
 
+def convert_layers(paths):
+    (paths.layers / LAYER / "diff").rename(paths.layers / LAYER / "files")
+    write(paths.layers / ("b" * 64) / "files/file", "content")
+
+
 INDEX_CHANGES = {
     "layer field": lambda paths: write(paths.layer_index, [{"id": LAYER, "diff-id": "sha256:a"}]),
     "image field": lambda paths: write(paths.image_index, [{"id": "image", "top-layer": LAYER}]),
@@ -128,14 +133,15 @@ INDEX_CHANGES = {
 }
 CHANGES = INDEX_CHANGES | {
     "containers": lambda paths: write(paths.bundles / "containers.json", [{"id": "c", "image-id": "image"}]),
-    "layer": lambda paths: (paths.layers / LAYER / "diff").rename(paths.layers / LAYER / "files"),
+    "layer": convert_layers,
 }
 
 
-def test_damaged_layer_in_a_known_format_is_removed(paths):
+@pytest.mark.parametrize("damage", [shutil.rmtree, lambda diff: diff.rename(diff.with_name("dhff"))])
+def test_damaged_layer_in_a_known_format_is_removed(paths, damage):
     store = ImageStore(paths)
     store.save()
-    shutil.rmtree(paths.layers / LAYER / "diff")
+    damage(paths.layers / LAYER / "diff")
     assert store.discard(store.check_metadata(store.catalog())) == ["image"]
     assert not (paths.layers / LAYER).exists()
 
