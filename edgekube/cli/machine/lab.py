@@ -17,6 +17,7 @@ from edgekube.cli.machine.host import add_network, need_root
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.progress import Progress
+from edgekube.client import kubeconfig
 from edgekube.config.values import dns_label, ip_address_text, port_number
 from edgekube.lib.formats.duration import parse_option_duration
 
@@ -483,7 +484,11 @@ def run_status(options: argparse.Namespace) -> int:
             ]
         )
     print_table(["MACHINE", "ROLE", "LAN", "ADDRESS", "POWER", "CABLE", "LOSS", "LATENCY", "READY"], rows)
-    merge = sudo_command_line("kubeconfig", "--merge", "--data-dir", str(lab.server_paths.root.parent))
+    flags = ["--merge", "--data-dir", str(lab.server_paths.root.parent)]
+    if lab.server_paths.remote_kubeconfig.exists():
+        # The default would be the lab's virtual IP, which may belong to another device on the host's network.
+        flags += ["--server", kubeconfig.load((lab.server_paths.kubeconfig,)).server]
+    merge = sudo_command_line("kubeconfig", *flags)
     print(
         f"\nThese addresses are reachable only from the test cluster's machines. To use kubectl, run: {merge}"
     )
