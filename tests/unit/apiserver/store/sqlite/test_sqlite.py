@@ -136,6 +136,7 @@ async def test_many_memory_only_writes_need_only_one_sqlite_commit_to_reserve_re
         revision = record.revision
     await store.delete("/lease", expected=revision, durability=VOLATILE)
     assert store.counters.commits == 1
+    assert store.counters.synced == 1, "an unsynced reservation lets revisions repeat after a power cut"
 
 
 async def test_deleting_a_memory_only_key_needs_no_sqlite_commit(store):
