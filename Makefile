@@ -57,10 +57,10 @@ AS_ROOT := tools/as-root GOGC=1000
 AS_USER := $(if $(SUDO),$(if $(NEEDS_ROOT),setpriv --reuid $(shell id -u) --regid $(shell id -g) --init-groups --reset-env))
 PYTEST  := $(BIN)/pytest -m "not extended" $(FLAGS)
 
-# The linters and the unit tests only compute. The other tests often wait for a program, so they get two workers
+# The unit tests rarely wait. The other tests often wait for a program, so they get two workers
 # per processor.
 RUN_LINT        := $(if $(filter lint,$(ONLY)),'$(AS_USER) $(MAKE) --no-print-directory lint')
-RUN_UNIT        := $(if $(UNIT),'$(AS_USER) $(PYTEST) -n $(JOBS) --dist worksteal $(UNIT)')
+RUN_UNIT        := $(if $(UNIT),'$(AS_USER) $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal $(UNIT)')
 RUN_INTEGRATION := $(if $(INTEGRATION),'$(PYTEST) -n $$((2 * $(JOBS))) --dist worksteal $(INTEGRATION)')
 RUN_E2E         := $(if $(E2E),'$(PYTEST) -n $$((2 * $(JOBS))) --dist loadgroup --no-loadscope-reorder $(E2E)')
 RUNS_OF_TEST    := $(strip $(RUN_LINT) $(RUN_UNIT) $(RUN_INTEGRATION) $(RUN_E2E))

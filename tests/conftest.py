@@ -9,6 +9,7 @@ import os
 import random
 import re
 import shlex
+import subprocess
 import sys
 import uuid
 from collections.abc import Generator, Iterator
@@ -150,7 +151,18 @@ def deterministic_time_budget() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def no_fsync_on_the_host_disk(tmp_path_factory) -> Iterator[None]:
+def temporary_files_in_memory(request, tmp_path_factory) -> None:
+    """Give each isolated worker its own tmpfs. Debian 13 keeps all of /tmp in memory anyway.
+
+    On a shared disk, one worker's sync waits for the writes of all others, long enough for leases to expire.
+    """
+    if is_worker(request.config) and can_isolate(request.config):
+        folder = tmp_path_factory.getbasetemp()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=700,size=16g", "tests", folder], check=True)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_fsync_on_the_host_disk(tmp_path_factory, temporary_files_in_memory) -> Iterator[None]:
     """Skip the `os.fsync` calls of the test process for the disk that holds the temporary directories.
 
     That disk never loses power, and each call would also wait for the writes of the other workers. Files on
