@@ -91,9 +91,9 @@ async def test_command_shows_and_controls_a_rollout(cluster, capsys, monkeypatch
     patch = {"spec": {"template": {"spec": {"containers": [{"name": "main", "image": "app:2"}]}}}}
     await cluster.client.patch(apps.DAEMON_SETS, Key("default", "app"), patch, kind=STRATEGIC_MERGE_PATCH)
     output = await command("status ds/app")
-    assert "Images: app:2" in output and "canary Updating 1 0 0 1" in output
-    assert "pi-1 canary Offline" in output and "agent does not support" in output
-    assert "daemonset-app Blocked canary 0/1 0 1" in " ".join(
+    assert "Images: app:2" in output and "canary Updating 1 0 0 0" in output
+    assert "pi-1 canary Downloading" in output and "has not answered" in output
+    assert "daemonset-app Progressing canary 0/1 0 0" in " ".join(
         (await cluster.kubectl("get", "stagedrollouts")).split()
     )
     with pytest.raises(EdgekubeError, match="timed out"):
@@ -104,8 +104,8 @@ async def test_command_shows_and_controls_a_rollout(cluster, capsys, monkeypatch
     await command("abort ds/app")
     assert "was aborted" in await command("status ds/app --watch", code=1)
     assert "retried" in await command("resume ds/app")
-    assert "Blocked: " in await command("status ds/app")
-    assert "daemonset/app careful Blocked" in await command("status")
+    assert "Progressing: " in await command("status ds/app")
+    assert "daemonset/app careful Progressing" in await command("status")
 
     with pytest.raises(EdgekubeError, match=r"Its revisions are: 1 \(\w+\), 2 "):
         await command("pin ds/app pi-1 --revision 3")

@@ -1,5 +1,6 @@
 """Collects the audit events of an API server in memory."""
 
+import asyncio
 import json
 
 from edgekube.apiserver.audit.auditor import Auditor
@@ -18,7 +19,8 @@ class AuditEvents(list):
         self.put(line)
 
     async def run(self):
-        """Do nothing, because no file is written."""
+        """Only wait, because no file is written."""
+        await asyncio.Event().wait()
 
     def auditor(self, *rules):
         """Return an auditor that writes to this list. By default, it logs everything in full detail."""

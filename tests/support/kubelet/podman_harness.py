@@ -33,7 +33,7 @@ async def podman_harness(machine, tmp_path):
     """Yield a kubelet harness that uses the podman service of `machine`."""
     with tempfile.TemporaryDirectory(prefix="ekn-") as folder:
         harness = PodmanKubeletHarness(Path(folder))
-        runtime = open_runtime(f"unix://{machine.paths.socket}")
+        runtime = open_runtime(machine.service.url)
         await runtime.images.load(make_image(tmp_path))
         harness.runtime_wrapper = lambda _fake: runtime
         harness.cgroup = machine.cgroup

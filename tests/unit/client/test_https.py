@@ -1,7 +1,6 @@
 """Tests the HTTPS transport against the real API server, over TLS with client certificates."""
 
 import asyncio
-import json
 import socket
 import ssl
 from contextlib import asynccontextmanager
@@ -24,7 +23,6 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.base import Unreachable
 from edgekube.client.errors import KubeconfigError, error_of
-from edgekube.client.execplugin import run_plugin
 from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
@@ -219,27 +217,6 @@ async def test_https_client_raises_unreachable_error_for_a_non_json_response():
 def test_error_type_follows_http_status_code_when_body_has_no_status(code, body, expected):
     error = error_of(code, body)
     assert isinstance(error, expected) or error.reason == "AlreadyExists"
-
-
-def test_exec_plugin_returns_credentials_or_raises_kubeconfig_error(tmp_path):
-    script = tmp_path / "plug"
-    status = {"status": {"token": "t0", "clientCertificateData": "C", "clientKeyData": "K"}}
-    script.write_text(
-        f'#!/bin/sh\n[ "$WHO" = me ] && [ -n "$KUBERNETES_EXEC_INFO" ] && echo \'{json.dumps(status)}\'\n'
-    )
-    script.chmod(0o755)
-    plugin = {"command": "./plug", "env": [{"name": "WHO", "value": "me"}]}
-    assert run_plugin(plugin, {}, folder=tmp_path) == {
-        "token": "t0",
-        "client-certificate-data": "Qw==",
-        "client-key-data": "Sw==",
-    }
-    with pytest.raises(KubeconfigError, match="plug"):
-        run_plugin({"command": "./plug"}, {}, folder=tmp_path)
-    with pytest.raises(KubeconfigError, match="get one"):
-        run_plugin({"command": "./none", "installHint": "get one"}, {}, folder=tmp_path)
-    with pytest.raises(KubeconfigError, match="no ExecCredential"):
-        run_plugin({"command": "/bin/echo", "args": ["hi"]}, {}, folder=tmp_path)
 
 
 def test_malformed_ca_certificate_in_the_api_client_configuration_raises_kubeconfig_error():

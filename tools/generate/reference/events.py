@@ -10,6 +10,7 @@ RECORDERS = {
     "node_event": Argument("reason", 0),
     "pod_event": Argument("reason", 1),
     "repaired": Argument("reason", 0),
+    "node_warning": Argument("reason", 1),
     "Event": Argument("reason"),
     "EventOnce": Argument("reason", 1),
     "EventReport": Argument("reason", 6),
