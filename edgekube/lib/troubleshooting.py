@@ -73,7 +73,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     "pods.md#an-image-archive-cannot-be-loaded": ("ImageArchiveDamaged", "ImageDecompressorMissing"),
     "network.md#dns-does-not-work-in-pods": ("DnsFailing", "NoNameServer"),
     "network.md#a-firewall-blocks-pods": ("FirewallBlocksPods", "LegacyIptables"),
-    "network.md#pods-on-different-nodes-cannot-connect": ("NetworkUnavailable",),
+    "network.md#pods-on-different-nodes-cannot-connect": ("NetworkUnavailable", "TunnelFailing"),
     "network.md#the-pod-network-cannot-be-set-up": ("PodNetworkSetupFailed",),
     "server.md#kubectl-cannot-connect": (
         "ConnectionRefused",

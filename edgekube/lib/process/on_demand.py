@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar
 
 from edgekube.lib.aio import Signal
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import Problems
 from edgekube.lib.process.restarts import ProgramSupervisor
 
 T = TypeVar("T")
@@ -25,12 +26,18 @@ class OnDemand(Generic[T]):
         name: The name of the program in messages.
         serve: Starts the helper, passes the connection to its argument, and stops the helper when that call
             returns. It raises an EdgekubeError if the helper fails.
+        reports_failures: Whether repeated failures become a problem. Otherwise, the users must report them.
     """
 
     def __init__(
-        self, name: str, serve: Callable[[Offer[T]], Awaitable[None]], *, idle_seconds: float
+        self,
+        name: str,
+        serve: Callable[[Offer[T]], Awaitable[None]],
+        *,
+        idle_seconds: float,
+        reports_failures: bool = True,
     ) -> None:
-        self._supervisor = ProgramSupervisor(name)
+        self._supervisor = ProgramSupervisor(name, problems=None if reports_failures else Problems())
         self._serve = serve
         self._idle_seconds = idle_seconds
         self._changed = Signal()

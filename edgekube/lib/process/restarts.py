@@ -19,10 +19,10 @@ MAX_SILENT_FAILURES = 2
 """The number of consecutive failures that are only logged."""
 STABLE_SECONDS = 30.0
 """A program works again when it has been ready for this long."""
-UNUSED_SECONDS = 300.0
+UNUSED_SECONDS = 360.0
 """A failure is forgotten after this time without another one, because the program is no longer needed.
 
-It must be longer than the time that any program may take to start.
+It must be longer than the time that any program may take to start, and than any delay between two attempts.
 """
 
 
@@ -67,18 +67,26 @@ class ProgramSupervisor:
                 except FatalError:
                     raise
                 except (EdgekubeError, OSError) as error:
-                    delay = self._backoff.next(self._name)
-                    self._recover_after(UNUSED_SECONDS)
-                    if self._backoff.failures(self._name) > MAX_SILENT_FAILURES:
-                        self.report(error)
-                    else:
-                        log.warning("%s failed: %s", self._name, str(error))
+                    delay = self.mark_failed(error)
                 else:
                     delay = FIRST_DELAY_SECONDS
                     self.mark_working()
                 await asyncio.sleep(delay)
         finally:
             self.mark_working()
+
+    def mark_failed(self, error: Exception) -> float:
+        """Record a failure, and return the seconds until the next attempt.
+
+        A program that can only restart together with its user calls the `mark` methods instead of `run`.
+        """
+        delay = self._backoff.next(self._name)
+        self._recover_after(UNUSED_SECONDS)
+        if self._backoff.failures(self._name) > MAX_SILENT_FAILURES:
+            self.report(error)
+        else:
+            log.warning("%s failed: %s", self._name, str(error))
+        return delay
 
     def mark_ready(self) -> None:
         """Record that the program has started. It counts as working unless it fails within STABLE_SECONDS."""

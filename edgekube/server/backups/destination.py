@@ -150,7 +150,8 @@ class DestinationConnection:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._rclone = OnDemand("rclone", self._serve, idle_seconds=IDLE_SECONDS)
+        # rclone also fails if the destination is unreachable. Each failed backup reports the cause.
+        self._rclone = OnDemand("rclone", self._serve, idle_seconds=IDLE_SECONDS, reports_failures=False)
 
     async def run(self) -> None:
         """Start and stop rclone until canceled."""

@@ -22,6 +22,7 @@ from edgekube.api.edge.offline_policy import STOP, WHEN_OFFLINE
 from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.supervisor import Component, supervise
 from edgekube.protocol.base import Disconnected
 
@@ -73,6 +74,7 @@ class PodFence:
         self._errors = errors
         self._deadlines: dict[PodWorker, float] = {}
         """The monotonic time at which the guard kills each pod."""
+        self._guard = ProgramSupervisor("fence_guard")
         self._added = asyncio.Event()
         self._renewed = asyncio.Event()
         self._now = asyncio.get_running_loop().time
@@ -121,9 +123,11 @@ class PodFence:
                 write_unsynced(self._file(worker), str(deadline).encode())
             if granted:
                 await self._dependencies.start_guard(self._folder)
+                self._guard.mark_working()
         except Disconnected:
             return False
         except OSError as error:
+            self._guard.mark_failed(error)
             for worker in workers:
                 self._events.pod_event(
                     worker.pod, "FailedFencing", f"Cannot set up fencing for the pod: {error}", warning=True

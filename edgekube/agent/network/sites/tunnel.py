@@ -16,6 +16,8 @@ from edgekube.agent.network.sites.tunnel_state import TunnelState
 from edgekube.host.network.base import NetworkError, Peer
 from edgekube.host.network.wireguard.base import Tunnel, TunnelPeer
 from edgekube.lib.aio import wait_for_event
+from edgekube.lib.problems import Problem
+from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.rate_limit import TokenBucket
 from edgekube.protocol.base import Disconnected
 from edgekube.protocol.tunnel_messages import MAX_WANTED, TunnelGrant, TunnelRequest
@@ -32,6 +34,11 @@ lost.
 _PROBE_WAIT_SECONDS = 0.3
 """The time that a neighbor has to answer its probe before the tunnel is opened for it."""
 ABSENT = "the node of these endpoints is not connected to the server"
+FAILING = Problem(
+    reason="TunnelFailing",
+    message="This node cannot open its tunnel, so its pods cannot reach those at other sites",
+    remedy="Correct that error. The agent keeps trying while the tunnel is needed.",
+)
 
 
 class SiteView(Protocol):
@@ -75,6 +82,7 @@ class TunnelLoop:
     def __init__(self, sites: SiteView, access: TunnelAccess) -> None:
         self._sites = sites
         self._access = access
+        self._supervisor = ProgramSupervisor("WireGuard", problem=FAILING)
         self.state = TunnelState()
         self.problem = ""
         """The reason why the tunnel cannot be opened, or "" if there is no problem."""
@@ -114,8 +122,10 @@ class TunnelLoop:
                 await self._serve(tunnel)
         except (NetworkError, Disconnected, OSError) as error:
             problem = f"the tunnel between sites cannot be opened: {error}"
-            if problem != self.problem and not isinstance(error, Disconnected):
-                self._access.warn(problem)
+            if not isinstance(error, Disconnected):
+                self._supervisor.mark_failed(error)
+                if problem != self.problem:
+                    self._access.warn(problem)
             self.problem = problem
             self._is_stale = False
             self.state.fail(self.state.wanted, problem, now=_now())
@@ -130,6 +140,7 @@ class TunnelLoop:
         if grant.secret:
             await self._connect(tunnel, grant)
         self.problem = ""
+        self._supervisor.mark_ready()
         registered = _now()
         while grant.secret and grant.secret == first.secret:
             await self._reconcile(tunnel, grant)

@@ -47,7 +47,7 @@ async def test_delay_doubles_up_to_a_limit_and_an_intended_exit_resets_it():
         assert not problems.current
 
 
-@pytest.mark.parametrize(("is_needed", "seconds"), [(True, 30), (False, 300)])
+@pytest.mark.parametrize(("is_needed", "seconds"), [(True, 30), (False, 360)])
 async def test_third_failure_is_reported_until_the_program_is_stable_or_unused(is_needed, seconds):
     async with supervised(["broken"] * 3, is_needed=is_needed) as (problems, _):
         await asyncio.sleep(seconds - 21)
