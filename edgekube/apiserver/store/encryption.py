@@ -246,10 +246,11 @@ class EncryptedStore:
         """
         try:
             yield
-        except KeyExists as error:
-            raise KeyExists(self._decrypt_record(error.current)) from None
-        except RevisionMismatch as error:
-            raise RevisionMismatch(key, error.current and self._decrypt_record(error.current)) from None
+        except (KeyExists, RevisionMismatch) as error:
+            # On Python 3.13, a new exception would form a reference cycle with the context manager.
+            if error.current is not None:
+                error.current = self._decrypt_record(error.current)
+            raise
 
 
 def seal_file(key: bytes, content: bytes, purpose: str) -> bytes:
