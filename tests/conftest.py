@@ -9,7 +9,6 @@ import os
 import random
 import re
 import shlex
-import subprocess
 import sys
 import uuid
 from collections.abc import Generator, Iterator
@@ -28,6 +27,7 @@ from edgekube.client.typed import Client
 from edgekube.host.network import netns
 from edgekube.lab.disk import Disk
 from edgekube.lib import time_budget
+from edgekube.lib.libc import libc
 
 # pytest only explains failed assertions in helper modules that are registered before they are imported.
 pytest.register_assert_rewrite("tests.support")
@@ -158,7 +158,7 @@ def temporary_files_in_memory(request, tmp_path_factory) -> None:
     """
     if is_worker(request.config) and can_isolate(request.config):
         folder = tmp_path_factory.getbasetemp()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=700,size=16g", "tests", folder], check=True)
+        assert libc().mount(b"tests", bytes(folder), b"tmpfs", 0, b"mode=700,size=16g") == 0
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -9,9 +9,11 @@ import random
 import signal
 import subprocess
 from datetime import UTC, datetime
+from functools import partial
 
 from edgekube.apiserver.store.etcd import EtcdStore
 from edgekube.apiserver.store.etcd.client import EtcdClient, TlsFiles
+from edgekube.apiserver.store.etcd.election import Election
 from edgekube.lib import pki
 from edgekube.server.ha.etcd_process import EtcdOptions, command, peer_url
 
@@ -87,3 +89,8 @@ def running_etcd(folder, size=1, *flags):
     finally:
         for number in cluster.processes:
             cluster.kill(number)
+
+
+def lengthen_leases(monkeypatch):
+    """Keep servers in the test process from losing their leases when one of them blocks the event loop."""
+    monkeypatch.setattr("edgekube.server.app.ha.replica.Election", partial(Election, lease_seconds=15))

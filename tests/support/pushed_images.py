@@ -26,6 +26,7 @@ from edgekube.lib.oci.image_layout import build_layout
 from edgekube.lib.problems import Problems
 from edgekube.server.app import main
 from edgekube.server.app.control_plane import ControlPlane
+from tests.support.etcd_cluster import lengthen_leases
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
@@ -161,6 +162,7 @@ async def server_starter(folder, monkeypatch):
         await asyncio.Event().wait()
 
     monkeypatch.setattr(ControlPlane, "run_broker", run_broker)
+    lengthen_leases(monkeypatch)
 
     async def start(**changes):
         name = f"server{len(tasks) + 1}"

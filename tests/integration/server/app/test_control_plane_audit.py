@@ -30,7 +30,7 @@ from edgekube.server.ha.joining import ServerJoinRequest
 from edgekube.server.ha.state import peer_tls
 from edgekube.server.joining.discovery import handle_coap_request
 from tests.support.apiserver.audit import AuditEvents
-from tests.support.etcd_cluster import running_etcd
+from tests.support.etcd_cluster import lengthen_leases, running_etcd
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
@@ -102,6 +102,7 @@ async def start(tmp_path, monkeypatch):
         await asyncio.Event().wait()
 
     monkeypatch.setattr(ControlPlane, "run_broker", run_broker)
+    lengthen_leases(monkeypatch)
 
     async def start(**changes):
         events = AuditEvents()
