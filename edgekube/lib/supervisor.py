@@ -49,7 +49,7 @@ class Runnable(Protocol):
 
 
 class Restart(enum.Enum):
-    """What happens when a component ends."""
+    """The policy for restarting a component that has ended."""
 
     ALWAYS = enum.auto()
     """The component is a loop. Every end is a failure, after which it starts again."""
