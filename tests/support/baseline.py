@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "837397c55fd74ada952f170bae70389467263aa2"
+BASELINE = "ffa3439f9a07a152305113a561d57bb94e2fd249"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
