@@ -129,7 +129,7 @@ class EncryptedStore:
         """
         if not key.startswith(self._prefixes):
             return await self._store.put(key, value, expected=expected, durability=durability)
-        with self._decrypt_conflicts(key):
+        with self._decrypt_conflicts():
             record = await self._store.put(
                 key, self.cipher.encrypt(key, value), expected=expected, durability=durability
             )
@@ -138,7 +138,7 @@ class EncryptedStore:
 
     async def delete(self, key: str, *, expected: int, durability: Durability = Durability.DURABLE) -> Record:
         """Delete a key and return its decrypted last value. See `Store.delete` for the arguments."""
-        with self._decrypt_conflicts(key):
+        with self._decrypt_conflicts():
             record = await self._store.delete(key, expected=expected, durability=durability)
         self.outdated = self.outdated or key.startswith(self._prefixes)
         return self._decrypt_record(record)
@@ -239,7 +239,7 @@ class EncryptedStore:
                 await close()
 
     @contextmanager
-    def _decrypt_conflicts(self, key: str) -> Iterator[None]:
+    def _decrypt_conflicts(self) -> Iterator[None]:
         """Decrypt the stored record that a write conflict error from the `with` block carries.
 
         These errors are KeyExists and RevisionMismatch.
