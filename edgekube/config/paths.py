@@ -15,6 +15,8 @@ DEFAULT = Path("/var/lib/edgekube")
 RUN = Path("/run/edgekube")
 NODE_RUN = Path("/run/edgekube-node")
 """The directory for agent files that are kept only until the next boot."""
+LAB_STATE = "lab.json"
+"""The name of a lab's state file, which is beside the data directories of its machines."""
 INSTALLED_TOKEN = Path("/etc/edgekube/token")
 """The copy of a join token that `edgekube install` makes. Its secret is erased after joining."""
 SNAPSHOT_PATH = "/edgekube/v1/snapshot"

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.config.paths import LAB_STATE
 from edgekube.install.local.sandbox import MachineRef
 from edgekube.lab.topology import LabError, LabOptions
 from edgekube.lib.filesystem.files import opened_folder, write_atomic
 
-FILE = "lab.json"
+FILE = LAB_STATE
 
 
 class MachineState(msgspec.Struct, omit_defaults=True):

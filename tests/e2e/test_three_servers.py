@@ -6,7 +6,6 @@ tests/system/high_availability covers more kinds of faults and takes much longer
 import psutil
 import pytest
 
-from edgekube.cli.main import run
 from edgekube.config.paths import SERVERS_PATH
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.servers import CORE, ControlPlane
@@ -33,11 +32,6 @@ def test_broker_and_etcd_of_each_server_run_as_different_users_without_access_to
         assert len(set(map(unprivileged_user, helpers))) == 2
         for pid in helpers:
             assert_cannot_read(pid, servers.lab.paths_of(name).tls / "client-ca.key")
-
-
-def test_lab_status_does_not_point_kubectl_to_an_address_inside_the_lab(servers, capsys):
-    assert run(["lab", "status", "--directory", str(servers.lab.options.directory)]) == 0
-    assert "--server https://127.0.0.1:" in capsys.readouterr().out
 
 
 def test_writes_and_controllers_keep_working_after_the_leader_server_fails(servers):

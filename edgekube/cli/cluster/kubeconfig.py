@@ -12,7 +12,7 @@ from edgekube.cli.output import as_yaml
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.session import local_data_dir
 from edgekube.client import kubeconfig
-from edgekube.config.paths import ServerPaths
+from edgekube.config.paths import LAB_STATE, ServerPaths
 
 ALLOWED_FIELDS = {
     "cluster": {"server", "certificate-authority-data"},
@@ -90,7 +90,9 @@ def run(options: argparse.Namespace) -> int:
     """Print the admin kubeconfig, or merge it into the user's kubeconfig."""
     paths = ServerPaths(options.data_dir / "server")
     has_virtual_ip = os.path.exists(paths.remote_kubeconfig)  # noqa: PTH110 - Path.exists raises PermissionError
-    source = options.source or (paths.remote_kubeconfig if has_virtual_ip else paths.kubeconfig)
+    # A lab's virtual IP exists only inside the lab. On the host's network, it may belong to another device.
+    uses_virtual_ip = has_virtual_ip and not (options.data_dir.resolve().parent / LAB_STATE).exists()
+    source = options.source or (paths.remote_kubeconfig if uses_virtual_ip else paths.kubeconfig)
     text = _read(source)
     merging = options.merge or options.into
     if not (merging or options.server or options.name):

@@ -17,7 +17,7 @@ from edgekube.cli.machine.host import add_network, need_root
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.progress import Progress
-from edgekube.client import kubeconfig
+from edgekube.config.paths import LAB_STATE
 from edgekube.config.values import dns_label, ip_address_text, port_number
 from edgekube.lib.formats.duration import parse_option_duration
 
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 LABS = Path("/var/lib/edgekube-lab")
 """The directory that contains each lab's directory, or a symbolic link to it."""
 NAME = "lab"
-STATE = "lab.json"
-"""The name of the state file in each lab's directory."""
 DEFAULT_LAB_ACTIONS = ("up", "down")
 """The actions that use only the default lab if no name is given. Another lab may belong to another user."""
 
@@ -326,7 +324,7 @@ def _directory(options: argparse.Namespace) -> Path:
 def _check_name(directory: Path, name: str) -> None:
     """Raise UsageError if a test cluster in another directory already has this name."""
     owner = (LABS / name).resolve()
-    if owner != directory.resolve() and (owner / STATE).exists():
+    if owner != directory.resolve() and (owner / LAB_STATE).exists():
         raise UsageError(f"there is already a test cluster named {name} in {owner}. Choose another --name")
 
 
@@ -484,11 +482,7 @@ def run_status(options: argparse.Namespace) -> int:
             ]
         )
     print_table(["MACHINE", "ROLE", "LAN", "ADDRESS", "POWER", "CABLE", "LOSS", "LATENCY", "READY"], rows)
-    flags = ["--merge", "--data-dir", str(lab.server_paths.root.parent)]
-    if lab.server_paths.remote_kubeconfig.exists():
-        # The default would be the lab's virtual IP, which may belong to another device on the host's network.
-        flags += ["--server", kubeconfig.load((lab.server_paths.kubeconfig,)).server]
-    merge = sudo_command_line("kubeconfig", *flags)
+    merge = sudo_command_line("kubeconfig", "--merge", "--data-dir", str(lab.server_paths.root.parent))
     print(
         f"\nThese addresses are reachable only from the test cluster's machines. To use kubectl, run: {merge}"
     )

@@ -9,6 +9,7 @@ from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
 from edgekube.client import kubeconfig
 from edgekube.client.errors import KubeconfigError
+from edgekube.config.paths import ServerPaths
 
 
 @pytest.fixture
@@ -131,3 +132,16 @@ def test_kubeconfig_from_a_server_replaces_an_existing_ca_only_if_the_user_names
     assert kubeconfig.load((file,), context="work").authority == b"own"
     run([*args, "--name=work"])
     assert kubeconfig.load((file,), context="work").authority == b"foreign"
+
+
+def test_kubeconfig_names_the_virtual_ip_unless_the_server_is_in_a_lab(tmp_path, capsys):
+    paths = ServerPaths(tmp_path / "server1/server")
+    paths.root.mkdir(parents=True)
+    paths.kubeconfig.write_text("loopback")
+    paths.remote_kubeconfig.write_text("virtual IP")
+    command = ["kubeconfig", "--data-dir", str(tmp_path / "server1")]
+    run(command)
+    assert capsys.readouterr().out == "virtual IP"
+    (tmp_path / "lab.json").touch()
+    run(command)
+    assert capsys.readouterr().out == "loopback"
