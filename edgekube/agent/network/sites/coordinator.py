@@ -16,10 +16,10 @@ from edgekube.agent.network.services.proxy import ServiceProxy
 from edgekube.agent.network.services.reachability import Reachability
 from edgekube.agent.network.sites.neighbor_prober import NeighborProber
 from edgekube.agent.network.sites.neighbors import INTERVAL_SECONDS, OFFLINE_INTERVAL_SECONDS, NeighborTable
-from edgekube.agent.network.sites.tunnel import TunnelAccess, TunnelLoop
+from edgekube.agent.network.sites.tunnel import FAILING, TunnelAccess, TunnelLoop
 from edgekube.api.resource import Key
 from edgekube.host.network.base import NetworkError, Peer
-from edgekube.lib.supervisor import Component, supervise
+from edgekube.lib.supervisor import Component, current_problems, supervise
 
 UNREACHABLE = "EndpointUnreachable"
 """The reason of the event. The event belongs to the Node, because a node cannot write to other namespaces."""
@@ -28,6 +28,7 @@ OFFLINE = (
     "node is not connected to the server"
 )
 _REVIEW_SECONDS = 2.0
+_TRAP_RETRY_SECONDS = 10.0
 _MAX_LISTED_NAMES = 3
 """The maximum number of nodes and of Services that an event lists by name."""
 
@@ -79,6 +80,7 @@ class Sites:
             await supervise(
                 Component("neighbors", self._prober.run),
                 Component("tunnel", self.tunnel.run),
+                Component("trap", self._repair_trap),
                 Component("unreachable-endpoints", self._report_unreachable),
             )
         finally:
@@ -168,6 +170,18 @@ class Sites:
         index = bisect(self._ranges, (len(address), address), key=lambda item: item[:2])
         size, _first, last, name = self._ranges[index - 1] if index else (0, b"", b"", "")
         return name if size == len(address) and address <= last else ""
+
+    async def _repair_trap(self) -> None:
+        """Report `trap_problem` and repeat the setup that has failed, as long as there are remote nodes."""
+        problems = current_problems()
+        while True:
+            if self.trap_problem and self.remote_nodes:
+                problems.report(FAILING.because(self.trap_problem))
+                self._effects.resync_routes()
+            else:
+                problems.clear(FAILING.reason)
+                await self._has_remote_nodes.wait()
+            await asyncio.sleep(_TRAP_RETRY_SECONDS)
 
     async def _report_unreachable(self) -> None:
         """Record a warning event for Service endpoints that stay unreachable.
