@@ -33,11 +33,17 @@ lost.
 """
 _PROBE_WAIT_SECONDS = 0.3
 """The time that a neighbor has to answer its probe before the tunnel is opened for it."""
+_MAX_LISTED_NODES = 3
 ABSENT = "the node of these endpoints is not connected to the server"
 FAILING = Problem(
     reason="TunnelFailing",
     message="This node cannot open its tunnel, so its pods cannot reach those at other sites",
     remedy="Correct that error. The agent keeps trying while the tunnel is needed.",
+)
+NO_RESPONSE = Problem(
+    reason="TunnelFailing",
+    message="These nodes at other sites do not respond through this node's tunnel",
+    remedy="If those nodes are online, check that no firewall filters WireGuard packets.",
 )
 
 
@@ -83,6 +89,7 @@ class TunnelLoop:
         self._sites = sites
         self._access = access
         self._supervisor = ProgramSupervisor("WireGuard", problem=FAILING)
+        self._responses = ProgramSupervisor("the tunnel to other sites", problem=NO_RESPONSE)
         self.state = TunnelState()
         self.problem = ""
         """The reason why the tunnel cannot be opened, or "" if there is no problem."""
@@ -173,9 +180,11 @@ class TunnelLoop:
     async def _reconcile(self, tunnel: Tunnel, grant: TunnelGrant) -> None:
         self._advance()
         counters = await tunnel.counters()
-        self.state.observe(
+        overdue = self.state.observe(
             {node: counters[peer.key] for node, peer in self._peers.items() if peer.key in counters}, _now()
         )
+        if overdue:
+            self._responses.mark_failed(NetworkError(", ".join(sorted(overdue)[:_MAX_LISTED_NODES])))
         nodes = self._sites.peers
         peers = {
             node: TunnelPeer(key, nodes[node].pod_cidrs) for node, key in grant.keys.items() if node in nodes
@@ -217,6 +226,8 @@ class TunnelLoop:
         self.state.advance(
             _now(), remote_nodes=self._sites.remote_nodes, unreachable_nodes=self._sites.unreachable_nodes()
         )
+        if not self.state.unresponsive:
+            self._responses.mark_working()
 
     async def _wait(self, seconds: float | None) -> None:
         await wait_for_event(self._wake, seconds)

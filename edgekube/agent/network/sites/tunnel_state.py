@@ -39,6 +39,8 @@ class TunnelState:
         self.wanted: dict[str, float] = {}
         """The nodes that need the tunnel, each with the time of its last use."""
         self.problems: dict[str, str] = {}
+        self.unresponsive: set[str] = set()
+        """The nodes whose last attempt timed out. Unlike `problems`, it lasts until the next attempt ends."""
         self.held: dict[str, list[bytes]] = {}
         """The packets that are queued until their node becomes a peer."""
         self.counters: dict[str, PeerCounters] = {}
@@ -67,10 +69,11 @@ class TunnelState:
             self.held[node].append(packet)
         return is_new
 
-    def observe(self, counters: Mapping[str, PeerCounters], now: float) -> None:
+    def observe(self, counters: Mapping[str, PeerCounters], now: float) -> list[str]:
         """Update the tunnel state from the WireGuard traffic counters of all peers.
 
-        A node that does not respond in time is marked as failed.
+        Returns:
+            The nodes that have not responded in time, and were therefore marked as failed.
         """
         for node, new in counters.items():
             old = self.counters.get(node, PeerCounters())
@@ -86,7 +89,10 @@ class TunnelState:
         for node in self.wanted:
             if node in self.problems or not counters.get(node, PeerCounters()).received:
                 self.deadlines.setdefault(node, now + CONNECT_SECONDS)
-        self.fail([node for node, deadline in self.deadlines.items() if deadline <= now], NO_ANSWER, now=now)
+        overdue = [node for node, deadline in self.deadlines.items() if deadline <= now]
+        self.fail(overdue, NO_ANSWER, now=now)
+        self.unresponsive.update(overdue)
+        return overdue
 
     def fail(self, nodes: Iterable[str], problem: str, *, now: float) -> None:
         """Record that the WireGuard tunnel to these nodes failed, and schedule retries with backoff.
@@ -100,6 +106,7 @@ class TunnelState:
             for table in (self.wanted, self.held, self.deadlines):
                 table.pop(node, None)
             self.problems[node] = problem
+            self.unresponsive.discard(node)
             self._retries[node] = now + self._backoff.next(node)
 
     def advance(
@@ -114,6 +121,7 @@ class TunnelState:
             remote_nodes: The nodes that cannot be reached directly.
             unreachable_nodes: The nodes whose endpoints are excluded from Services. Only these are retried.
         """
+        self.unresponsive.intersection_update(remote_nodes)
         for node in [node for node, due in self._retries.items() if due <= now]:
             del self._retries[node]
             if node in unreachable_nodes:
@@ -136,4 +144,5 @@ class TunnelState:
     def _clear(self, node: str) -> None:
         for table in (self.problems, self.deadlines, self._retries):
             table.pop(node, None)
+        self.unresponsive.discard(node)
         self._backoff.forget(node)
