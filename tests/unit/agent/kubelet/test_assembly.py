@@ -68,7 +68,8 @@ async def test_every_loop_comes_back_and_restarts_no_container(node, crash):
 
 @pytest.mark.parametrize("path", ["kubelet", "kubelet/pods"])
 async def test_changes_of_pods_during_a_restart_are_applied_afterward(node, path):
-    removed, deleted = app_pod("removed", OLD), app_pod("deleted", OLD)
+    removed = app_pod("removed", OLD)
+    deleted = app_pod("deleted", OLD)
     await node.run_pod(removed)
     await node.run_pod(deleted)
     node.supervisor.find(path).task.cancel()
