@@ -17,7 +17,9 @@ class StolenDisk:
     """A copy of a server's directory. `connect(port)` returns a TCP connection to the attacked server."""
 
     def __init__(self, paths, folder, connect):
-        shutil.copytree(paths.root, folder, ignore=shutil.ignore_patterns("etcd", "state.db*", "snapshots"))
+        shutil.copytree(
+            paths.root, folder, ignore=shutil.ignore_patterns("etcd", "state.db*", "snapshots", "reserve")
+        )
         self.paths = ServerPaths(folder)
         self.connect = connect
 

@@ -41,6 +41,7 @@ RUN_CHECKS = 1
 ONLINE = 2
 """A request is one byte with these two flags. See `HealthFiles.query`."""
 DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO})
+SQLITE_DISK_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR")
 
 
 class ExitRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,9 +146,17 @@ def problem_of(error: BaseException, files: HealthFiles) -> Problem:
     is_described = isinstance(first, EdgekubeError | OSError)
     text = str(first) if is_described else traceback.format_exception_only(first)[-1].strip()
     message = f"The {files.service} exited with an error: {text}"
-    if any(isinstance(each, OSError) and each.errno in DISK_ERRORS for each in (first, first.__cause__)):
+    if _is_disk_error(first):
         return disk_remedy("DiskNotWritable", message, path=files.data_dir)
     return Problem(reason="Exited", message=message, remedy=READ_LOG)
+
+
+def _is_disk_error(error: BaseException | None) -> bool:
+    return error is not None and (
+        (isinstance(error, OSError) and error.errno in DISK_ERRORS)
+        or getattr(error, "sqlite_errorname", "").startswith(SQLITE_DISK_ERRORS)
+        or _is_disk_error(error.__cause__)
+    )
 
 
 class HealthPublisher:
@@ -176,6 +185,9 @@ class HealthPublisher:
             yield
         except Exception as error:
             self._record_exit(error)
+            if all(map(_is_disk_error, leaf_exceptions(error))):
+                # The error of a failed write names neither a path nor a remedy.
+                raise ProblemError(problem_of(error, self._files)) from error
             raise
         else:
             self._forget_exit()

@@ -20,6 +20,7 @@ from edgekube.host.service import upgrade_status
 from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.host.service.service_notify import ServiceNotifier, is_listening
 from edgekube.lib.aio import race
+from edgekube.lib.filesystem.reserve import DiskReserve
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
 from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
@@ -61,6 +62,9 @@ def run(options: ServerOptions) -> int:
     health = HealthPublisher(HealthFiles("server", options.data_dir), problems)
     with health.publishing(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         create_private_directories(options.data_dir)
+        reserve = DiskReserve(options.data_dir / "reserve")
+        reserve.make_room()
+        reserve.fill()
         upgrade_status.report_rollback(problems)
         runner.run(health.monitor(_run_until_signal(options, problems)))
     return 0

@@ -7,6 +7,7 @@ disabled, so no Secret is ever written to the broker's disk.
 """
 
 import asyncio
+import hashlib
 import json
 import logging
 import math
@@ -28,7 +29,7 @@ from edgekube.lib import pki
 from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import FatalError
-from edgekube.lib.filesystem.checked import write_mirrored
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked, with_checksum, write_mirrored
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.process.children import (
@@ -253,8 +254,6 @@ class Broker:
         self._file = options.directory / "boards.json"
         """The file that stores the common names of the authorized and the revoked node certificates."""
         self._boards, self._removed = self._load()
-        self._has_written_boards = False
-        """Whether this object has written the ACL and the revocation list. Older files may be damaged."""
         self._servers: Sequence[str] = ()
         self._writing = threading.Lock()
         self._reloaded_at = -math.inf
@@ -295,19 +294,25 @@ class Broker:
         """
         with self._writing:
             removed = {identity: name for identity, name in self._boards.items() if identity not in boards}
-            if boards == self._boards and self._has_written_boards:
-                return removed
             revoked = sorted((self._removed | removed.keys()) - boards.keys())
             numbers = [int(identity, 16) for identity in revoked]
             self._share("acl", access(self._options.cluster, boards, servers=self._servers).encode())
-            self._share("revoked.crl", b"".join(pki.revocation_list(each, numbers) for each in authorities))
+            self._share("revoked.crl", with_checksum(self._revocation_lists(authorities, numbers)))
             # The state is updated last, on disk and in memory, so that the next call repeats a write that
             # failed.
             write_mirrored(self._file, json.dumps([dict(boards), revoked]).encode())
             self._boards = dict(boards)
             self._removed = set(revoked)
-            self._has_written_boards = True
         return removed
+
+    def _revocation_lists(self, authorities: Sequence[pki.KeyPair], numbers: Sequence[int]) -> bytes:
+        """Return the stored lists if they are current. A new signature always differs, and needs a write."""
+        inputs = repr(([each.certificate for each in authorities], numbers)).encode()
+        header = f"# inputs:{hashlib.sha256(inputs).hexdigest()}\n".encode()
+        with suppress(OSError, DamagedFile):
+            if (stored := read_checked(self._options.directory / "revoked.crl")).startswith(header):
+                return stored
+        return header + b"".join(pki.revocation_list(each, numbers) for each in authorities)
 
     def set_servers(self, addresses: Sequence[str]) -> None:
         """Allow the servers at these addresses to relay log and exec streams, and reload Mosquitto."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.host.runtime.podman.private_files.reserve import PORTIONS, DiskReserve
+from edgekube.lib.filesystem.reserve import PORTIONS, DiskReserve
 from tests.support.disks import fill_disk
 from tests.support.runtime.podman_node import Node
 from tests.support.waiting import until

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.install.local.up import UpError
+from edgekube.install.local.up import UpError, down, start_supervisor
+from tests.support.disks import fill_disk
 from tests.support.e2e.harness import running_cluster
 from tests.support.waiting import eventually
 
@@ -82,6 +83,18 @@ def test_full_disk_fails_readiness_until_space_is_free(cluster):
     eventually(lambda: not write(cluster), "a write fails")
     assert_only_reads_work(cluster)
     assert run(cluster, "doctor") == ["StoreNotWritable"]
+    ballast.unlink()
+    assert_recovers(cluster)
+
+
+def test_server_starts_on_a_full_disk_and_reports_it(cluster):
+    ballast = cluster.paths.root / "ballast"
+    down(cluster.options, lambda _: None)
+    fill_disk(ballast)
+    start_supervisor(cluster.options)
+    eventually(cluster.api.ready, "the server has started")
+    eventually(lambda: not write(cluster), "a write fails")
+    assert_only_reads_work(cluster)
     ballast.unlink()
     assert_recovers(cluster)
 

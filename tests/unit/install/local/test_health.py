@@ -3,13 +3,15 @@
 import asyncio
 import errno
 import socket
+import sqlite3
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
+from edgekube.apiserver.store.sqlite.integrity import translating_errors
 from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.install.local import health
 from edgekube.lib.problems import HealthCheck, Problem, ProblemError, Problems
@@ -67,8 +69,23 @@ def test_unexpected_error_is_shown_with_the_command_that_prints_the_log(service)
     )
 
 
-def test_full_disk_is_named_as_the_cause_of_an_exit(service):
-    exit_with(service, OSError(errno.ENOSPC, "No space left on device"))
+def fail_in_file():
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+def fail_in_store():
+    with translating_errors(Path("state.db")), closing(sqlite3.connect(":memory:")) as connection:
+        connection.executescript("PRAGMA max_page_count = 1; CREATE TABLE kv (key)")
+
+
+@pytest.mark.parametrize("fail", [fail_in_file, fail_in_store])
+def test_full_disk_is_named_as_the_cause_of_an_exit(service, fail):
+    with (
+        pytest.raises(ProblemError, match="delete files") as caught,
+        HealthPublisher(service.files, Problems()).publishing(),
+    ):
+        fail()
+    assert str(service.files.data_dir) in str(caught.value)
     assert [each.reason for each in reported(service)] == ["DiskNotWritable"]
 
 

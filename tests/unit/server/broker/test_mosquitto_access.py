@@ -54,3 +54,18 @@ def test_removed_node_stays_revoked_until_it_joins_again(options, monkeypatch, r
         broker.write_boards(boards, AUTHORITY)
         assert [each.serial_number for each in x509.load_pem_x509_crl(files["revoked.crl"])] == revoked
         assert (b"user a1\n" in files["acl"]) == ("a1" in boards)
+
+
+def test_start_writes_the_revocation_list_only_if_it_is_outdated_or_damaged(options):
+    file = options.directory / "revoked.crl"
+
+    def start(boards, *authorities):
+        Broker(options).write_boards(boards, AUTHORITY, *authorities)
+        return file.read_bytes()
+
+    first = start({"a1": "pi"})
+    assert start({"a1": "pi"}) == first
+    file.write_bytes(first.replace(b"BEGIN", b"BEGAN"))
+    assert not list(x509.load_pem_x509_crl(start({"a1": "pi"})))
+    assert [each.serial_number for each in x509.load_pem_x509_crl(start({}))] == [0xA1]
+    assert start({}, AUTHORITY).count(b"BEGIN") == 2

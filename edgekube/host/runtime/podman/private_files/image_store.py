@@ -37,9 +37,9 @@ from edgekube.host.runtime.podman.private_files.index import (
     write_index,
 )
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
-from edgekube.host.runtime.podman.private_files.reserve import DiskReserve
 from edgekube.lib.filesystem.beneath import remove_tree
 from edgekube.lib.filesystem.files import sync_file_system, sync_folder, write_atomic, write_unsynced
+from edgekube.lib.filesystem.reserve import DiskReserve
 from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)

@@ -18,9 +18,9 @@ from edgekube.host.runtime.podman.private_files.catalog import SavedLayer
 from edgekube.host.runtime.podman.private_files.image_store import ImageStore, removal_message
 from edgekube.host.runtime.podman.private_files.index import Selection, UnknownFormat
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
-from edgekube.host.runtime.podman.private_files.reserve import PORTIONS, DiskReserve
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.files import sync_file_system
+from edgekube.lib.filesystem.reserve import PORTIONS, DiskReserve
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.process.programs import run_program
 from edgekube.lib.supervisor import Component, Restart, supervise

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from edgekube.host.runtime.base import ContainerPhase
-from edgekube.host.runtime.podman.private_files.reserve import PORTIONS, DiskReserve
+from edgekube.lib.filesystem.reserve import PORTIONS, DiskReserve
 from tests.support.runtime.full_disk import disk, use_all_blocks, use_all_inodes, wait_for_reserve
 from tests.support.runtime.machine import IMAGE, PodmanMachine
 from tests.support.runtime.podman_node import SLEEP, Node, node

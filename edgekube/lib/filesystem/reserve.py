@@ -1,4 +1,6 @@
-"""Reserves a little disk space, so that podman can still free space when the disk is completely full.
+"""Reserves a little disk space, so that the server and podman still start when the disk is completely full.
+
+SQLite must create the index of its write-ahead log even to read the server's store.
 
 Podman writes to the disk before it deletes anything. It tests overlay mounts at its first start after a boot.
 Podman 4.3 creates a temporary file to list or inspect an image, and podman 5.4 creates a directory to unmount
@@ -24,7 +26,7 @@ PORTION_INODES = 16
 class DiskReserve:
     """Holds blocks in one file, whose content does not matter, and inodes in symbolic links.
 
-    `fill` and `make_room` block. They ignore errors, because podman can work without a reserve.
+    `fill` and `make_room` block. They ignore errors, because only a full disk needs the reserve.
     """
 
     def __init__(self, folder: Path) -> None:
