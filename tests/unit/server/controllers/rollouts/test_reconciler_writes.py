@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.errors import Conflict, Forbidden
-from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.errors import Conflict, Forbidden, ServiceUnavailable
+from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     ROLLOUT_POLICIES,
     STAGED_ROLLOUTS,
@@ -30,7 +30,8 @@ async def rollout(monkeypatch):
         waves=(Wave(name="canary", nodes=2),), max_failures=1, soak_seconds=0, min_ready_seconds=0
     )
     policy = RolloutPolicy(metadata=meta_v1.ObjectMeta(name="careful", namespace="default"), spec=rules)
-    context = offline_context({NODES: map(node, "abc"), ROLLOUT_POLICIES: [policy]}, tick=lambda: 0.0)
+    clock = Mock(return_value=0.0)
+    context = offline_context({core.NODES: map(node, "abc"), ROLLOUT_POLICIES: [policy]}, tick=clock)
     writer = record_writes(monkeypatch, reconciler)
     writer.update.side_effect = lambda obj, **_: context.informers.of(STAGED_ROLLOUTS).set(obj)
     apply = AsyncMock()
@@ -39,6 +40,10 @@ async def rollout(monkeypatch):
     return SimpleNamespace(
         writer=writer,
         apply=apply,
+        clock=clock,
+        informers=context.informers,
+        events=context.events.recorder(),
+        concerns=subject.concerns,
         reconcile=lambda pods, **fields: subject.reconcile(workload(pods, **fields)),
     )
 
@@ -75,6 +80,101 @@ async def test_rejection_blocks_further_updates_but_not_the_end_of_a_trial_or_th
     assert (directions.rollout.status.reason, directions.requeue_after) == ("Rejected", 15)
     assert [call.args[0].action.name for call in rollout.apply.mock_calls] == ["COMMIT"]
     assert (await rollout.reconcile(PODS, revision="older")).rollout.status.phase == "Progressing"
+    assert rollout.apply.call_args.args[0].goal.revision == "older"
+
+
+async def test_rollout_resumes_by_itself_after_a_rejection(rollout):
+    rollout.apply.side_effect = Forbidden("denied")
+    assert (await rollout.reconcile(PODS)).requeue_after < 15
+    rollout.clock.return_value = 10.0
+    assert (await rollout.reconcile(PODS)).requeue_after == 5
+    rollout.clock.return_value = 15.0
+    assert (await rollout.reconcile(PODS)).requeue_after == 15
+    rollout.clock.return_value = 30.0
+    rollout.apply.side_effect = None
+    assert (await rollout.reconcile(PODS)).requeue_after < 15
+    assert (await rollout.reconcile(PODS)).rollout.status.phase == "Progressing"
+    assert [call.args[1] for call in rollout.events.mock_calls] == [
+        "RolloutProgressing",
+        "UpdateRejected",
+        "RolloutBlocked",
+        "UpdateRejected",
+        "RolloutProgressing",
+    ]
+
+
+async def test_outage_of_the_api_is_no_rejection(rollout):
+    rollout.apply.side_effect = ServiceUnavailable("the store is unavailable")
+    with pytest.raises(ServiceUnavailable):
+        await rollout.reconcile(PODS)
+
+
+async def test_idle_rollout_writes_nothing(rollout):
+    await rollout.reconcile(PODS, revision="old")
+    rollout.clock.return_value = 3600.0
+    await rollout.reconcile(PODS, revision="old")
+    rollout.writer.update.reset_mock()
+    rollout.clock.return_value = 7200.0
+    assert (await rollout.reconcile(PODS, revision="old")).requeue_after is None
+    rollout.writer.update.assert_not_called()
+
+
+async def test_no_pod_changes_without_the_policy(rollout):
+    directions = await rollout.reconcile(PODS, owner=owner(policy="absent"))
+    assert directions.rollout.status.phase == "Blocked"
+    rollout.apply.assert_not_called()
+
+
+async def test_pods_that_keep_restarting_during_the_soak_cause_a_rollback(rollout):
+    (policy,) = policies = rollout.informers.of(ROLLOUT_POLICIES)
+    policies.set(replace(policy, spec=replace(policy.spec, soak_seconds=60)))
+    await rollout.reconcile(PODS)
+    for restarts in range(6):
+        await rollout.reconcile(
+            [pod("a", "new", restarts=restarts), pod("b", "new", restarts=restarts), pod("c")]
+        )
+    assert [call.args[1] for call in rollout.events.warning.mock_calls] == [
+        "NodeUpdateFailed",
+        "NodeUpdateFailed",
+        "RolloutRolledBack",
+    ]
+
+
+@pytest.mark.parametrize(("attempt", "has_failed"), [(0, True), (1, False)])
+async def test_terminated_pod_counts_only_against_its_own_attempt(rollout, attempt, has_failed):
+    await rollout.reconcile(PODS)
+    await rollout.reconcile([pod("a-new", "new", ready=False), *PODS[1:]])
+    (stored,) = rollouts = rollout.informers.of(STAGED_ROLLOUTS)
+    rollouts.set(replace(stored, spec=replace(stored.spec, attempt=attempt)))
+    directions = await rollout.reconcile(
+        [pod("a-new", "new", ready=False, status={"phase": "Failed", "reason": "Evicted"}), *PODS]
+    )
+    assert any(each.state == "Failed" for each in directions.rollout.status.nodes) == has_failed
+
+
+async def test_orphaned_rollout_is_adopted_and_keeps_its_stable_revision(rollout):
+    stored = rollout.writer.patch.return_value = (await rollout.reconcile(PODS)).rollout
+    orphan = replace(stored, metadata=replace(stored.metadata, owner_references=()))
+    rollout.informers.of(STAGED_ROLLOUTS).set(orphan)
+    await rollout.reconcile(PODS, owner=owner(policy=""))
+    directions = await rollout.reconcile([pod("a", "new", ready=False)])
+    assert directions.rollout.status.stable_revision == "old"
+    rollout.writer.delete.assert_not_called()
+
+
+async def test_workload_that_drops_its_policy_is_cleaned_up(rollout):
+    plain = owner(policy="")
+    rollout.informers.of(core.PODS).set(pod("b"))
+    assert not rollout.concerns(plain)
+    rollout.informers.of(core.PODS).set(announced("a"))
+    assert rollout.concerns(plain)
+    await rollout.reconcile(PODS)
+    assert not (await rollout.reconcile(PODS, owner=plain)).revisions_in_use()
+    rollout.writer.delete.assert_called_once()
+
+
+def test_no_deadline_is_missed_for_a_later_one():
+    assert reconciler.earliest(60, None, 5) == 5
 
 
 @pytest.mark.parametrize(("uid", "deletions"), [("app", 0), ("other", 1)])
@@ -97,5 +197,5 @@ async def test_rollout_reacts_to_its_owner_its_policy_and_its_nodes():
     assert [call.args[0].resource for call in controller.watch.mock_calls] == [
         STAGED_ROLLOUTS,
         ROLLOUT_POLICIES,
-        NODES,
+        core.NODES,
     ]

@@ -1,6 +1,7 @@
 """Tests when and how a rollout may replace one pod."""
 
-from edgekube.server.controllers.rollouts.steps import Goal, decide, node_message
+from edgekube.api.edge.pod_rollouts import SWITCHED
+from edgekube.server.controllers.rollouts.steps import Goal, cannot_start, decide, node_message
 from edgekube.server.controllers.rollouts.workload import replicas_of
 from tests.support.rollout_states import (
     TIME,
@@ -19,19 +20,24 @@ BACK = {"goal": {"revision": "old", "id": "old-0"}}
 FENCED = {"edgekube.io/when-offline": "stop"}
 CLAIM = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
 TAINTED = {"host": {"taints": [{"key": "broken", "effect": "NoExecute"}]}}
+NOT_SWITCHED = {"type": SWITCHED, "status": "False", "reason": "Committed"}
 STATEFUL = {"owner": owner("StatefulSet")}
 
 
-def action(pods, *, goal=(), host=(), is_overdue=False, **fields):
+def decided(pods, *, goal=(), host=(), is_overdue=False, **fields):
     described = workload(pods, **fields)
     target = Goal(**{"revision": "new", "id": "new-0"} | dict(goal))
-    decision = decide(
+    return decide(
         described,
         replicas_of(described)[-1],
         goal=target,
         node=node("a", **dict(host)),
         is_overdue=is_overdue,
     )
+
+
+def action(pods, **state):
+    decision = decided(pods, **state)
     return decision and decision.action and decision.action.name
 
 
@@ -74,6 +80,15 @@ def test_working_pod_is_replaced_only_after_its_node_has_the_images(old, state, 
         "passed and terminated": ([successor("a", "Committed", status={"phase": "Failed"})], {}, "CANCEL"),
         "passed and deleted": ([successor("a", "Committed", deletion_timestamp=TIME)], {}, None),
         "passed on another node": ([successor("a", "Committed", name="b-next")], {}, "DOWNLOAD"),
+        "canceled and being deleted": ([successor("a", deletion_timestamp=TIME)], BACK, None),
+        "passed beside a deleted one": (
+            [successor("a", name="a-twin", deletion_timestamp=TIME), successor("a", "Committed")],
+            {},
+            "COMMIT",
+        ),
+        "reason without the status": ([successor("a", status={"conditions": [NOT_SWITCHED]})], {}, None),
+        "old pod has the goal": ([successor("a", "Committed", update_id="old-0")], BACK, "CANCEL"),
+        "failed in an earlier attempt": ([successor("a", "RolledBack", update_id="older-0")], {}, "CANCEL"),
         "two successors": ([successor("a", "Committed"), successor("a", name="a-twin")], {}, "CANCEL"),
     },
 )
@@ -124,3 +139,30 @@ def test_trial_is_used_only_if_the_new_pod_needs_no_scheduling(old, state, expec
 
 def test_message_of_a_node_cannot_fill_the_status():
     assert node_message("Update u1: " + "x" * 5000, "u1") == "x" * 300
+
+
+@cases(
+    "pods, expected",
+    {
+        "download runs": ([announced("a", "Downloading")], "Downloading"),
+        "download is deferred": ([announced("a", "DownloadDeferred")], "Waiting"),
+        "download failed": ([announced("a", "DownloadFailed")], "Failed"),
+        "trial runs": ([pod("a"), successor("a")], "Switching"),
+        "trial failed": ([pod("a"), successor("a", "RolledBack")], "Failed"),
+    },
+)
+def test_node_fails_only_if_its_download_or_its_trial_has_failed(pods, expected):
+    assert decided(pods).state == expected
+
+
+@cases(
+    "waiting, status, expected",
+    {
+        "no image": ("ErrImagePull", {}, True),
+        "other containers run": ("ErrImagePull", {"phase": "Running"}, False),
+        "no report yet": ("", {"phase": "Pending", "containerStatuses": []}, False),
+        "container does not wait": ("", {"phase": "Pending"}, False),
+    },
+)
+def test_pod_loses_its_protection_only_with_evidence_that_it_cannot_start(waiting, status, expected):
+    assert cannot_start(pod("a", waiting=waiting, status=status)) == expected

@@ -83,3 +83,15 @@ def test_offline_first_wave_gets_a_stand_in_and_keeps_its_size(offline, started,
     ]
     assigned = assign_waves([*waves, Wave(name="rest")], nodes, current=0)
     assert {name for name, wave in assigned.items() if wave == "canary"} == set(expected)
+
+
+def test_started_node_takes_only_one_place():
+    assigned = assign_waves(WAVES[1:], fleet(a={"has_started": True}), current=0)
+    assert [name for name, wave in assigned.items() if wave == "early"] == ["a", "b"]
+
+
+def test_stand_in_keeps_its_place_so_that_no_second_node_gets_the_update():
+    selector = meta_v1.LabelSelector(match_labels={"ring": "lab"})
+    waves = (Wave(name="lab", node_selector=selector), Wave(name="rest"))
+    assigned = assign_waves(waves, fleet(d={"wave": "lab"}), current=0)
+    assert [name for name, wave in assigned.items() if wave == "lab"] == ["d"]

@@ -9,9 +9,9 @@ from edgekube.server.controllers.daemonset import rollout as daemonset
 from edgekube.server.controllers.deployment import staged as deployment
 from edgekube.server.controllers.deployment.plan import new_replica_set
 from edgekube.server.controllers.rollouts.reconciler import Directions
-from edgekube.server.controllers.rollouts.workload import intended_node
+from edgekube.server.controllers.rollouts.workload import intended_node, replicas_of
 from edgekube.server.controllers.statefulset import rollout as statefulset
-from tests.support.rollout_states import TIME, node, observe, owner, pod, stored, successor
+from tests.support.rollout_states import TIME, node, observe, owner, pod, stored, successor, workload
 from tests.support.tables import cases
 
 TEMPLATES = SimpleNamespace(
@@ -121,3 +121,19 @@ def test_deployment_creates_a_new_pod_only_for_its_wave_and_after_the_old_one_ha
     )
     assert [(each.spec.containers[0].image, intended_node(each)) for each in scaling.create] == expected
     assert not scaling.delete
+
+
+@pytest.mark.parametrize(("deleted", "expected"), [({}, "a"), ({"deletion_timestamp": TIME}, "a-next")])
+def test_successor_counts_as_the_replica_once_its_predecessor_ends(deleted, expected):
+    (replica,) = replicas_of(workload([pod("a", **deleted), successor("a", "Committed")]))
+    assert replica.pod.metadata.name == expected
+
+
+@pytest.mark.parametrize(
+    ("operator", "values", "expected"), [("In", ["b"], "b"), ("NotIn", ["b"], ""), ("In", [], "")]
+)
+def test_unscheduled_pod_belongs_only_to_a_node_that_it_prefers(operator, values, expected):
+    field = {"key": "metadata.name", "operator": operator, "values": values}
+    terms = [{"weight": 1, "preference": {"matchFields": [field]}}]
+    affinity = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
+    assert intended_node(pod("a", spec={"nodeName": "", "affinity": affinity})) == expected

@@ -1,0 +1,53 @@
+"""Tests when a wave counts as finished, and what the status of a rollout reports."""
+
+from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
+from edgekube.server.controllers.rollouts.summary import Halt, summarize
+from tests.support.tables import cases
+
+
+def summary(first, last, *, current=0, phase="Progressing", halt=None):
+    """Summarize two waves, given the states of their nodes as words. "Soaked" is a kind of "Updated"."""
+    nodes = tuple(
+        NodeProgress(
+            name=f"{wave}{number}",
+            wave=wave,
+            state=state.replace("Soaked", "Updated"),
+            soaked=state == "Soaked",
+            revision="new" if state in {"Soaked", "Updated"} else "old",
+        )
+        for wave, states in (("first", first), ("last", last))
+        for number, state in enumerate(states.split())
+    )
+    status = StagedRolloutStatus(phase=phase, revision="new", stable_revision="old", nodes=nodes)
+    return summarize(status, ("first", "last"), current=current, halt=halt)
+
+
+@cases(
+    "first, last, current, expected",
+    {
+        "updating": ("Updated Switching", "Pending", 0, "Progressing Updating Pending"),
+        "soaking": ("Updated Offline", "Pending", 0, "Progressing Soaking Pending"),
+        "offline": ("Offline", "Pending", 0, "Blocked Updating Pending"),
+        "failed": ("Failed", "Pending", 0, "RolledBack RolledBack Pending"),
+        "passed": ("Soaked", "Pending", 0, "Progressing Complete Updating"),
+        "tested node has left": ("", "Offline", 1, "Complete Complete Complete"),
+        "only a failure remains": ("", "Failed", 1, "RolledBack Complete RolledBack"),
+    },
+)
+def test_phases_of_the_rollout_and_of_its_waves(first, last, current, expected):
+    status = summary(first, last, current=current)
+    assert [each.phase for each in (status, *status.waves)] == expected.split()
+
+
+def test_wave_counts_its_own_nodes():
+    status = summary("Updated Failed Failed Offline Offline Offline", "Offline")
+    wave = status.waves[0]
+    assert (wave.total, wave.updated, wave.failed, wave.offline) == (6, 1, 2, 3)
+    assert "runs on 1 of 6 nodes" in status.message
+
+
+def test_failure_after_the_end_of_a_rollout_is_reported():
+    halt = Halt("Blocked", "TooManyFailures", "A node failed.")
+    status = summary("Soaked", "Failed", current=2, phase="Complete", halt=halt)
+    assert (status.phase, status.reason) == ("Complete", "TooManyFailures")
+    assert status.message.endswith("runs on 1 of 2 nodes. A node failed.")
