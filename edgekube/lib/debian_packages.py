@@ -1,4 +1,4 @@
-"""The commands that error messages suggest for installing a missing program."""
+"""The Debian packages that edgekube uses: their tested versions, and the command that installs them."""
 
 UNWANTED_UNITS = {
     "docker-registry": ("docker-registry",),
@@ -9,6 +9,13 @@ UNWANTED_UNITS = {
     "podman": ("podman.socket", "podman", "podman-restart", "podman-auto-update.timer", "podman-auto-update"),
 }
 """The systemd units that Debian enables when it installs a package. edgekube needs only the programs."""
+TESTED_PODMAN_VERSIONS = ("4.3", "5.4")
+"""The versions of Debian 12 and 13, whose files `edgekube.host.runtime.podman.private_files` recognizes."""
+
+
+def is_tested_podman(version: str) -> bool:
+    """Return whether edgekube is tested with a version of podman, such as "4.3.1"."""
+    return ".".join(version.split(".")[:2]) in TESTED_PODMAN_VERSIONS
 
 
 def install_command(*packages: str) -> str:

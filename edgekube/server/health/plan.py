@@ -34,6 +34,7 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import parse_time
+from edgekube.lib.debian_packages import is_tested_podman
 from edgekube.server.health.pod_failures import (
     MAX_MESSAGE,
     not_ready_since,
@@ -45,6 +46,7 @@ from edgekube.server.health.remedies import (
     AGENT_PROBLEM,
     CONDITIONS,
     OTHER_CONDITION,
+    PODMAN_UNTESTED,
     SPECIFIC_CAUSES,
     STATES,
     Remedy,
@@ -215,6 +217,11 @@ def _problems(
             yield problem(_agent_reason(kind), AGENT_PROBLEM, **details)
         elif kind not in STATES:
             yield problem(kind, _remedy(node, kind, active=active_conditions), **details)
+    info = node.status.node_info
+    runtime, _, version = (info.container_runtime_version if info else "").partition("://")
+    if runtime == "podman" and not is_tested_podman(version):
+        message = f"edgekube is not tested with podman {printable(version)}."
+        yield problem("PodmanUntested", PODMAN_UNTESTED, since=since, message=message)
 
 
 def _remedy(node: core_v1.Node, kind: str, *, active: Mapping[str, core_v1.NodeCondition]) -> Remedy:

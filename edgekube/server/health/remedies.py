@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from edgekube.api.edge.budgets import DATA_BUDGET, FLASH_BUDGET
 from edgekube.api.kinds.edgekube_v1 import BoardProblem, Health
+from edgekube.lib.debian_packages import TESTED_PODMAN_VERSIONS
 from edgekube.lib.troubleshooting import section_of, without_pointer
 
 
@@ -296,6 +297,15 @@ AGENT_PROBLEM = Remedy(
     STATUS,
 )
 """The remedy for all problems that an agent reports. The agent's own remedy is shown only on its node."""
+
+PODMAN_UNTESTED = Remedy(
+    "Warning",
+    "",
+    "Untested podman",
+    "runs an untested version of podman",
+    "boards run an untested version of podman",
+    f"Install podman {' or '.join(TESTED_PODMAN_VERSIONS)} and reboot the node, or upgrade edgekube.",
+)
 
 OTHER_CONDITION = Remedy(
     "Warning",

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from edgekube.host.board.base import PreflightFailure
 from edgekube.host.board.checks.inputs import CheckInputs
 from edgekube.host.board.system_files import SystemFiles
-from edgekube.lib.debian_packages import install_command
+from edgekube.lib.debian_packages import TESTED_PODMAN_VERSIONS, install_command, is_tested_podman
 
 PROGRAM_FOLDERS = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
 HELPER_FOLDERS = (
@@ -39,8 +39,6 @@ PROGRAMS = (
     Program(("nft",), "nftables", fatal=False),
 )
 SERVER_PROGRAMS = (Program(("mosquitto",), "mosquitto"),)
-TESTED_PODMAN_VERSIONS = ("4.3", "5.4")
-"""The versions of Debian 12 and 13, whose files `edgekube.host.runtime.podman.private_files` recognizes."""
 
 
 def installed(inputs: CheckInputs) -> Iterator[PreflightFailure]:
@@ -69,7 +67,7 @@ def podman_version(inputs: CheckInputs) -> Iterator[PreflightFailure]:
         version = subprocess.check_output((program, "--version"), text=True, timeout=10).rpartition(" ")[2]  # noqa: S603
     except subprocess.SubprocessError:
         return
-    if ".".join(version.split(".")[:2]) not in TESTED_PODMAN_VERSIONS:
+    if not is_tested_podman(version):
         yield PreflightFailure(
             f"edgekube is not tested with podman {version.strip()}",
             f"install podman {' or '.join(TESTED_PODMAN_VERSIONS)}, or upgrade edgekube",
