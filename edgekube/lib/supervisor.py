@@ -6,6 +6,7 @@ uses a `LoopGroup`. The loops thus form a tree, with the process's `Supervisor` 
 
 A loop that raises an exception, returns or is canceled by anything but its group is started again. Its `run`
 function must therefore work when it is called a second time, and must resume the work that it had accepted.
+It must not subscribe to a cache again, because a subscription lasts as long as its cache.
 """
 
 import asyncio

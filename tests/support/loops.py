@@ -1,8 +1,11 @@
 """Injects faults into the supervised loops of a running server or agent."""
 
 import asyncio
+import gc
+from collections import Counter
 from dataclasses import replace
 
+from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import SupervisedLoop, Supervisor
 from tests.support.waiting import until
@@ -10,6 +13,26 @@ from tests.support.waiting import until
 
 class InjectedCrash(RuntimeError):
     """The error with which `BreakableSupervisor.break_loop` ends a loop."""
+
+
+class Subscriptions:
+    """Detects handlers that are added to the object caches that exist now."""
+
+    def __init__(self) -> None:
+        self._caches = [each for each in gc.get_objects() if issubclass(type(each), ObjectCache)]
+        self._before = self._count()
+        assert self._before
+
+    def added(self) -> list[str]:
+        """Return the names of the new handlers."""
+        return sorted(self._count() - self._before)
+
+    def _count(self) -> Counter[str]:
+        return Counter(
+            getattr(handler, "__qualname__", type(handler).__name__)
+            for cache in self._caches
+            for handler in cache._handlers
+        )
 
 
 class BreakableSupervisor(Supervisor):

@@ -1,5 +1,8 @@
 """Assembles the parts that a server needs only if backups are configured."""
 
+from collections.abc import Awaitable, Callable
+from functools import partial
+
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.resource import Key, key_of
 from edgekube.client.control.informer import Informer
@@ -44,8 +47,8 @@ class Components:
             on_server_backup=self._server.retry,
         )
 
-    async def lead(self, volumes: Informer[LocalVolume]) -> None:
-        """Run the schedules until canceled. `volumes` is the leader's informer."""
+    def schedules(self, volumes: Informer[LocalVolume]) -> Callable[[], Awaitable[None]]:
+        """Subscribe to the leader's informer, and return the loop that runs the schedules."""
         schedule = VolumeSchedule(
             volumes,
             ObjectWriter(self._client, volumes),
@@ -55,6 +58,9 @@ class Components:
         )
         controller = Controller[Key]("volume-backups", schedule, workers=3)
         controller.watch(volumes, lambda volume: [key_of(volume)])
+        return partial(self._lead, controller, volumes)
+
+    async def _lead(self, controller: Controller[Key], volumes: Informer[LocalVolume]) -> None:
         settings = self._settings
         async with LoopGroup() as group:
             group.start(controller)

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from edgekube.api.edge import backups
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import Audience, Route, json_response
-from edgekube.client.control.informer import Informers
+from edgekube.client.control.informer import Informer, Informers
 from edgekube.client.typed import Client
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Component
@@ -65,17 +66,23 @@ class BackupService:
 
     def leader_part(self, informers: Informers) -> Component:
         """Return the work of the leader, which uses the leader's informers."""
-        return Component("backup-schedules", partial(self._lead, informers))
-
-    async def _lead(self, informers: Informers) -> None:
-        settings = self._settings
         volumes = informers.of(LOCAL_VOLUMES)
+        schedules: Callable[[], Awaitable[None]] | None = None
+
+        async def run() -> None:
+            nonlocal schedules
+            schedules = schedules or self._load().schedules(volumes)  # A restart must not subscribe again.
+            await schedules()
+
+        return Component("backup-schedules", run, after=partial(self._wait_until_needed, volumes))
+
+    async def _wait_until_needed(self, volumes: Informer[LocalVolume]) -> None:
+        settings = self._settings
         await settings.synced.wait()
         await volumes.synced.wait()
         # If backups have just been turned off, the status of the volumes must still be cleared.
         if not any(volume.status.backup for volume in volumes):
             await settings.changed.until(lambda: bool(settings.encoded()))
-        await self._load().lead(volumes)
 
     async def serve_node(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
         """Serve a request for the subresource `backups` of a LocalVolume."""

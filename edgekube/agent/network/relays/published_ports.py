@@ -134,16 +134,15 @@ class PortPublisher:
         self._targets: dict[HostPort, PortTarget] = {}
         self._relays = PortRelays(self._connect, max_clients=MAX_CLIENTS_PER_PORT)
         self._failed: set[HostPort] = set()
+        self._controller: Controller[str] = Controller("published-ports", self)
+        for source in (self._services, self._ingresses, self._nodes):
+            self._controller.watch(source, lambda _: [_ALL_PORTS])
 
     async def run(self) -> None:
         """Publish the local cluster's ports on the host until the task is canceled."""
-        controller: Controller[str] = Controller("published-ports", self)
-        controller.watch(self._services, lambda _: [_ALL_PORTS])
-        controller.watch(self._ingresses, lambda _: [_ALL_PORTS])
-        controller.watch(self._nodes, lambda _: [_ALL_PORTS])
-        controller.queue.add(_ALL_PORTS)
+        self._controller.queue.add(_ALL_PORTS)
         async with self._relays.running():
-            await controller.run()
+            await self._controller.run()
 
     async def reconcile(self, key: str) -> float | None:
         """Open and close the host's listening ports to match the Services and Ingresses.

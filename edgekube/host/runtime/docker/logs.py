@@ -14,6 +14,7 @@ from edgekube.host.runtime.docker.translate import LOG_PATH
 from edgekube.host.runtime.engine.session import HEADER_BYTES, STDOUT
 from edgekube.lib.aio import cancel_and_wait, race
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.supervisor import Component, Restart, supervise
 
 log = logging.getLogger(__name__)
 
@@ -127,7 +128,7 @@ async def _write_batches(chunks: AsyncIterator[bytes], file: LogFile) -> None:
 
 
 class LogCopiers:
-    """Runs one background task for each container whose log is being copied."""
+    """Runs one supervised loop for each container whose log is being copied."""
 
     def __init__(self, docker: DockerSocket) -> None:
         self._docker = docker
@@ -144,14 +145,12 @@ class LogCopiers:
         task = self._tasks.get(container_id)
         if state["Running"] and (task is None or task.done()):
             self._exited.discard(container_id)
-            self._tasks[container_id] = asyncio.create_task(self._copy(container, None), name="docker-log")
+            self._tasks[container_id] = asyncio.create_task(self._keep_copying(container, None))
         elif state["Status"] == "exited":
             if task is None or container_id not in self._exited:
                 # Copy once more, because Docker may close a follow stream before the last lines.
                 self._exited.add(container_id)
-                task = self._tasks[container_id] = asyncio.create_task(
-                    self._copy(container, task), name="docker-log"
-                )
+                task = self._tasks[container_id] = asyncio.create_task(self._keep_copying(container, task))
             await asyncio.wait((task,), timeout=FINISH_TIMEOUT_SECONDS)
 
     async def forget(self, container_id: str) -> None:
@@ -165,9 +164,13 @@ class LogCopiers:
         for container_id in tuple(self._tasks):
             await self.forget(container_id)
 
-    async def _copy(self, container: JsonObject, follower: asyncio.Task[None] | None) -> None:
+    async def _keep_copying(self, container: JsonObject, follower: asyncio.Task[None] | None) -> None:
         if follower is not None:
             await follower
+        name = f"docker-log/{container['Name'].lstrip('/')}"
+        await supervise(Component(name, lambda: self._copy(container), restart=Restart.ON_FAILURE))
+
+    async def _copy(self, container: JsonObject) -> None:
         config = container["Config"]
         params = {"stdout": 1, "stderr": 1, "timestamps": 1, "follow": int(container["State"]["Running"])}
         try:

@@ -7,19 +7,30 @@ import sys
 from contextlib import aclosing
 
 import msgspec
+import psutil
 import pytest
 
+from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
-from edgekube.api.kinds.core_v1 import NODES, PODS, SERVICES
+from edgekube.api.kinds.core_v1 import NODES, PODS, SECRETS, SERVICES
 from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.config.options import ServerOptions
+from edgekube.lib.aio import race
 from edgekube.lib.errors import leaf_exceptions
+from edgekube.lib.health_checks import check_now
 from edgekube.lib.problems import Problems
+from edgekube.lib.process.programs import run_program
 from edgekube.lib.tasks import UnexpectedCancellation, time_limit
+from edgekube.protocol.coap import protocol as coap
+from edgekube.protocol.mqtt import open_transport
+from edgekube.protocol.options import TransportOptions
 from edgekube.server.app import main
 from edgekube.server.app.leader import Leader
-from tests.support.etcd_cluster import running_etcd
-from tests.support.loops import BreakableSupervisor, InjectedCrash
+from edgekube.server.dashboards.mqtt import settings
+from tests.support.etcd_cluster import lengthen_leases, running_etcd
+from tests.support.loops import BreakableSupervisor, InjectedCrash, Subscriptions
+from tests.support.ports import free_port
 from tests.support.pushed_images import server_starter
 from tests.support.waiting import until
 
@@ -87,30 +98,74 @@ async def check_workload(server, name):
     assert (await create(SERVICES, spec={"ports": [{"port": 80}]})).spec.cluster_ip
 
 
+async def enable_backups_and_mqtt(server, folder):
+    """Configure the features whose loops start on demand. The backups fail, so that no program runs."""
+    configuration = {"destination": {"url": str(folder / "absent")}, "key": "k" * 20}
+    await server.plane.backups._settings.save(msgspec.convert(configuration, BackupConfiguration))
+    user = core_v1.Secret(
+        metadata=meta_v1.ObjectMeta(namespace=settings.NAMESPACE, name=f"{settings.USER_PREFIX}test"),
+        type=settings.USER_TYPE,
+        string_data={"password-hash": settings.hash_password("secret", bytes(12))},
+    )
+    await server.plane.manager.create(SECRETS, user)
+
+
+async def check_backups_and_mqtt(server, node):
+    """Check that the server attempts a backup, and that an MQTT dashboard receives the state of a node."""
+    plane = server.plane
+    await until(lambda: any("backup of the server" in each.message for each in plane.problems.current))
+    options = TransportOptions(
+        brokers=(f"mqtts://127.0.0.1:{plane.options.dashboard_broker_port}",),
+        client_id="test",
+        username="test",
+        password="secret",
+        ca_data=plane.secret.authorities.dashboard.certificate.decode(),
+    )
+    received = []
+    transport = open_transport(options)
+    transport.subscribe(f"edgekube/+/+/{node}/state", received.append)
+    await race(transport.run(), until(lambda: received, seconds=60))
+
+
 async def break_loops(supervisor, paths):
     for path in paths:
         await supervisor.break_loop(path, crash=False, seconds=20)
         await supervisor.break_loop(path, crash=True, seconds=20)
 
 
-def unobserved_tasks():
-    """Return the tasks whose end neither a task group nor another task would notice."""
-    return {task for task in asyncio.all_tasks() if not task._callbacks}
+def unobserved_tasks(foreign):
+    """Return the names of the tasks whose end neither a task group nor another task would notice."""
+    return sorted(
+        task.get_coro().__qualname__ for task in asyncio.all_tasks() - foreign if not task._callbacks
+    )
 
 
-async def test_single_server_works_after_each_loop_was_canceled_and_crashed(start, unprovoked_failures):
+async def test_single_server_works_after_each_loop_was_canceled_and_crashed(
+    start, tmp_path, unprovoked_failures
+):
     foreign = asyncio.all_tasks()
-    server, supervisor = await start(snapshot_schedule_cron="0 0 * * *", disable=())
+    server, supervisor = await start(
+        snapshot_schedule_cron="0 0 * * *", disable=(), dashboard_broker_port=free_port()
+    )
+    await enable_backups_and_mqtt(server, tmp_path)
     await check_workload(server, "before")
+    await check_backups_and_mqtt(server, "before")
+    subscriptions = Subscriptions()
     paths = supervisor.paths()
     assert {"http", "api/caches/pods", "informers/pods", "leader/scheduler/pods"} <= set(paths)
+    assert "leader/backup-schedules/server-backups" in paths
     # The restart of a parent would hide a child that has not recovered.
     parents = [path for path in paths if any(each.startswith(f"{path}/") for each in paths)]
     for name, broken in (("children", [each for each in paths if each not in parents]), ("parents", parents)):
         await break_loops(supervisor, broken)
         await until(lambda: set(paths) <= set(supervisor.paths()), "all loops run")
         await check_workload(server, name)
-    await until(lambda: unobserved_tasks() - foreign == {server.task}, "every task has an owner")
+        await check_backups_and_mqtt(server, name)
+    assert not subscriptions.added()
+    # aiomqtt owns the task that sends keep-alives. Without it, the client is disconnected and reconnects.
+    await until(
+        lambda: unobserved_tasks(foreign) == ["Client._misc_loop", "serve"], "every task has an owner"
+    )
     assert not unprovoked_failures
 
 
@@ -142,6 +197,62 @@ async def test_servers_with_etcd_survive_the_end_of_each_loop_and_never_both_lea
     await break_loops(leader, ["servers", "peers", "election"])
     await until(lambda: leading and all(each.plane._replica.is_etcd_ready() for each in (first, second)))
     await check_workload(second, "after")
+    assert not unprovoked_failures
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("changes", "parents"),
+    [
+        ({"is_advertise_fixed": False}, ("address", "api/audit", "broker", "discovery", "transport")),
+        (
+            {"cluster_init": True, "virtual_ip": "192.0.2.9"},
+            ("election/virtual-ip", "election/roster", "connection-limit", "etcd-maintenance"),
+        ),
+    ],
+    ids=["single", "replicated"],
+)
+async def test_server_on_a_lan_works_after_the_end_of_each_loop_that_needs_a_network(
+    namespace, tmp_path, monkeypatch, unprovoked_failures, changes, parents
+):
+    for command in (
+        "link add lan0 type veth peer veth0",
+        "address add 192.0.2.2/24 dev lan0",
+        *(f"link set {name} up" for name in ("lo", "lan0", "veth0")),
+        "route add default via 192.0.2.1",
+    ):
+        assert (await run_program("ip", *command.split())).exit_code == 0
+    monkeypatch.setattr("edgekube.lib.supervisor.FIRST_DELAY_SECONDS", 0.001)
+    # The controllers take most of the time to start, and the other tests cover them.
+    monkeypatch.setattr(Leader, "run", lambda _leader: asyncio.Event().wait())
+    lengthen_leases(monkeypatch)
+    options = ServerOptions(
+        data_dir=tmp_path / "server", advertise="192.0.2.2", audit_log_path=tmp_path / "audit.log", **changes
+    )
+    problems = Problems()
+    supervisor = BreakableSupervisor(Problems())
+
+    async def works():
+        if not problems.is_started:
+            return False
+        addresses = {each.address for found in psutil.net_if_addrs().values() for each in found}
+        sockets = await run_program("ss", "-lun")
+        return (
+            (options.virtual_ip or options.advertise) in addresses
+            and b"%%lan0:%d" % coap.PORT in sockets.stdout
+            and supervisor.find("broker/mosquitto/connections")
+            and not await check_now(problems, online=False)
+        )
+
+    async def check():
+        await until(works, seconds=60, interval=0.2)
+        paths = [each for each in supervisor.paths() if each.startswith(parents)]
+        assert all(any(each.startswith(parent) for each in paths) for parent in parents), paths
+        await break_loops(supervisor, paths)
+        await until(works, seconds=60, interval=0.2)
+
+    with supervisor.supervising():
+        await race(main.serve(options, problems), check())
     assert not unprovoked_failures
 
 

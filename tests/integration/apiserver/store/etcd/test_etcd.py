@@ -72,6 +72,18 @@ async def test_etcd_watch_delivers_all_events_after_a_lost_connection(stores):
         assert [event.record for event in await anext(events)] == written
 
 
+async def test_next_write_restarts_an_ended_etcd_watch_and_the_gap_is_reported(stores):
+    first, second = stores
+    start = await first.revision()
+    await cancel_and_wait(first._watch_task)
+    missed = await second.put("/a/1", b"", expected=0)
+    written = await first.put("/a/2", b"", expected=0)
+    with pytest.raises(Compacted):
+        await asyncio.wait_for(anext(first.watch("/a/", after=start)), 20)
+    async with contextlib.aclosing(first.watch("/a/", after=missed.revision)) as events:
+        assert [event.record for event in await anext(events)] == [written]
+
+
 async def test_records_imported_into_etcd_get_new_revisions_so_writes_with_old_revisions_conflict(stores):
     first, second = stores
     await first.load(

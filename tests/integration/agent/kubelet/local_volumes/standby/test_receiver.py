@@ -23,8 +23,11 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
 from edgekube.agent.kubelet.local_volumes.standby.receiver import MAX_HANDSHAKES, promote
 from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
 from edgekube.lib.net.tls import certificate_der
+from edgekube.lib.problems import Problems
 from edgekube.lib.process.programs import run_program
-from tests.support.kubelet.standby import Handle, Pair, describe
+from edgekube.lib.supervisor import Component, supervise
+from tests.support.kubelet.standby import Handle, Pair, describe, running
+from tests.support.loops import BreakableSupervisor
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.root
@@ -205,3 +208,21 @@ async def test_second_directory_is_filled_only_if_the_reserved_inodes_stay_free(
             assert len(pair.store.copies()) == copies
     finally:
         unmount(disk)
+
+
+async def test_standby_receives_a_copy_after_each_of_its_loops_has_failed(tmp_path, monkeypatch):
+    monkeypatch.setattr("edgekube.lib.supervisor.FIRST_DELAY_SECONDS", 0.001)
+    pair = Pair(tmp_path, tmp_path / "standby")
+    (pair.data / "file").write_text("data")
+    supervisor = BreakableSupervisor(Problems())
+    with supervisor.supervising():
+        async with running(supervise(Component("standby", lambda: pair.receiver.run(pair.standby)))):
+            await until(pair.is_listening)
+            assert len(supervisor.paths()) == 3
+            for path in supervisor.paths():
+                for crash in (False, True):
+                    async with session(pair):
+                        await supervisor.break_loop(path, crash=crash)
+                    await until(pair.is_listening)
+            await pair.sender.copy()
+    assert (pair.newest / "file").read_text() == "data"
