@@ -49,6 +49,7 @@ def test_every_loop_of_the_agent_is_reported_and_resumes_after_a_failure(tmp_pat
         eventually((tmp_path / "result.json").exists, "all loops have been broken", seconds=150)
         result = json.loads((tmp_path / "result.json").read_text())
         assert result["errors"] == []
+        assert result["leaked"] == []
         assert result["restarted_before"] == []
         assert {"kubelet", "link/transport", "proxy/service-rules", "dns"} <= set(result["before"])
         assert set(result["before"]) <= set(result["after"])

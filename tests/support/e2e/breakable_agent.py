@@ -10,13 +10,11 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-import pytest
-
 from edgekube.cli.main import main
 from edgekube.host.service import health_socket
 from edgekube.lib import supervisor
 from edgekube.lib.aio import race
-from tests.support.loops import BreakableSupervisor
+from tests.support.loops import BreakableSupervisor, Subscriptions
 from tests.support.waiting import until
 
 
@@ -35,15 +33,16 @@ async def break_all(loops: BreakableSupervisor) -> dict:
         "before": loops.paths(),
         "errors": [],
     }
+    subscriptions = Subscriptions()
     for path in result["before"]:
         for crash in (False, True):
             try:
                 await loops.break_loop(path, crash=crash, seconds=30)
-            except pytest.fail.Exception as error:
+            except TimeoutError as error:
                 result["errors"].append(f"{path}: {error}")
-    with suppress(pytest.fail.Exception):
+    with suppress(TimeoutError):
         await until(lambda: set(result["before"]) <= set(loops.paths()), seconds=30)
-    return result | {"after": loops.paths()}
+    return result | {"after": loops.paths(), "leaked": subscriptions.added()}
 
 
 def run(directory: Path) -> None:
