@@ -36,6 +36,11 @@ class TunnelGrant(msgspec.Struct, array_like=True, frozen=True):
     """The public keys of the nodes that this node requested, and of those that requested this node."""
     absent: tuple[str, ...]
     """The requested nodes that are not connected."""
+    responsive: tuple[str, ...]
+    """The peers before this request that have responded to their last TunnelChanged message.
+
+    This proves that they run. A node that has lost power can count as connected for two more minutes.
+    """
 
 
 class TunnelChanged(msgspec.Struct, array_like=True, frozen=True):

@@ -19,6 +19,7 @@ from edgekube.lib.aio import wait_for_event
 from edgekube.lib.problems import Problem
 from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.rate_limit import TokenBucket
+from edgekube.lib.supervisor import current_problems
 from edgekube.protocol.base import Disconnected
 from edgekube.protocol.tunnel_messages import MAX_WANTED, TunnelGrant, TunnelRequest
 
@@ -34,7 +35,6 @@ lost.
 _PROBE_WAIT_SECONDS = 0.3
 """The time that a neighbor has to answer its probe before the tunnel is opened for it."""
 _MAX_LISTED_NODES = 3
-ABSENT = "the node of these endpoints is not connected to the server"
 FAILING = Problem(
     reason="TunnelFailing",
     message="This node cannot open its tunnel, so its pods cannot reach those at other sites",
@@ -89,7 +89,6 @@ class TunnelLoop:
         self._sites = sites
         self._access = access
         self._supervisor = ProgramSupervisor("WireGuard", problem=FAILING)
-        self._responses = ProgramSupervisor("the tunnel to other sites", problem=NO_RESPONSE)
         self.state = TunnelState()
         self.problem = ""
         """The reason why the tunnel cannot be opened, or "" if there is no problem."""
@@ -180,11 +179,9 @@ class TunnelLoop:
     async def _reconcile(self, tunnel: Tunnel, grant: TunnelGrant) -> None:
         self._advance()
         counters = await tunnel.counters()
-        overdue = self.state.observe(
+        self.state.observe(
             {node: counters[peer.key] for node, peer in self._peers.items() if peer.key in counters}, _now()
         )
-        if overdue:
-            self._responses.mark_failed(NetworkError(", ".join(sorted(overdue)[:_MAX_LISTED_NODES])))
         nodes = self._sites.peers
         peers = {
             node: TunnelPeer(key, nodes[node].pod_cidrs) for node, key in grant.keys.items() if node in nodes
@@ -219,15 +216,17 @@ class TunnelLoop:
             TunnelRequest(tunnel.public_key, tuple(self.state.wanted)[:MAX_WANTED])
         )
         self._renew_at = _now() + RENEW_SECONDS
-        self.state.fail(grant.absent, ABSENT, now=_now())
+        self.state.observe_grant(grant, _now())
         return grant
 
     def _advance(self) -> None:
         self.state.advance(
             _now(), remote_nodes=self._sites.remote_nodes, unreachable_nodes=self._sites.unreachable_nodes()
         )
-        if not self.state.unresponsive:
-            self._responses.mark_working()
+        if nodes := self.state.unresponsive_nodes()[:_MAX_LISTED_NODES]:
+            current_problems().report(NO_RESPONSE.because(", ".join(nodes)), key="peers")
+        else:
+            current_problems().clear(NO_RESPONSE.reason, key="peers")
 
     async def _wait(self, seconds: float | None) -> None:
         await wait_for_event(self._wake, seconds)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from edgekube.host.network.wireguard.base import PeerCounters
 from edgekube.lib.backoff import Backoff
+from edgekube.protocol.tunnel_messages import TunnelGrant
 
 IDLE_SECONDS = 300.0
 """A node stops being a tunnel peer after this time without traffic."""
@@ -18,6 +19,8 @@ RESPONSE_TIMEOUT_SECONDS = 18.0
 WireGuard acknowledges within 10 seconds and starts a new handshake after 15.
 """
 MAX_RETRY_SECONDS = 300.0
+MAX_SILENT_TIMEOUTS = 2
+ABSENT = "the node of these endpoints is not connected to the server"
 NO_ANSWER = (
     "the node of these endpoints does not answer through the tunnel between sites. Check the events "
     "of that node"
@@ -31,16 +34,18 @@ _HELD_NODES = 64
 class TunnelState:
     """Tracks which remote nodes need the WireGuard tunnel, and which cannot be reached through it.
 
-    A failed node stays in the `problems` attribute, even during retries, until it responds or no Service
-    needs its endpoints.
+    A failed node stays in the `problems` attribute, even during retries, until it responds or is no longer
+    retried.
     """
 
     def __init__(self) -> None:
         self.wanted: dict[str, float] = {}
         """The nodes that need the tunnel, each with the time of its last use."""
         self.problems: dict[str, str] = {}
-        self.unresponsive: set[str] = set()
-        """The nodes whose last attempt timed out. Unlike `problems`, it lasts until the next attempt ends."""
+        self._timeouts: dict[str, int] = {}
+        """The number of attempts that have timed out although the node responded to the server."""
+        self._unconfirmed: set[str] = set()
+        """The nodes that have timed out since the server's last response."""
         self.held: dict[str, list[bytes]] = {}
         """The packets that are queued until their node becomes a peer."""
         self.counters: dict[str, PeerCounters] = {}
@@ -69,12 +74,8 @@ class TunnelState:
             self.held[node].append(packet)
         return is_new
 
-    def observe(self, counters: Mapping[str, PeerCounters], now: float) -> list[str]:
-        """Update the tunnel state from the WireGuard traffic counters of all peers.
-
-        Returns:
-            The nodes that have not responded in time, and were therefore marked as failed.
-        """
+    def observe(self, counters: Mapping[str, PeerCounters], now: float) -> None:
+        """Update the tunnel state from the WireGuard traffic counters of all peers."""
         for node, new in counters.items():
             old = self.counters.get(node, PeerCounters())
             if new != old and node in self.wanted:
@@ -91,8 +92,20 @@ class TunnelState:
                 self.deadlines.setdefault(node, now + CONNECT_SECONDS)
         overdue = [node for node, deadline in self.deadlines.items() if deadline <= now]
         self.fail(overdue, NO_ANSWER, now=now)
-        self.unresponsive.update(overdue)
-        return overdue
+        self._unconfirmed.update(overdue)
+
+    def observe_grant(self, grant: TunnelGrant, now: float) -> None:
+        """Record which nodes are online. Only their timeouts are a fault of the tunnel."""
+        for node in self._unconfirmed.intersection(grant.responsive):
+            self._timeouts[node] = self._timeouts.get(node, 0) + 1
+        self._unconfirmed.clear()
+        for node in grant.absent:
+            self._timeouts.pop(node, None)
+        self.fail(grant.absent, ABSENT, now=now)
+
+    def unresponsive_nodes(self) -> list[str]:
+        """Return the online nodes that keep timing out. They are retried until they respond or go offline."""
+        return sorted(node for node, count in self._timeouts.items() if count > MAX_SILENT_TIMEOUTS)
 
     def fail(self, nodes: Iterable[str], problem: str, *, now: float) -> None:
         """Record that the WireGuard tunnel to these nodes failed, and schedule retries with backoff.
@@ -106,7 +119,6 @@ class TunnelState:
             for table in (self.wanted, self.held, self.deadlines):
                 table.pop(node, None)
             self.problems[node] = problem
-            self.unresponsive.discard(node)
             self._retries[node] = now + self._backoff.next(node)
 
     def advance(
@@ -119,12 +131,12 @@ class TunnelState:
         Args:
             now: The time on the monotonic clock, in seconds.
             remote_nodes: The nodes that cannot be reached directly.
-            unreachable_nodes: The nodes whose endpoints are excluded from Services. Only these are retried.
+            unreachable_nodes: The nodes whose endpoints are excluded from Services. They are retried.
         """
-        self.unresponsive.intersection_update(remote_nodes)
+        self._timeouts = {node: count for node, count in self._timeouts.items() if node in remote_nodes}
         for node in [node for node, due in self._retries.items() if due <= now]:
             del self._retries[node]
-            if node in unreachable_nodes:
+            if node in unreachable_nodes or node in self._timeouts:
                 self.wanted[node] = now
             else:
                 del self.problems[node]
@@ -142,7 +154,7 @@ class TunnelState:
         self._retries = dict.fromkeys(self._retries, 0.0)
 
     def _clear(self, node: str) -> None:
-        for table in (self.problems, self.deadlines, self._retries):
+        for table in (self.problems, self.deadlines, self._retries, self._timeouts):
             table.pop(node, None)
-        self.unresponsive.discard(node)
+        self._unconfirmed.discard(node)
         self._backoff.forget(node)

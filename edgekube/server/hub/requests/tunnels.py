@@ -62,6 +62,8 @@ class TunnelDirectory:
         self._is_connected = is_connected
         self._notify = notify
         self._tunnel_nodes: dict[str, _TunnelNode] = {}
+        self._outdated: set[str] = set()
+        """The nodes that have not repeated their request since their peers changed."""
         self._notification_limits: dict[str, TokenBucket] = {}
         """For each node, a rate limit on the notifications that it causes, because they cost other nodes
         traffic.
@@ -80,13 +82,15 @@ class TunnelDirectory:
             self.remove(name)
         requested_peers = frozenset(filter(self._is_connected, request.wanted)) - {node}
         absent = tuple(name for name in request.wanted if name not in requested_peers)
+        self._outdated.discard(node)
+        responsive = tuple(self._peers_of(node) - self._outdated)
         self._put(node, request.public_key, requested_peers)
         peers = self._peers_of(node)
         if not peers:
             self.remove(node)
         keys = {name: self._tunnel_nodes[name].key for name in peers if name in self._tunnel_nodes}
         secret = self._tunnel_nodes[node].secret if peers else b""
-        return msgspec.msgpack.encode(TunnelGrant(self._relay.port, secret, keys, absent))
+        return msgspec.msgpack.encode(TunnelGrant(self._relay.port, secret, keys, absent, responsive))
 
     def remove(self, node: str) -> None:
         """Revoke a node's access to the WireGuard relay, and notify the peers that have its key."""
@@ -133,6 +137,7 @@ class TunnelDirectory:
     def _notify_peers(self, nodes: Iterable[str], cause: str) -> None:
         bucket = self._notification_limits.setdefault(cause, TokenBucket(5, 2 * MAX_WANTED))
         for node in nodes:
+            self._outdated.add(node)
             if self._is_connected(node) and bucket.take(time.monotonic()):
                 self._notify(node)
 

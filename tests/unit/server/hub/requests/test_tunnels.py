@@ -27,7 +27,7 @@ async def test_server_notifies_a_node_when_another_node_requests_or_releases_a_t
     assert ((await nodes.request_tunnel("a", "b", "gone")).absent, nodes.notified) == (("gone",), ["b"])
     assert ((await nodes.request_tunnel("b")).keys, nodes.notified) == ({"a": b"a" * 32}, ["a"])
     assert ((await nodes.request_tunnel("a", "b")).keys, nodes.notified) == ({"b": b"b" * 32}, [])
-    assert await nodes.request_tunnel("c") == TunnelGrant(8883, b"", {}, ())
+    assert await nodes.request_tunnel("c") == TunnelGrant(8883, b"", {}, (), ())
     assert ((await nodes.request_tunnel("a")).secret, nodes.notified) == (b"", ["b"])
     assert (await nodes.request_tunnel("b")).secret == b""
 
@@ -37,3 +37,12 @@ async def test_node_cannot_claim_tunnel_key_of_another_node():
     await nodes.request_tunnel("a", "b")
     with pytest.raises(Forbidden):
         await nodes.request_tunnel("c", "b", key="a")
+
+
+async def test_peer_is_responsive_only_if_it_has_responded_to_its_last_notification():
+    nodes = Nodes()
+    await nodes.request_tunnel("a", "b", "c")
+    await nodes.request_tunnel("b")
+    assert (await nodes.request_tunnel("a")).responsive == ("b",)
+    assert (await nodes.request_tunnel("a", "b")).responsive == ()
+    assert (await nodes.request_tunnel("a")).responsive == ()
