@@ -48,6 +48,8 @@ class Child:
 
     name: str
     command: Sequence[str]
+    is_helper: bool = False
+    """Whether the program is restarted if a signal stops it. The server and the agent may be paused."""
     process: subprocess.Popen[bytes] | None = None
     started: float = 0.0
     delay: float = INITIAL_RESTART_SECONDS
@@ -135,16 +137,20 @@ class Supervisor:
         """Reap all exited children. As PID 1, this includes the orphans of podman and conmon."""
         while True:
             try:
-                pid, status = os.waitpid(-1, os.WNOHANG)
+                pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
             except ChildProcessError:
                 return
             if pid == 0:
                 return
             for child in self.children:
-                if child.process is not None and child.process.pid == pid:
+                if child.process is None or child.process.pid != pid:
+                    continue
+                if not os.WIFSTOPPED(status):
                     child.process.returncode = os.waitstatus_to_exitcode(status)
                     child.ended(now, child.process.returncode)
                     self._record_crashes()
+                elif child.is_helper:
+                    os.kill(pid, signal.SIGKILL)
 
     def _record_crashes(self) -> None:
         found = {
@@ -301,7 +307,7 @@ def main() -> None:
             add_host_interface()
     log_dir = Path(plan["log_dir"])
     log_dir.mkdir(parents=True, exist_ok=True)
-    children = [Child(name, command) for name, command in plan["children"]]
+    children = [Child(name, command, is_helper=name in plan["helpers"]) for name, command in plan["children"]]
     Supervisor(children, log_dir, plan["descriptors"]).run()
 
 

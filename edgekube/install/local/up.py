@@ -37,6 +37,7 @@ from edgekube.install.units import unit_name
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.lib.problems import ProblemError
+from edgekube.lib.process.liveness import children_of
 
 ProgressReporter = Callable[[str], None]
 REQUEST_TIMEOUT_SECONDS = 10.0
@@ -401,15 +402,8 @@ def forget_membership(paths: AgentPaths, machine: MachineRef | None) -> bool:
     if machine is None:
         RestartUnit(unit_name("agent")).apply()
         return True
-    for pid in _children(machine.pid):
+    for pid in children_of(machine.pid):
         with contextlib.suppress(OSError):
             if AGENT_CMDLINE in Path(f"/proc/{pid}/cmdline").read_bytes():
                 os.kill(pid, signal.SIGTERM)
     return True
-
-
-def _children(pid: int) -> list[int]:
-    try:
-        return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    except OSError:
-        return []

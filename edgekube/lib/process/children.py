@@ -19,6 +19,7 @@ from edgekube.lib.aio import race
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.libc import libc
 from edgekube.lib.process.helper_users import HelperUser, helper_environment
+from edgekube.lib.process.liveness import STOPPED, Probe, children_of, thread_states, wait_until_hung
 from edgekube.lib.tasks import time_limit
 
 T = TypeVar("T")
@@ -32,6 +33,10 @@ MAX_CAUSE_LENGTH = 400
 
 class ProgramFailed(EdgekubeError):
     """A program could not start, has exited or hangs. The message does not include the program's name."""
+
+
+class ProgramHung(ProgramFailed):
+    """A program was killed because it hung."""
 
 
 def _echo(lines: str) -> None:
@@ -71,7 +76,7 @@ class Program:
 
 
 class Child:
-    """The process of a Program."""
+    """The process of a Program. Each method that waits for it kills it and raises ProgramHung if it hangs."""
 
     def __init__(self, process: Process, last_error: Callable[[], str]) -> None:
         self.pid = process.pid
@@ -96,15 +101,25 @@ class Child:
         cause = self._last_error()[:MAX_CAUSE_LENGTH]
         return ProgramFailed(f"{summary}: {cause}" if cause else summary)
 
-    async def wait_for_success(self) -> None:
+    async def wait_for_success(self, probe: Probe | None = None) -> None:
         """Wait until the process exits. Raise ProgramFailed unless its exit code is 0."""
-        if await self._process.wait():
+        if await race(self._process.wait(), self._kill_if_hung(probe)):
             raise self.failure()
 
-    async def raise_on_exit(self) -> NoReturn:
+    async def raise_on_exit(self, probe: Probe | None = None) -> NoReturn:
         """Raise ProgramFailed when the process exits."""
-        await self._process.wait()
+        await self.wait_for_success(probe)
         raise self.failure()
+
+    async def _kill_if_hung(self, probe: Probe | None) -> NoReturn:
+        await wait_until_hung(self.pid, probe)
+        # A stopped worker would not notice the exit of its parent, and would keep its ports.
+        workers = [each for each in children_of(self.pid) if STOPPED in thread_states(each)]
+        self.send_signal(signal.SIGKILL)
+        for worker in workers:
+            with suppress(ProcessLookupError):
+                os.kill(worker, signal.SIGKILL)
+        raise ProgramHung("it hung and was killed")
 
     async def wait_until_ready(self, ready: Coroutine[Any, Any, T], *, seconds: float) -> T:
         """Return the result of `ready`. Raise ProgramFailed if the process exits or `seconds` pass first."""

@@ -2,13 +2,15 @@
 
 import asyncio
 import logging
+import math
 import re
 from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
 from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
 from edgekube.lib.errors import EdgekubeError, FatalError
-from edgekube.lib.problems import READ_LOG, Problem, Problems
+from edgekube.lib.problems import EXPECTED, READ_LOG, Problem, Problems
+from edgekube.lib.process.children import ProgramHung
 from edgekube.lib.supervisor import current_problems
 
 log = logging.getLogger(__name__)
@@ -18,7 +20,7 @@ FIRST_DELAY_SECONDS = 0.1
 MAX_SILENT_FAILURES = 2
 """The number of consecutive failures that are only logged."""
 STABLE_SECONDS = 30.0
-"""A program works again when it has been ready for this long."""
+"""A program works again when it has been ready for this long, and twice as long as between two failures."""
 UNUSED_SECONDS = 360.0
 """A failure is forgotten after this time without another one, because the program is no longer needed.
 
@@ -52,6 +54,9 @@ class ProgramSupervisor:
         self._problems = problems
         self._reported: str | None = None
         self._recovery: asyncio.TimerHandle | None = None
+        self._failed_at = -math.inf
+        self._ready_at = math.inf
+        self._stable_seconds = STABLE_SECONDS
 
     async def run(self, run_once: Callable[[], Awaitable[object]]) -> NoReturn:
         """Call `run_once` repeatedly until canceled.
@@ -80,17 +85,25 @@ class ProgramSupervisor:
 
         A program that can only restart together with its user calls the `mark` methods instead of `run`.
         """
+        now = asyncio.get_running_loop().time()
+        is_repeated = now - self._failed_at < UNUSED_SECONDS
+        self._stable_seconds = max(STABLE_SECONDS, 2 * (now - self._ready_at) if is_repeated else 0)
+        self._failed_at = now
+        self._ready_at = math.inf
         delay = self._backoff.next(self._name)
         self._recover_after(UNUSED_SECONDS)
-        if self._backoff.failures(self._name) > MAX_SILENT_FAILURES:
+        # Each hang takes long to detect, so the report does not wait for a third one.
+        has_hung = isinstance(error.__cause__ or error, ProgramHung)
+        if self._backoff.failures(self._name) > MAX_SILENT_FAILURES or (has_hung and is_repeated):
             self.report(error)
         else:
-            log.warning("%s failed: %s", self._name, str(error))
+            log.warning("%s failed: %s", self._name, str(error), extra=EXPECTED)
         return delay
 
     def mark_ready(self) -> None:
-        """Record that the program has started. It counts as working unless it fails within STABLE_SECONDS."""
-        self._recover_after(STABLE_SECONDS)
+        """Record that the program has started. It counts as working unless it fails again soon."""
+        self._ready_at = asyncio.get_running_loop().time()
+        self._recover_after(min(self._stable_seconds, UNUSED_SECONDS))
 
     def mark_working(self) -> None:
         """Clear the problem and reset the backoff."""

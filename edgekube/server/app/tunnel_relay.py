@@ -7,10 +7,7 @@ import asyncio
 from contextlib import suppress
 
 from edgekube.lib.aio import Signal, race
-from edgekube.lib.process.children import (
-    python_module,
-    running,
-)
+from edgekube.lib.process.children import python_module, running
 from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.tasks import time_limit
 

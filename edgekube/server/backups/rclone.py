@@ -23,13 +23,9 @@ import aiohttp
 from edgekube.api.edge.backups import Destination
 from edgekube.api.errors import BadRequest
 from edgekube.lib.aio import Signal
-from edgekube.lib.process.children import (
-    Child,
-    Program,
-    ProgramFailed,
-    running,
-)
+from edgekube.lib.process.children import Child, Program, ProgramFailed, ProgramHung, running
 from edgekube.lib.process.helper_users import BACKUP_USER, HelperUser
+from edgekube.lib.process.liveness import probe_connection
 from edgekube.lib.process.programs import run_program
 from edgekube.lib.tasks import time_limit
 from edgekube.server.backups.programs import background_command, go_environment, memory_file
@@ -182,10 +178,13 @@ class Rclone:
             raise self.failure("it does not respond") from error
 
     async def raise_on_exit(self) -> None:
-        """Raise BackupError when rclone exits."""
+        """Raise BackupError when rclone exits or hangs."""
+        host, port = self._log.address.split(":")
         try:
-            await self._child.raise_on_exit()
+            await self._child.raise_on_exit(lambda: probe_connection(asyncio.open_connection(host, port)))
         except ProgramFailed as error:
+            if isinstance(error, ProgramHung):
+                self._log.receive("rclone hung and was killed")  # The interrupted requests report this cause.
             raise self.failure("rclone has exited") from error
 
     async def _request_failure(self, fallback: str, *, earlier_messages: int) -> BackupError:

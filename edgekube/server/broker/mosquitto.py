@@ -32,17 +32,14 @@ from edgekube.lib.errors import FatalError
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked, with_checksum, write_mirrored
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.net.hosts import socket_family
-from edgekube.lib.process.children import (
-    Child,
-    Program,
-    running,
-)
+from edgekube.lib.process.children import Child, Program, running
 from edgekube.lib.process.helper_users import (
     NODE_BROKER_USER,
     HelperUser,
     helper_environment,
     port_capabilities,
 )
+from edgekube.lib.process.liveness import probe_connection
 from edgekube.lib.process.machine_memory import machine_memory_bytes
 from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.supervisor import Component, supervise
@@ -236,7 +233,7 @@ async def limit_log(path: Path) -> None:
 
 
 class Broker:
-    """Runs Mosquitto and restarts it when it exits.
+    """Runs Mosquitto and restarts it when it exits or hangs.
 
     The event `up` is set while Mosquitto accepts connections.
     """
@@ -256,6 +253,7 @@ class Broker:
         self._boards, self._removed = self._load()
         self._servers: Sequence[str] = ()
         self._writing = threading.Lock()
+        self._switches = b""
         self._reloaded_at = -math.inf
         self._reload_may_be_lost = asyncio.Event()
 
@@ -435,7 +433,16 @@ class Broker:
         self._enable_keepalive()
         self._supervisor.mark_ready()
         self.up.set()
-        await child.raise_on_exit()
+        await child.raise_on_exit(self._probe)
+
+    async def _probe(self) -> None:
+        """Connect to Mosquitto only if its event loop stands still, because it logs each empty connection."""
+        previous = self._switches
+        with suppress(OSError):
+            # The file ends with the number of context switches. Even an idle Mosquitto wakes up regularly.
+            self._switches = Path(f"/proc/{self.pid}/status").read_bytes().partition(b"ctxt")[2]  # noqa: ASYNC240 - in memory
+        if self._switches == previous:
+            await probe_connection(asyncio.open_connection("127.0.0.1", self._options.port))
 
     async def _wait_for_port(self) -> None:
         while True:

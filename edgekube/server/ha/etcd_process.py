@@ -22,11 +22,7 @@ from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import opened_folder, private_folder
 from edgekube.lib.net.hosts import url_host
-from edgekube.lib.process.children import (
-    Program,
-    ProgramFailed,
-    running,
-)
+from edgekube.lib.process.children import Program, ProgramFailed, ProgramHung, running
 from edgekube.lib.process.helper_users import ETCD_USER, helper_environment, port_capabilities
 
 log = logging.getLogger(__name__)
@@ -54,6 +50,10 @@ class EtcdExited(EtcdFailed):
         summary = "etcd could not be started:" if code is None else f"etcd exited with code {code}:"
         super().__init__("\n".join([summary, *last_lines]))
         self.code = code
+
+
+class EtcdHung(EtcdFailed):
+    """etcd was killed because it hung."""
 
 
 class MemberRemoved(EdgekubeError):
@@ -144,6 +144,7 @@ async def run_once(options: EtcdOptions) -> NoReturn:
     Raises:
         MemberRemoved: etcd reported that this member was removed from the cluster.
         EtcdExited: etcd exited. The message contains its last log lines.
+        EtcdHung: etcd was stopped. It gets no probe, because it may not respond while it has no quorum.
     """
     output = _EtcdLog()
     try:
@@ -152,8 +153,11 @@ async def run_once(options: EtcdOptions) -> NoReturn:
         ETCD_USER.give(options.directory)
         with opened_folder(options.directory) as data:
             async with running(_program(options, data, output=output)) as child:
-                with suppress(ProgramFailed):
+                try:
                     await race(child.raise_on_exit(), output.removed.wait(), _keep_tls_files_current(options))
+                except ProgramFailed as error:
+                    if isinstance(error, ProgramHung):
+                        raise EtcdHung("etcd hung and was killed") from error
     except (OSError, ProgramFailed) as error:
         raise EtcdExited(None, [str(error)]) from error
     if output.removed.is_set():

@@ -22,8 +22,8 @@ from typing import NoReturn
 from edgekube.apiserver.store.etcd import members
 from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.problems import Problem, Problems
-from edgekube.server.ha.etcd_process import EtcdExited, EtcdOptions, run_once
+from edgekube.lib.problems import READ_LOG, Problem, Problems, expected_if
+from edgekube.server.ha.etcd_process import EtcdExited, EtcdHung, EtcdOptions, run_once
 from edgekube.server.ha.state import MemberState, Phase
 
 log = logging.getLogger(__name__)
@@ -155,10 +155,13 @@ class EtcdSupervisor:
             started_at = now()
             try:
                 await race(run_once(options), self._keep_comparing())
+            except EtcdHung as error:
+                failed_starts = 0
+                self._problems.report(Problem(reason=FAILING, message=str(error), remedy=READ_LOG))
             except EtcdExited as error:
-                log.error("%s", error)  # noqa: TRY400 - a traceback would not help
                 is_full = shutil.disk_usage(options.directory.parent).free < WAL_BYTES
                 failed_starts = 0 if now() - started_at > STABLE_RUN_SECONDS else failed_starts + 1
+                log.warning("%s", error, extra=expected_if(failed_starts >= CONFIRMATIONS))
                 if failed_starts >= CONFIRMATIONS:
                     comparison = await self._handle_failed_start(error, is_full=is_full)
                     # etcd's check also stops an intact member if another one is damaged. This member must

@@ -20,13 +20,9 @@ from edgekube.api.errors import ServiceUnavailable
 from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.beneath import open_beneath
-from edgekube.lib.process.children import (
-    Child,
-    Program,
-    ProgramFailed,
-    running,
-)
+from edgekube.lib.process.children import Child, Program, ProgramFailed, running
 from edgekube.lib.process.helper_users import REGISTRY_USER
+from edgekube.lib.process.liveness import probe_connection
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 
 PROGRAM = "docker-registry"
@@ -124,7 +120,7 @@ class RegistryProcess:
         try:
             await asyncio.to_thread(self._prepare_folder)
             async with running(program) as child:
-                await race(child.raise_on_exit(), self._serve_until_idle(child, offer))
+                await self._serve_until_idle(child, offer)
         except (OSError, ProgramFailed) as error:
             raise HelperUnavailable(f"the server cannot run {PROGRAM}: {error}") from error
 
@@ -137,13 +133,15 @@ class RegistryProcess:
 
     async def _serve_until_idle(self, child: Child, offer: Offer[aiohttp.ClientSession]) -> None:
         descriptor = await child.wait_until_ready(self._wait_for_socket(), seconds=START_TIMEOUT_SECONDS)
+        path = f"/proc/self/fd/{descriptor}"
         try:
             async with aiohttp.ClientSession(
-                connector=aiohttp.UnixConnector(f"/proc/self/fd/{descriptor}", force_close=True, limit=0),
+                connector=aiohttp.UnixConnector(path, force_close=True, limit=0),
                 timeout=aiohttp.ClientTimeout(total=None, sock_read=RESPONSE_TIMEOUT_SECONDS),
                 auto_decompress=False,
             ) as session:
-                await offer(session)
+                failure = child.raise_on_exit(lambda: probe_connection(asyncio.open_unix_connection(path)))
+                await race(failure, offer(session))
         finally:
             os.close(descriptor)
 

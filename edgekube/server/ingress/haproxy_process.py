@@ -11,12 +11,9 @@ from pathlib import Path
 
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import opened_folder, private_folder
-from edgekube.lib.process.children import (
-    Child,
-    Program,
-    running,
-)
+from edgekube.lib.process.children import Child, Program, running
 from edgekube.lib.process.helper_users import INGRESS_USER, helper_environment, port_capabilities
+from edgekube.lib.process.liveness import children_of
 from edgekube.lib.process.programs import run_program
 from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.tasks import time_limit
@@ -87,7 +84,7 @@ class HaProxy:
             async with running(program) as child:
                 self._process = child
                 self._supervisor.mark_ready()
-                await child.raise_on_exit()
+                await child.raise_on_exit()  # It needs no probe, because it has a watchdog for its threads.
 
     async def check(self, table: RoutingTable) -> str:
         """Validate a routing table with `haproxy -c`. Return the errors, or "" if there are none.
@@ -193,8 +190,8 @@ def _alerts(output: str) -> str:
 
 def _terminate_oldest_workers(master: int) -> None:
     with contextlib.suppress(OSError):
-        for pid in Path(f"/proc/{master}/task/{master}/children").read_text().split()[:-MAX_WORKERS]:
-            os.kill(int(pid), signal.SIGTERM)
+        for pid in children_of(master)[:-MAX_WORKERS]:
+            os.kill(pid, signal.SIGTERM)
 
 
 def _write(table: RoutingTable, options: ProxyOptions) -> None:

@@ -12,15 +12,12 @@ from contextlib import suppress
 from functools import partial
 from ipaddress import IPv6Address, ip_address, ip_network
 
+from edgekube.agent.app.stream_process import run_with_streams
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.aio import race
 from edgekube.lib.problems import Problem, Problems
-from edgekube.lib.process.children import (
-    python_module,
-    running,
-)
 from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.protocol.base import (
     NODE_CONFIG,
@@ -30,9 +27,6 @@ from edgekube.protocol.base import (
     StreamHandler,
     StreamRequest,
 )
-from edgekube.protocol.pipe import PipeTransport
-from edgekube.protocol.streams import StreamServer
-from edgekube.protocol.topics import Topics
 
 log = logging.getLogger(__name__)
 
@@ -148,17 +142,11 @@ class KubeletPort:
 
     async def _run_process(self, receiver: socket.socket) -> None:
         config = self._config
-        node = config.node_name
-        agent_socket, child_socket = socket.socketpair()
-        with agent_socket, child_socket:
-            files = (receiver.fileno(), child_socket.fileno())
-            folders = (config.data_dir, config.run_dir or config.data_dir)
-            async with running(python_module(SERVER_MODULE, *folders, *files, files=files)) as child:
-                child_socket.close()
-                self._supervisor.mark_ready()
-                pipe = PipeTransport(*await asyncio.open_connection(sock=agent_socket))
-                await race(StreamServer(pipe, Topics(node), node, self._serve_stream).run(), pipe.run())
-                await child.wait_for_success()
+        folders = (config.data_dir, config.run_dir or config.data_dir)
+        self._supervisor.mark_ready()
+        await run_with_streams(
+            SERVER_MODULE, *folders, clients=receiver, node=config.node_name, handler=self._serve_stream
+        )
 
     async def _serve_stream(self, request: StreamRequest, stream: Stream) -> None:
         if request.kind in ALLOWED_STREAMS:

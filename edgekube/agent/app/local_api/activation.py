@@ -8,18 +8,13 @@ import json
 import socket
 from pathlib import Path
 
-from edgekube.lib.aio import race, wait_until_readable
+from edgekube.agent.app.stream_process import run_with_streams
+from edgekube.lib.aio import wait_until_readable
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked
 from edgekube.lib.filesystem.files import write_unsynced
-from edgekube.lib.process.children import (
-    python_module,
-    running,
-)
+from edgekube.lib.process.children import python_module, running
 from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.protocol.base import StreamHandler
-from edgekube.protocol.pipe import PipeTransport
-from edgekube.protocol.streams import StreamServer
-from edgekube.protocol.topics import Topics
 
 SERVER_MODULE = "edgekube.agent.app.local_api.server"
 CREDENTIALS_MODULE = "edgekube.config.local_api_credentials"
@@ -64,17 +59,6 @@ async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Pat
     """
     supervisor = ProgramSupervisor("local-api")
 
-    async def run_process(listener: socket.socket) -> None:
-        agent_socket, child_socket = socket.socketpair()
-        with agent_socket, child_socket:
-            files = (listener.fileno(), child_socket.fileno())
-            async with running(python_module(SERVER_MODULE, node, credentials, *files, files=files)) as child:
-                child_socket.close()
-                supervisor.mark_ready()
-                pipe = PipeTransport(*await asyncio.open_connection(sock=agent_socket))
-                await race(StreamServer(pipe, Topics(node), node, handler).run(), pipe.run())
-                await child.wait_for_success()
-
     async def run_until_failure() -> None:
         if not await asyncio.to_thread(_is_intact, credentials):
             async with running(python_module(CREDENTIALS_MODULE, credentials)) as child:
@@ -84,7 +68,10 @@ async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Pat
             write_unsynced(run_dir / KUBECONFIG, kubeconfig(listener.getsockname()[1], credentials))
             while True:
                 await wait_until_readable(listener)
-                await run_process(listener)
+                supervisor.mark_ready()
+                await run_with_streams(
+                    SERVER_MODULE, node, credentials, clients=listener, node=node, handler=handler
+                )
 
     await supervisor.run(run_until_failure)
 

@@ -10,10 +10,13 @@ watchdog resets the node if systemd or the kernel hangs.
 import asyncio
 import fcntl
 import os
+import re
+import signal
 import sys
 from pathlib import Path
 
 from edgekube.agent.kubelet.reboot import reboot_command
+from edgekube.lib.process.liveness import STOPPED, thread_states
 
 AS_SERVICE = (
     "systemd-run",
@@ -53,9 +56,11 @@ async def start_guard(folder: Path) -> None:
         folder: The directory that holds one file for each such pod, with the time at which its lease expires.
 
     Raises:
-        OSError: The process cannot be started.
+        OSError: The process cannot be started, or it hung. In that case, the next call replaces it.
     """
     if _is_guarded(folder):
+        if not reboot_command():  # Otherwise, systemd's watchdog supervises the guard.
+            _kill_stopped_guard(folder)
         return
     starter = AS_SERVICE if reboot_command() else AS_PROCESS
     program = (sys.executable, "-IS", Path(__file__).with_name("fence_guard.py"))
@@ -79,6 +84,16 @@ async def start_guard(folder: Path) -> None:
 async def _run(*command: str | Path) -> int:
     process = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL)
     return await process.wait()
+
+
+def _kill_stopped_guard(folder: Path) -> None:
+    """Kill the holder of the folder's lock and raise OSError, if it is stopped. See proc_locks(5)."""
+    status = folder.stat()
+    file = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
+    holder = re.search(rf"READ +(\d+) {file} ", Path("/proc/locks").read_text(encoding="ascii"))
+    if holder and STOPPED in thread_states(int(holder[1])):
+        os.kill(int(holder[1]), signal.SIGKILL)
+        raise OSError("the fencing guard hung and was killed")
 
 
 def _is_guarded(folder: Path) -> bool:

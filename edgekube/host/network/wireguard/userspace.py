@@ -14,11 +14,7 @@ from pathlib import Path
 from edgekube.host.network.base import NetworkError
 from edgekube.host.network.wireguard.base import DEVICE, PeerCounters, SocketAddress, TunnelPeer
 from edgekube.lib.net.hosts import url_host
-from edgekube.lib.process.children import (
-    Program,
-    ProgramFailed,
-    running,
-)
+from edgekube.lib.process.children import Program, ProgramFailed, running
 from edgekube.lib.process.helper_users import WIREGUARD_USER, helper_environment
 
 _PROGRAM = "wireguard-go"

@@ -12,11 +12,10 @@ agent has started one, so clients need not know whether the service is running.
 import asyncio
 import contextlib
 import json
-import logging
+import math
 import os
 import resource
 import shutil
-import signal
 import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -38,14 +37,8 @@ from edgekube.host.runtime.podman.private_files.seccomp import RESTRICTED_PROFIL
 from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.problems import Problem, Problems
-from edgekube.lib.process.children import (
-    Child,
-    Program,
-    running,
-)
+from edgekube.lib.process.children import Child, Program, running
 from edgekube.lib.process.restarts import ProgramSupervisor
-
-log = logging.getLogger(__name__)
 
 _CONFIGURATION = """\
 # Written at every start.
@@ -79,13 +72,11 @@ It is the kernel's maximum number of process IDs, so it does not limit anything.
 IDLE_SECONDS = 5
 """The time without clients after which the service exits.
 
-It must be shorter than CHECK_INTERVAL_SECONDS. Otherwise the health checks would keep the service running.
+It must be shorter than the interval between liveness probes. Otherwise they would keep the service running.
 """
 PING_TIMEOUT_SECONDS = 5.0
 CHECK_INTERVAL_SECONDS = 10.0
-"""The interval between health checks of the service."""
-MAX_FAILED_PINGS = 3
-"""The service is killed after this many consecutive failed health checks."""
+"""The interval between checks of podman's program, socket and wrapper scripts."""
 MAX_STARTUP_CHECKS = 12
 """The number of check intervals within which a new service must respond.
 
@@ -150,7 +141,7 @@ class PodmanService:
     """Runs `podman system service` whenever it has clients, and kills it if it stops responding.
 
     `enter` is a prefix for the command line, such as an nsenter command. `check_interval` is the number of
-    seconds between health checks. The service exits after `idle_seconds` without clients. `problems` receives
+    seconds between file checks. The service exits after `idle_seconds` without clients. `problems` receives
     the reason if podman does not start.
     """
 
@@ -313,6 +304,11 @@ class PodmanService:
         with contextlib.suppress(OSError):
             await asyncio.to_thread(self._write_scripts)
 
+    async def _keep_repairing_scripts(self) -> None:
+        while True:
+            await asyncio.sleep(self._check_interval)
+            await self._repair_scripts()
+
     async def _run_once(self, listener: socket.socket, settings: Path) -> None:
         """Run podman's API service until it exits. Raise ProgramFailed unless it exited when idle."""
         paths = self.paths
@@ -335,45 +331,25 @@ class PodmanService:
         async with running(program) as child:
             self.pid = child.pid
             try:
-                await race(child.wait_for_success(), self._kill_if_hung(child))
+                await race(child.wait_for_success(), self._require_first_response(child))
+                await race(child.wait_for_success(self._probe), self._keep_repairing_scripts())
             finally:
                 self.pid = 0
             # A program that succeeds at once, such as an empty file, would be restarted without a pause.
             if loop.time() - started_at <= self._idle_seconds / 2:
                 raise child.failure()
 
-    async def _kill_if_hung(self, child: Child) -> None:
-        """Kill podman's API service if it hangs, and raise ProgramFailed.
-
-        Containers are not affected, and a new service process takes over.
-        """
+    async def _require_first_response(self, child: Child) -> None:
         try:
             await self.ready(timeout_seconds=MAX_STARTUP_CHECKS * self._check_interval)
-        except RuntimeUnavailable:
+        except RuntimeUnavailable as error:
             failure = child.failure("it hangs before it responds to a request")
             self._supervisor.report(failure)
-        else:
-            await self._wait_until_unresponsive()
-            failure = child.failure("it was killed because it was unresponsive")
-        child.send_signal(signal.SIGKILL)
-        raise failure
+            raise failure from error
+        self._supervisor.mark_ready()
 
-    async def _wait_until_unresponsive(self) -> None:
-        failed_pings = 0
-        # Use a long timeout. A stalled SD card slows the service down, and killing it would break its current
-        # operation.
-        service = PodmanSocket(self.paths.socket, timeout=self._check_interval)
-        while failed_pings < MAX_FAILED_PINGS:
-            await asyncio.sleep(self._check_interval)
-            try:
-                await service.ping()
-            except RuntimeUnavailable as error:
-                failed_pings += 1
-                log.warning("podman's service does not respond: %s", error)
-            else:
-                failed_pings = 0
-                self._supervisor.mark_working()
-                await self._repair_scripts()
+    async def _probe(self) -> None:
+        await self.ready(timeout_seconds=math.inf)
 
 
 @contextlib.contextmanager

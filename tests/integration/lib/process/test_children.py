@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
-from edgekube.lib.process import children
-from edgekube.lib.process.children import Program, ProgramFailed, running
+from edgekube.lib.process import children, liveness
+from edgekube.lib.process.children import Program, ProgramFailed, ProgramHung, running
 from tests.support.waiting import until
 
 
@@ -66,7 +66,7 @@ async def test_canceled_block_kills_a_program_that_ignores_sigterm(monkeypatch, 
     async def run():
         async with running(shell("trap '' TERM; echo; exec sleep 100", output=output.append)) as child:
             started.append(child)
-            await child.raise_on_exit()
+            await asyncio.Event().wait()
 
     task = asyncio.create_task(run())
     await until(lambda: output and started)
@@ -76,3 +76,14 @@ async def test_canceled_block_kills_a_program_that_ignores_sigterm(monkeypatch, 
     await asyncio.wait([task])
     assert task.cancelled()
     assert started[0].exit_code == -signal.SIGKILL
+
+
+@pytest.mark.parametrize("script", ["echo $$; kill -STOP $$", "sh -c 'echo $$; kill -STOP $$' & wait"])
+async def test_stopped_program_or_worker_is_killed(monkeypatch, script):
+    monkeypatch.setattr(liveness, "SAMPLE_SECONDS", 0.001)
+    output = []
+    async with asyncio.timeout(10), running(shell(script, output=output.append)) as child:
+        with pytest.raises(ProgramHung):
+            await child.raise_on_exit()
+    assert child.exit_code == -signal.SIGKILL
+    await until(lambda: liveness.thread_states(int(output[0])) <= {"Z"})

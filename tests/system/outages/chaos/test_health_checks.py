@@ -8,6 +8,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from edgekube.install.local.up import UpError, down, start_supervisor
@@ -99,13 +100,11 @@ def test_server_starts_on_a_full_disk_and_reports_it(cluster):
     assert_recovers(cluster)
 
 
-def test_frozen_broker_is_reported(cluster):
+def test_frozen_broker_is_reported_and_restarted(cluster):
     broker = cluster.pid_of("mosquitto -c")
     os.kill(broker, signal.SIGSTOP)
-    try:
-        assert run(cluster, "status")[:2] == ["BrokerNotDelivering", "NotConnected"]
-    finally:
-        os.kill(broker, signal.SIGCONT)
+    assert run(cluster, "status")[:2] == ["BrokerNotDelivering", "NotConnected"]
+    eventually(lambda: not psutil.pid_exists(broker), "the broker is killed", 90)
     assert_recovers(cluster)
 
 

@@ -1,6 +1,21 @@
 """Tests that the supervisor restarts crashing programs quickly and that `edgekube status` shows the cause."""
 
-from edgekube.install.local.supervisor import Child
+import os
+import signal
+from unittest.mock import Mock
+
+from edgekube.install.local.supervisor import Child, Supervisor
+
+
+def test_stopped_helper_is_killed_but_a_paused_server_is_not(tmp_path, monkeypatch):
+    stopped = signal.SIGSTOP << 8 | 0x7F
+    events = [(0, 0), (7, stopped), (8, stopped)]
+    monkeypatch.setattr(os, "waitpid", lambda _, flags: events.pop() if flags & os.WUNTRACED else (0, 0))
+    monkeypatch.setattr(os, "kill", kill := Mock())
+    server = Child("server", (), process=Mock(pid=7))
+    Supervisor([server, Child("slirp4netns", (), is_helper=True, process=Mock(pid=8))], tmp_path)._reap(0)
+    kill.assert_called_once_with(8, signal.SIGKILL)
+    assert not server.crashes
 
 
 def test_supervisor_restart_delay_never_exceeds_five_seconds():

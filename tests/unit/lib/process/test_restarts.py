@@ -8,9 +8,11 @@ import pytest
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import FatalError
 from edgekube.lib.problems import Problems
-from edgekube.lib.process.children import ProgramFailed
+from edgekube.lib.process.children import ProgramFailed, ProgramHung
 from edgekube.lib.process.restarts import ProgramSupervisor
+from edgekube.lib.repeated_errors import RepeatedErrors
 from edgekube.lib.supervisor import Supervisor
+from tests.support.tasks import running
 
 pytestmark = pytest.mark.looptime
 
@@ -70,3 +72,26 @@ async def test_fatal_error_is_not_retried():
     with pytest.raises(FatalError):
         async with asyncio.timeout(1):
             await ProgramSupervisor("demo").run(run_once)
+
+
+@pytest.mark.parametrize(("error", "silent_failures"), [(ProgramFailed(), 3), (ProgramHung(), 1)])
+async def test_program_that_always_fails_after_a_while_stays_reported(error, silent_failures):
+    problems = Problems()
+    supervisor = ProgramSupervisor("demo", problems=problems)
+    for failures in range(6):
+        supervisor.mark_ready()
+        await asyncio.sleep(40)
+        assert bool(problems.current) == (failures > silent_failures)
+        await asyncio.sleep(supervisor.mark_failed(error))
+    supervisor.mark_ready()
+    await asyncio.sleep(81)
+    assert not problems.current
+
+
+async def test_single_failures_of_different_programs_are_no_repeated_error():
+    problems = Problems()
+    async with running(RepeatedErrors(problems, clock=asyncio.get_running_loop().time).run()):
+        for name in "abcdef":
+            ProgramSupervisor(name, problems=problems).mark_failed(ProgramFailed("broken"))
+            await asyncio.sleep(50)
+        assert not problems.current

@@ -7,6 +7,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from edgekube.api.edge.backups import Destination
+from edgekube.lib.problems import Problems
+from edgekube.lib.supervisor import Supervisor
 from edgekube.server.backups import destination, repository
 from edgekube.server.backups.destination import DestinationConnection
 from edgekube.server.backups.settings import BackupError
@@ -57,3 +59,19 @@ async def test_backup_of_the_server_contains_its_key_and_is_readable_after_a_pow
         record,
         {"cluster.snapshot": b"state", "snapshot.key": b"key"},
     )
+
+
+@pytest.mark.looptime
+async def test_outage_of_the_destination_fails_each_backup_but_is_no_problem_of_rclone(monkeypatch):
+    monkeypatch.setattr(
+        destination, "run_rclone", Mock(side_effect=[BackupError("no route") for _ in range(5)])
+    )
+    connection = DestinationConnection(FakeSettings(CONFIGURATION))
+    problems = Problems()
+    with Supervisor(problems).supervising():
+        async with running(connection.run()):
+            for _ in range(5):
+                with pytest.raises(BackupError, match="no route"):
+                    async with connection.open():
+                        pass
+                assert not problems.current

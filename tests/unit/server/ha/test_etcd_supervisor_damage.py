@@ -34,6 +34,7 @@ class Crash(etcd_process.EtcdExited):
         ({"checksums": [[None, 2, 2]]}, False),
         ({"exits": ["panic"] * 2}, True),
         ({"exits": ["panic"]}, False),
+        ({"exits": ["panic", "hang", "hang"]}, False),
         ({"exits": ["permission denied"] * 2}, False),
         ({"exits": ["panic"] * 2, "free_bytes": 0}, False),
         ({"exits": ["panic"] * 2, "phase": Phase.JOINING}, False),
@@ -48,7 +49,8 @@ async def test_data_is_discarded_only_for_confirmed_damage_and_an_intact_majorit
 
     async def run_once(_options):
         if exits:
-            raise Crash(exits.pop())
+            cause = exits.pop()
+            raise etcd_process.EtcdHung() if cause == "hang" else Crash(cause)
         await asyncio.Event().wait()
 
     monkeypatch.setattr(etcd_supervisor, "run_once", run_once)

@@ -407,8 +407,9 @@ async def test_killed_podman_service_restarts_without_affecting_containers(machi
         await open_runtime(service.url).containers.remove(container)
 
 
-async def test_hung_podman_service_is_killed_and_restarted(machine, tmp_path):
-    async with supervised(machine, "hung", check_interval=2.0) as service:
+async def test_hung_podman_service_is_killed_and_restarted(machine, tmp_path, monkeypatch):
+    monkeypatch.setattr("edgekube.lib.process.liveness.SAMPLE_SECONDS", 0.1)
+    async with supervised(machine, "hung") as service:
         runtime = open_runtime(service.url)
         await runtime.images.load(make_image(tmp_path))
         node = Node(machine, runtime, tmp_path)

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 from edgekube.agent.kubelet.offline.fencing import FenceDependencies, PodFence
 from edgekube.client.control.object_errors import ObjectErrors
+from edgekube.lib.problems import Problems
+from edgekube.lib.supervisor import Supervisor
 from edgekube.protocol.base import Disconnected
 from tests.support.controllers.local_volumes import pod
 from tests.support.tasks import running
@@ -110,3 +112,17 @@ async def test_pod_that_is_added_later_does_not_wait_for_the_timer_of_a_longer_l
         node.fence.add(later.worker)
         await asyncio.sleep(56)
     assert (bool(node.stopped), bool(later.stopped)) == (False, True)
+
+
+async def test_failing_guard_is_reported_until_it_starts(tmp_path):
+    node = Node(tmp_path)
+    node.start_guard.side_effect = OSError("damaged")
+    problems = Problems()
+    with Supervisor(problems).supervising():
+        async with running(node.fence.run()):
+            await asyncio.sleep(10)
+            [problem] = problems.current
+            assert problem.message == "The helper program fence_guard keeps failing: damaged"
+            node.start_guard.side_effect = None
+            await asyncio.sleep(3)
+            assert not problems.current

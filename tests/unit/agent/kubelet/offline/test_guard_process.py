@@ -1,7 +1,9 @@
 """Tests that the agent relies on the fencing guard only while that process holds its lock."""
 
 import fcntl
-from unittest.mock import AsyncMock
+import os
+import signal
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -28,3 +30,15 @@ async def test_guard_is_started_once_as_a_service_whose_failure_reboots_the_node
             await guard_process.start_guard(tmp_path)
     _test_run, start = run.mock_calls
     assert {"--property=FailureAction=reboot-force", "--property=WatchdogSec=15"} <= set(start.args)
+
+
+async def test_stopped_guard_is_killed_and_not_relied_on(tmp_path, monkeypatch):
+    monkeypatch.setattr(guard_process, "reboot_command", list)
+    monkeypatch.setattr(os, "kill", kill := Mock())
+    with opened_folder(tmp_path) as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        await guard_process.start_guard(tmp_path)
+        monkeypatch.setattr(guard_process, "thread_states", lambda _pid: {"T"})
+        with pytest.raises(OSError, match="hung"):
+            await guard_process.start_guard(tmp_path)
+    kill.assert_called_once_with(os.getpid(), signal.SIGKILL)

@@ -1,0 +1,85 @@
+"""Distinguishes a program that hangs from one that is slow.
+
+A timeout alone cannot do that. While a response is late, this module therefore samples the states of the
+program's threads (see proc_pid_stat(5)). A slow program is running or waiting for the disk.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+from edgekube.lib.aio import race
+
+Probe = Callable[[], Coroutine[Any, Any, None]]
+"""Returns when the program has responded. It must not cause disk writes or depend on another machine."""
+
+RUNNING = "R"
+WAITING_FOR_DISK = "D"
+STOPPED = "T"
+SAMPLE_SECONDS = 1.0
+SAMPLES_BETWEEN_PROBES = 10
+MAX_INACTIVE_SAMPLES = 30
+"""Samples are counted instead of seconds, so that a pause of the whole machine is not a hang."""
+MAX_RUNNING_SAMPLES = 600
+"""A program that runs for this long without responding to one probe is in an endless loop."""
+
+
+async def wait_until_hung(pid: int, probe: Probe | None) -> None:
+    """Return when a process hangs. Without a probe, only a stopped process or child is detected."""
+    while True:
+        await asyncio.sleep(SAMPLES_BETWEEN_PROBES * SAMPLE_SECONDS)
+        if await race(probe() if probe else _wait_while_stopped(pid), _confirm_hang(pid)):
+            return
+
+
+async def probe_connection(connect: Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]) -> None:
+    """Wait until a server reacts to an empty connection. The kernel accepts it even if the server hangs."""
+    with suppress(OSError):  # The cause may lie in this process, such as too many open files.
+        reader, writer = await connect
+        with closing(writer):
+            writer.write_eof()
+            await reader.read(1)
+
+
+def thread_states(pid: int) -> set[str]:
+    """Return the states of the threads of a process, or an empty set if it does not exist."""
+    states = set()
+    with suppress(OSError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            states.add((thread / "stat").read_bytes().rpartition(b") ")[2][:1].decode())
+    return states
+
+
+def children_of(pid: int) -> list[int]:
+    """Return the IDs of the processes that the main thread of a process has started, oldest first."""
+    with suppress(OSError):
+        return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split()]
+    return []
+
+
+def _states_with_children(pid: int) -> set[str]:
+    return thread_states(pid).union(*map(thread_states, children_of(pid)))
+
+
+async def _wait_while_stopped(pid: int) -> None:
+    while STOPPED in _states_with_children(pid):  # noqa: ASYNC110 - asyncio has no such event
+        await asyncio.sleep(SAMPLE_SECONDS)
+
+
+async def _confirm_hang(pid: int) -> bool:
+    inactive = 0
+    running = 0
+    while inactive < MAX_INACTIVE_SAMPLES and running < MAX_RUNNING_SAMPLES:
+        await asyncio.sleep(SAMPLE_SECONDS)
+        states = _states_with_children(pid)
+        if not states or WAITING_FOR_DISK in states:
+            inactive = 0
+            running = 0
+        elif RUNNING in states and STOPPED not in states:
+            inactive = 0
+            running += 1
+        else:
+            inactive += 1
+    return True
