@@ -1,19 +1,22 @@
-"""Fixtures for end-to-end tests: one shared cluster, and a namespace for each test."""
+"""Fixtures for end-to-end tests: shared clusters, and a namespace for each test."""
 
 import base64
+import contextlib
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.support.e2e.harness import Cluster, running_cluster
+from tests.support.e2e.connections import Connections
+from tests.support.e2e.harness import Cluster, Namespaced, running_cluster
+from tests.support.e2e.shared_labs import SharedLabs
 from tests.support.helm import helm
 
 __all__ = ["helm"]
 
 CLUSTER_FIXTURES = ("cluster", "policy_lab", "web_lab")
-"""The names of fixtures through which a module may run several variants of its own cluster."""
+"""The names of fixtures through which a module may run several variants of its cluster."""
 
 
 def pytest_collection_modifyitems(items):
@@ -40,7 +43,16 @@ def group_name(item):
         # Each worker starts its own copy of the shared cluster, so only one worker per folder uses it.
         return f"shared {item.path.parent.name}"
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    return " ".join([item.path.stem, *filter(None, map(parameters.get, CLUSTER_FIXTURES))])
+    name = item.module.LAB["name"] if hasattr(item.module, "LAB") else item.path.stem
+    variants = [each for each in map(parameters.get, CLUSTER_FIXTURES) if each not in {None, "routes"}]
+    return " ".join([name, *variants])
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown(item, nextitem):
+    """Let a shared lab stop after the last test of its group."""
+    if labs := (item.funcargs or {}).get("shared_labs"):
+        labs.is_needed_next = nextitem is not None and group_name(nextitem) == group_name(item)
 
 
 def is_long(item):
@@ -51,6 +63,21 @@ def is_long(item):
 def uses_shared_cluster(item):
     """Return whether a test runs in the shared cluster."""
     return "cluster" in item.fixturenames and not hasattr(item.module, "cluster")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def reused_connections():
+    """Make `Api` keep its connections open, because the tests poll the API server thousands of times."""
+    with contextlib.closing(Connections()) as connections, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("edgekube.install.local.up.RestClient", connections.client)
+        yield
+
+
+@pytest.fixture(scope="session")
+def shared_labs(tmp_path_factory) -> Iterator[SharedLabs]:
+    """Provide the labs that modules share."""
+    with contextlib.closing(SharedLabs(tmp_path_factory)) as labs:
+        yield labs
 
 
 @pytest.fixture(scope="session")
@@ -69,8 +96,8 @@ def namespace_name(cluster, request) -> Iterator[str]:
 
 @pytest.fixture
 def k(cluster, namespace_name):
-    """Provide a function that runs kubectl in the test's namespace."""
-    return lambda *words, **more: cluster.kubectl("-n", namespace_name, *words, **more)
+    """Provide kubectl and API requests in the test's namespace."""
+    return Namespaced(cluster, namespace_name)
 
 
 @pytest.fixture

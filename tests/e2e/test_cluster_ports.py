@@ -34,8 +34,8 @@ spec: {{type: LoadBalancer, selector: {{app: thief}}, ports: [{{port: 8883, targ
 def test_host_port_and_service_cannot_take_over_control_plane_ports(cluster, k, namespace_name):
     (node,) = cluster.items(core.NODES)
     address = next(item["address"] for item in node["status"]["addresses"] if item["type"] == "InternalIP")
-    k("apply", "-f", "-", stdin=PORT_HIJACK_MANIFESTS)
-    k("wait", "--for=condition=Ready", "pod/thief", "--timeout=60s", timeout=70)
+    k.create(PORT_HIJACK_MANIFESTS)
+    k.wait_for_pod("thief")
 
     def has_event(reason, text):
         events = cluster.items(core.EVENTS, namespace=namespace_name)

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -63,9 +64,9 @@ IN_POD = 'mount --bind "$1" /etc/resolv.conf; shift; exec "$@"'
 
 def test_pod_resolves_short_and_fully_qualified_service_names(cluster, namespace_name, k, tmp_path):
     """Use libc's resolver with the pod's network and settings, because static busybox's is unreliable."""
-    k("apply", "-f", "-", stdin=PETS.replace("SPACE", namespace_name))
-    k("wait", "--for=condition=Ready", "pod/rex", "--timeout=60s", timeout=70)
-    pod = json.loads(k("get", "pod", "rex", "-o", "json"))
+    k.create(PETS.replace("SPACE", namespace_name))
+    k.wait_for_pod("rex")
+    pod = k.get(core.PODS, "rex")
     settings = tmp_path / "resolv.conf"
     settings.write_text(k("exec", "rex", "--", "cat", "/etc/resolv.conf"))
     inside = (
@@ -89,7 +90,7 @@ def test_pod_resolves_short_and_fully_qualified_service_names(cluster, namespace
         assert result.returncode == 0, result.stderr
         return list(json.loads(result.stdout).values())
 
-    shop = [json.loads(k("get", "service", "shop", "-o", "json"))["spec"]["clusterIP"]]
+    shop = [k.get(core.SERVICES, "shop")["spec"]["clusterIP"]]
     eventually(lambda: ask("pets") == [[pod["status"]["podIP"]]], "the headless Service resolves")
     assert ask(*KNOWN) == [shop] * len(KNOWN)
     assert ask(*HEADLESS) == [[pod["status"]["podIP"]]] * len(HEADLESS)

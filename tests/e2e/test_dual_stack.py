@@ -10,14 +10,15 @@ import json
 import pytest
 
 from edgekube.api.kinds import core_v1 as core
-from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import NODE_WEB
+from tests.support.e2e.shared_labs import TWO_LANS
 from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.network.distribution import assert_even
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
+LAB = TWO_LANS
 DNS = "10.96.0.10"
 POOL = "10.50.0.240-10.50.0.249, fd00:50:0::240-fd00:50:0::249"
 SERVICES = {
@@ -59,8 +60,8 @@ class WebLab:
             }
             for name, spec in SERVICES.items()
         ]
-        self.cluster.kubectl("apply", "-f", "-", stdin=NODE_WEB)
-        self.cluster.kubectl("apply", "-f", "-", stdin="\n---\n".join(map(json.dumps, trees)))
+        self.cluster.create(NODE_WEB)
+        self.cluster.create("\n---\n".join(map(json.dumps, trees)))
         self.cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
         for pod in self.cluster.items(core.PODS, labels="app=web"):
             node = pod["spec"]["nodeName"]
@@ -91,9 +92,8 @@ class WebLab:
 
 
 @pytest.fixture(scope="module")
-def web_lab(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("dual")
-    with running_lab(directory, name="ek-dual", nodes=3, lans=2, families="IPv4,IPv6") as cluster:
+def web_lab(shared_labs):
+    with shared_labs.borrow(LAB) as cluster:
         yield WebLab(cluster).deploy()
 
 

@@ -34,7 +34,7 @@ def test_pods_share_a_host_port_by_address_and_protocol(cluster, k):
     (node,) = cluster.items(core.NODES)
     address = next(item["address"] for item in node["status"]["addresses"] if item["type"] == "InternalIP")
     bindings = {"pod1": ("127.0.0.1", "TCP"), "pod2": (address, "TCP"), "pod3": (address, "UDP")}
-    k("apply", "-f", "-", stdin="---".join(server(name, *binding) for name, binding in bindings.items()))
+    k.create("---".join(server(name, *binding) for name, binding in bindings.items()))
     k("wait", "--for=condition=Ready", "pod", "--all", "--timeout=60s", timeout=70)
 
     def answer(host: str, *flags: str) -> str:

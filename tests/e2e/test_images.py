@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lib.architecture import goarch
 from tests.support.waiting import eventually
@@ -30,8 +31,8 @@ def test_pod_waiting_for_image_starts_after_image_import(cluster, k, tmp_path):
         architecture=goarch(),
     )
     assert image("import", str(tmp_path / "app.tar")).stdout.startswith(f"Imported {name}:latest")
-    k("wait", "--for=condition=Ready", "pod/app", "--timeout=60s")
+    k.wait_for_pod("app")
     assert "is in use by pod" in image("rm", name).stderr
-    k("delete", "pod", "app")
+    k.delete(core.PODS, "app")
     eventually(lambda: image("rm", name).returncode == 0, "the image is removed")
     assert name not in image("ls").stdout

@@ -90,7 +90,7 @@ metadata: {{name: shop}}
 type: kubernetes.io/tls
 data: {{tls.crt: {data["crt"]}, tls.key: {data["key"]}}}
 """
-    k("apply", "-f", "-", stdin=secret + "---" + SITE)
+    k.create(secret + "---" + SITE)
     k("rollout", "status", "deployment/shop", "--timeout=60s")
     eventually(
         lambda: request_site(cluster, "http://10.50.0.2:8088/").stdout == "hello\n", "the site responds"

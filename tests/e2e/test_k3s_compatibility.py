@@ -25,9 +25,9 @@ def test_node_matches_k3s_in_log_paths_port_53_use_localhost_node_ports_and_exec
         "until [ -e /go ]; do sleep 1; done"
     )
     pod = volume_user("web", "hostPath: {path: /var/log}", command=script)
-    k("apply", "-f", "-", stdin=pod.replace("/data", "/var/log"))
+    k.create(pod.replace("/data", "/var/log"))
     port = k("expose", "pod/web", "--port=8080", "--type=NodePort", "-o", "jsonpath={..nodePort}")
-    k("wait", "--for=condition=Ready", "pod/web", "--timeout=100s", timeout=110)
+    k.wait_for_pod("web")
     eventually(
         lambda: cluster.inside("curl", "-sm5", f"127.0.0.1:{port}").stdout == "hello\n",
         "the NodePort responds on localhost",

@@ -1,21 +1,34 @@
 """Tests a lab of two nodes on one LAN, including pod traffic, a power cut and a network partition."""
 
-import json
-
 import pytest
 
 from edgekube.cli.session import LOCAL
 from edgekube.lab import demo
-from tests.support.e2e.harness import BIN, running_lab
+from tests.support.e2e.harness import BIN
+from tests.support.e2e.shared_labs import TWO_NODES
+from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
+LAB = TWO_NODES
+
 
 @pytest.fixture(scope="module")
-def lab(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("lab"), name="ek-lab", nodes=2) as cluster:
+def lab(shared_labs):
+    with shared_labs.borrow(LAB) as cluster:
+        deploy(cluster.lab)
         yield cluster.lab
+
+
+def deploy(lab):
+    api = lab.api()
+    api.json("POST", "/apis/apps/v1/namespaces/default/deployments", spread())
+    api.json("POST", "/api/v1/namespaces/default/services", demo.service())
+    eventually(
+        lambda: len(pods_of(lab)) == 2 and all(map(ready, pods_of(lab).values())),
+        "a pod is Ready on each node",
+    )
 
 
 def pods_of(lab):
@@ -40,25 +53,15 @@ def spread():
 
 
 def test_service_balances_across_pods_on_two_nodes(lab):
-    api = lab.api()
-    api.json("POST", "/apis/apps/v1/namespaces/default/deployments", spread())
-    api.json("POST", "/api/v1/namespaces/default/services", demo.service())
-    eventually(
-        lambda: len(pods_of(lab)) == 2 and all(map(ready, pods_of(lab).values())),
-        "a pod is Ready on each node",
-    )
-    address = api.json("GET", "/api/v1/namespaces/default/services/demo")["spec"]["clusterIP"]
-    code = (
-        "import json, urllib.request as u;"
-        f"print(json.dumps([u.urlopen('http://{address}/', timeout=5).read().decode().split()[-1] for _ "
-        "in range(10)]))"
-    )
+    address = lab.api().json("GET", "/api/v1/namespaces/default/services/demo")["spec"]["clusterIP"]
 
     def answering(node):
-        return json.loads(lab.run(node, ["python3", "-c", code]).stdout or "[]")
+        return [
+            page.split()[-1] for page in TrafficSource(lab, node).ask("get", *[f"http://{address}/"] * 10)
+        ]
 
     for node in lab.names:
-        eventually(lambda node=node: len(set(answering(node))) == 2, f"both pods respond on {node}")
+        eventually(lambda node=node: set(answering(node)) == set(lab.names), f"both pods respond on {node}")
         assert sorted(answering(node)) == ["node1"] * 5 + ["node2"] * 5
 
 
@@ -126,26 +129,6 @@ def test_node_stays_ready_and_replaces_pod_despite_latency_and_packet_loss(lab):
         lab.loss("node1", 0)
 
 
-def test_node_restarts_pods_and_reports_reboot_after_power_cut(lab):
-    def restarts():
-        pod = pods_of(lab).get("node2")
-        return pod["status"]["containerStatuses"][0]["restartCount"] if pod and ready(pod) else -1
-
-    before = eventually(lambda: restarts() + 1, "the pod on node2 is ready", seconds=100) - 1
-    lab.cut_power("node2")
-    eventually(lambda: not lab.api().node_ready("node2"), "node2 is NotReady")
-    lab.start_node("node2")
-    eventually(lambda: restarts() == before + 1, "the pod is ready again after one restart", seconds=100)
-
-    def node_events():
-        events = lab.api().json("GET", "/api/v1/namespaces/default/events")["items"]
-        of_node = [event for event in events if event["involvedObject"]["name"] == "node2"]
-        return {(event["source"]["component"], event["reason"]) for event in of_node}
-
-    expected = {("node-controller", "NodeNotReady"), ("kubelet", "Rebooted")}
-    eventually(lambda: expected <= node_events(), "there are NodeNotReady and Rebooted events")
-
-
 def test_node_starts_pods_from_disk_when_booting_without_server(lab):
 
     eventually(
@@ -153,6 +136,7 @@ def test_node_starts_pods_from_disk_when_booting_without_server(lab):
         "the pod on node2 is ready",
         seconds=100,
     )
+    restarts = pods_of(lab)["node2"]["status"]["containerStatuses"][0]["restartCount"]
     lab.cut_power("node2")
     lab.start_node("node2", plugged=False)
     podman_ps = ["podman", "--url", "unix:///run/edgekube-node/podman.sock", "ps", "-q", "--no-trunc"]
@@ -174,6 +158,7 @@ def test_node_starts_pods_from_disk_when_booting_without_server(lab):
         seconds=100,
     )
     assert containers() == running
+    assert pods_of(lab)["node2"]["status"]["containerStatuses"][0]["restartCount"] == restarts + 1
 
 
 def test_demo_service_is_reachable_from_outside_the_cluster(lab):

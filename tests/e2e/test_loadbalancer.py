@@ -8,12 +8,13 @@ import json
 import pytest
 
 from edgekube.api.kinds import core_v1 as core
-from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import NODE_WEB
+from tests.support.e2e.shared_labs import TWO_NODES
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
+LAB = TWO_NODES
 POOL = """
 apiVersion: v1
 kind: ConfigMap
@@ -38,9 +39,10 @@ spec:
 
 
 @pytest.fixture(scope="module", params=["routes", pytest.param("vxlan", marks=pytest.mark.extended)])
-def cluster(tmp_path_factory, request):
-    directory = tmp_path_factory.mktemp("balanced")
-    with running_lab(directory, name="ek-balanced", nodes=2, network=request.param) as running:
+def cluster(shared_labs, request):
+    with shared_labs.borrow(LAB if request.param == "routes" else LAB | {"network": "vxlan"}) as running:
+        running.create(WEB)
+        running.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
         yield running
 
 
@@ -61,8 +63,6 @@ def fetch_from_lan(cluster, address, path="/"):
 
 @pytest.mark.long
 def test_load_balancer_switches_from_node_ips_to_an_address_pool_ip_that_survives_node_failure(cluster):
-    cluster.kubectl("apply", "-f", "-", stdin=WEB)
-    cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
     nodes = sorted(cluster.lab.address(node) for node in cluster.lab.names)
     eventually(lambda: sorted(service(cluster, "web")[0]) == nodes, "the Service has the nodes' addresses")
     for address in nodes:
@@ -119,7 +119,9 @@ def test_load_balancer_switches_from_node_ips_to_an_address_pool_ip_that_survive
 
 
 def test_ip_of_deleted_load_balancer_returns_to_the_address_pool_and_is_reused(cluster):
-    cluster.kubectl("delete", "service", "near", "--wait=true", timeout=60)
+    cluster.kubectl("apply", "-f", "-", stdin=POOL)
+    eventually(lambda: service(cluster, "near")[0] == ["10.50.0.201"], "Service near has a pool address")
+    cluster.delete(core.SERVICES, "near")
     spec = {"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}
     tree = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "next"}, "spec": spec}
     cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))

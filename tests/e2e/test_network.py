@@ -15,14 +15,15 @@ from urllib.parse import urlsplit
 import pytest
 
 from edgekube.api.kinds import core_v1 as core
-from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import node_web
+from tests.support.e2e.shared_labs import HOST_ROUTES
 from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.network.distribution import assert_even
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
+LAB = HOST_ROUTES
 DNS = "10.96.0.10"
 EXTERNAL_ADDRESS = "203.0.113.7"
 API_SERVER_NAME = "kubernetes.default.svc.cluster.local"
@@ -58,7 +59,7 @@ class WebLab:
         self.services = {}
 
     def deploy(self):
-        self.cluster.kubectl("apply", "-f", "-", stdin=WEB)
+        self.cluster.create(WEB)
         trees = [
             {
                 "apiVersion": "v1",
@@ -68,7 +69,7 @@ class WebLab:
             }
             for name, spec in SERVICES.items()
         ]
-        self.cluster.kubectl("apply", "-f", "-", stdin="\n---\n".join(map(json.dumps, trees)))
+        self.cluster.create("\n---\n".join(map(json.dumps, trees)))
         self.cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
         for pod in self.cluster.items(core.PODS, labels="app=web"):
             node = pod["spec"]["nodeName"]
@@ -106,16 +107,10 @@ class WebLab:
         return self.services[service]["ports"][0]["nodePort"]
 
 
-LANS_BY_MODE = {"routes": 1, "vxlan": 2}
-"""The number of LANs for each routing mode."""
-
-
 @pytest.fixture(scope="module", params=["routes", pytest.param("vxlan", marks=pytest.mark.extended)])
-def web_lab(tmp_path_factory, request):
-    mode = request.param
-    with running_lab(
-        tmp_path_factory.mktemp("net"), name=f"ek-{mode}", nodes=3, lans=LANS_BY_MODE[mode], network=mode
-    ) as cluster:
+def web_lab(shared_labs, request):
+    layout = LAB if request.param == "routes" else LAB | {"network": "vxlan", "lans": 2}
+    with shared_labs.borrow(layout) as cluster:
         yield WebLab(cluster).deploy()
 
 
@@ -475,6 +470,12 @@ def test_pods_stay_reachable_after_node_ip_address_changes(web_lab):
     """Change the address as DHCP might. Nodes on the same LAN and behind the tunnel must follow it."""
     old = web_lab.lab.address("node3")
     new = "10.50.0.112"
+    move_node3(web_lab, old, new=new)
+    move_node3(web_lab, new, new=old)
+
+
+def move_node3(web_lab, old, *, new):
+    """Replace the address of node3, and wait until the cluster uses the new one."""
     script = f"ip address delete {old}/24 dev eth0 && ip address add {new}/24 dev eth0" + "".join(
         f" && ip route replace {net} via {by}" for net, by in web_lab.lab.topology["node3"].routes
     )

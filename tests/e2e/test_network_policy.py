@@ -1,19 +1,21 @@
-"""Tests NetworkPolicies in a two-node lab, including probes, kubectl output and offline nodes.
+"""Tests NetworkPolicies on two nodes, including probes, kubectl output and offline nodes.
 
 The common policy recipes are tested in test_network_policy_recipes.py.
 """
 
 import json
+import sys
 
 import pytest
 
 from edgekube.lab import demo
-from tests.support.e2e.harness import running_lab
+from tests.support.e2e.shared_labs import HOST_ROUTES
 from tests.support.pods import pod_manifest
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
+LAB = HOST_ROUTES
 POLICIES = "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies"
 PODS = {
     # The node and labels of each pod, by namespace/name.
@@ -103,7 +105,9 @@ class Shop:
             node = PODS[source][0]
             command = ["nsenter", f"--net=/run/netns/ek-{self.uids[source]}"]
             targets = {name: where for name, where in self.targets.items() if itself or name != source}
-        out = self.lab.run(node, [*command, "python3", "-I", "-S", "-c", CONNECT_SCRIPT, json.dumps(targets)])
+        out = self.lab.run(
+            node, [*command, sys.executable, "-I", "-S", "-c", CONNECT_SCRIPT, json.dumps(targets)]
+        )
         assert out.returncode == 0, out.stderr
         return {name for name, answered in json.loads(out.stdout).items() if answered}
 
@@ -142,8 +146,8 @@ EVERYTHING = {*PODS, SERVICE, OUTSIDE}
 
 
 @pytest.fixture(scope="module")
-def lab(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("lab"), name="ek-pol", nodes=2) as cluster:
+def lab(shared_labs):
+    with shared_labs.borrow(LAB) as cluster:
         yield cluster
 
 

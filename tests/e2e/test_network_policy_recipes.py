@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.e2e import netpeer
-from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IDLE_COMMAND, IMAGE
 from tests.support.e2e.policy_recipes import (
     CLIENT,
@@ -31,19 +30,21 @@ from tests.support.e2e.policy_recipes import (
     from_web,
     to_web,
 )
+from tests.support.e2e.shared_labs import HOST_ROUTES
 from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.pods import pod_manifest
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
+LAB = HOST_ROUTES
 OPEN = Step()
 INITIAL_TIMEOUT_SECONDS = 0.15
 """The response timeout in the first round of connectivity checks."""
 MAX_TIMEOUT_SECONDS = 3.0
 """The limit up to which the response timeout grows in later rounds."""
 CONFIRM_TIMEOUT_SECONDS = 0.3
-"""The minimum response timeout in the final round, which confirms the result."""
+"""The minimum response timeout in the final rounds, which confirm the result."""
 MERGE = "application/merge-patch+json"
 PROBE = (sys.executable, "-I", "-S", str(Path(netpeer.__file__)))
 
@@ -87,6 +88,7 @@ class PolicyLab:
         self.peers = {}
         self.endpoints = {}
         self.node_ports = {}
+        self.last_reached = set()
 
     def open(self, stack):
         for name, labels in NAMESPACES.items():
@@ -139,10 +141,14 @@ class PolicyLab:
         """Return the targets that `source` can try. The LAN has no route to pods, so it uses NodePorts."""
         return self.node_ports if source == LAN else self.endpoints
 
-    def reached(self, timeout):
-        """Return every (source, pod, port) whose connection succeeds within `timeout` seconds."""
+    def reached(self, connections, timeout):
+        """Try each (source, pod, port), and return those that succeed within `timeout` seconds."""
         for source, peer in self.peers.items():
-            targets = {" ".join(target): endpoint for target, endpoint in self.targets(source).items()}
+            targets = {
+                " ".join(target): endpoint
+                for target, endpoint in self.targets(source).items()
+                if (source, *target) in connections
+            }
             peer.send("reach", targets, timeout)
         found = set()
         for source, peer in self.peers.items():
@@ -166,24 +172,33 @@ class PolicyLab:
     def expect(self, step):
         """Wait until the connectivity is exactly as the step expects.
 
-        A slow connection looks like a blocked one, so a second round must confirm blocked connections.
+        The rounds first try only the connections that must change, and then all of them. A slow connection
+        looks like a blocked one, so a last round must confirm the blocked connections.
         """
+        everything = self.expected_traffic(OPEN)
         expected = self.expected_traffic(step)
-        seen = set()
+        wrong = expected ^ self.last_reached
         timeout = INITIAL_TIMEOUT_SECONDS
 
+        def mismatches(connections, seconds):
+            return self.reached(connections, seconds) ^ (expected & connections)
+
         def settled():
-            nonlocal seen, timeout
-            seen = self.reached(timeout)
-            if seen == expected and step is not OPEN:
-                seen = self.reached(max(timeout, CONFIRM_TIMEOUT_SECONDS))
+            nonlocal wrong, timeout
+            patient = max(timeout, CONFIRM_TIMEOUT_SECONDS)
+            wrong = (
+                mismatches(wrong, timeout)
+                or mismatches(everything, patient)
+                or mismatches(everything - expected, patient)
+            )
             timeout = min(timeout * 1.3, MAX_TIMEOUT_SECONDS)
-            return seen == expected
+            return not wrong
 
         with contextlib.suppress(pytest.fail.Exception):
             eventually(settled, "", seconds=45)
-        missing = sorted(expected - seen)
-        unexpected = sorted(seen - expected)
+        self.last_reached = expected ^ wrong
+        missing = sorted(wrong & expected)
+        unexpected = sorted(wrong - expected)
         assert not missing and not unexpected, (
             f"unexpectedly blocked: {missing}, unexpectedly allowed: {unexpected}"
         )
@@ -234,10 +249,9 @@ def service(name):
 
 
 @pytest.fixture(scope="module", params=["routes", pytest.param("vxlan", marks=pytest.mark.extended)])
-def policy_lab(tmp_path_factory, request):
-    directory = tmp_path_factory.mktemp("recipes")
+def policy_lab(shared_labs, request):
     with (
-        running_lab(directory, name="ek-rec", nodes=2, network=request.param) as cluster,
+        shared_labs.borrow(LAB | {"network": request.param}) as cluster,
         contextlib.ExitStack() as stack,
     ):
         policy_lab = PolicyLab(cluster).open(stack)

@@ -62,7 +62,7 @@ def pod(name, command, spec=None, **container):
 
 
 def put(board, tree):
-    board.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
+    board.create(json.dumps(tree))
 
 
 def phase(board, name):
@@ -99,14 +99,14 @@ def fill(path):
 
 def test_disk_pressure_evicts_pod_that_filled_the_disk_and_node_recovers(board):
     put(board, pod("quiet", IDLE_COMMAND))
-    board.kubectl("wait", "--for=condition=Ready", "pod/quiet", "--timeout=60s")
+    board.wait_for_pod("quiet")
     before = container_id(board, "quiet")
     disk = board.options.data_dir / "agent"
     running = agent(board)
     # Stay just short of the threshold. Otherwise, the pod could be evicted while it is still writing.
     left = DISK_SIZE_MIB * 43 // 100
     much = (shutil.disk_usage(disk).free >> 20) - left
-    script = f"head -c {much}m /dev/zero > /data/much; sleep 3600"
+    script = f"dd if=/dev/zero of=/data/much bs=1M count={much}; sleep 3600"
     put(
         board,
         pod(
@@ -193,7 +193,7 @@ def test_static_pod_runs_and_its_deleted_mirror_pod_is_recreated(board):
 
 def test_pods_keep_running_when_podman_service_is_killed(board):
     put(board, pod("steady", IDLE_COMMAND))
-    board.kubectl("wait", "--for=condition=Ready", "pod/steady", "--timeout=50s")
+    board.wait_for_pod("steady")
     before = container_id(board, "steady")
     board.kubectl("exec", "steady", "--", "true")  # This starts the service if it has already exited.
     old = board.kill("system service")
@@ -212,7 +212,7 @@ def agent(board):
 
 def test_pods_survive_agent_restart_but_are_terminated_on_node_shutdown(board):
     put(board, pod("calm", IDLE_COMMAND))
-    board.kubectl("wait", "--for=condition=Ready", "pod/calm", "--timeout=50s")
+    board.wait_for_pod("calm")
     before = container_id(board, "calm")
     old = board.kill("edgekube.cli.main agent", signal.SIGTERM)
     eventually(lambda: agent(board) not in (0, old), "the agent is restarted")

@@ -33,8 +33,8 @@ def test_csi_volume_is_attached_mounted_and_detached(cluster, namespace_name, k)
         volume_user("claim", "persistentVolumeClaim: {claimName: nas}"),
         volume_user("inline", csi + "}"),
     )
-    k("apply", "-f", "-", stdin="---".join(parts))
-    k("wait", "--for=condition=Ready", "pod/inline", "--timeout=100s", timeout=110)
+    k.create("---".join(parts))
+    k.wait_for_pod("inline")
     eventually(
         lambda: "ContainerCreating" in k("get", "pod", "claim"), "the pod is waiting for the attachment"
     )
@@ -50,7 +50,7 @@ def test_csi_volume_is_attached_mounted_and_detached(cluster, namespace_name, k)
         "-p",
         attached,
     )
-    k("wait", "--for=condition=Ready", "pod/claim", "--timeout=100s", timeout=110)
+    k.wait_for_pod("claim")
     assert k("exec", "claim", "--", "sh", "-c", "cat /data/a; touch /data/b") == "film\n"
     (driver,) = cluster.api.json("GET", "/apis/storage.k8s.io/v1/csinodes/edge1")["spec"]["drivers"]
     assert (driver["nodeID"], driver["topologyKeys"]) == ("nas-client-1", ["nas.example.com/room"])
@@ -85,8 +85,8 @@ def test_device_plugin_allocates_device_to_pod(cluster, k):
     consumer = sleeper(
         "zigbee", command=IDLE_COMMAND[2], extra="    resources: {limits: {example.com/stick: 1}}\n"
     )
-    k("apply", "-f", "-", stdin=f"{plugin('devices', 'example.com/stick')}---{consumer}")
-    k("wait", "--for=condition=Ready", "pod/zigbee", "--timeout=100s", timeout=110)
+    k.create(f"{plugin('devices', 'example.com/stick')}---{consumer}")
+    k.wait_for_pod("zigbee")
     assert k("exec", "zigbee", "--", "sh", "-c", "echo $STICK; head -c2 /dev/stick") == "zero\n\0\0"
     status = cluster.api.json("GET", "/api/v1/nodes/edge1")["status"]
     assert [status[part]["example.com/stick"] for part in ("capacity", "allocatable")] == ["3", "2"]
@@ -110,8 +110,8 @@ def test_dra_driver_prepares_and_cleans_up_claim_for_pod(cluster, k):
   securityContext: {runAsUser: 7, runAsGroup: 8, supplementalGroups: [9]}
 """
     parts = (NPU, plugin("dra", "npu.example.com"), sleeper("vision", command=IDLE_COMMAND[2], extra=extra))
-    k("apply", "-f", "-", stdin="---".join(parts))
-    k("wait", "--for=condition=Ready", "pod/vision", "--timeout=200s", timeout=210)
+    k.create("---".join(parts))
+    k.wait_for_pod("vision")
     assert k("exec", "vision", "--", "sh", "-c", "echo $CLAIM; ls /dev/npu") == "mine\n/dev/npu\n"
     user = k("get", "pod/vision", "-o", "jsonpath={.status.containerStatuses[0].user.linux}")
     assert user == '{"gid":8,"supplementalGroups":[8,9],"uid":7}'

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.harness import IMAGE
 from tests.support.pods import pod_manifest
 from tests.support.waiting import eventually
@@ -24,17 +25,13 @@ def pod(name, spec, **container):
     return json.dumps(pod_manifest(name, {"terminationGracePeriodSeconds": 2, **spec}, container=main))
 
 
-def ready(k, name):
-    k("wait", "--for=condition=Ready", f"pod/{name}", "--timeout=60s")
-
-
 def status_of(k, name):
-    return json.loads(k("get", "pod", name, "-o", "json"))["status"]
+    return k.get(core.PODS, name)["status"]
 
 
 def test_kubectl_debug_container_sees_processes_of_its_target(cluster, k, namespace_name):
-    k("apply", "-f", "-", stdin=pod("web", {}, command=["sh", "-c", "exec sleep 4242"]))
-    ready(k, "web")
+    k.create(pod("web", {}, command=["sh", "-c", "exec sleep 4242"]))
+    k.wait_for_pod("web")
     args = [
         "-n",
         namespace_name,
@@ -70,7 +67,7 @@ def test_kubectl_debug_container_sees_processes_of_its_target(cluster, k, namesp
         0,
     )
     assert status_of(k, "web")["containerStatuses"][0]["restartCount"] == 0
-    k("delete", "pod", "web", "--wait=true")
+    k.delete(core.PODS, "web")
 
 
 def test_container_stdin_stays_open_for_next_kubectl_attach(cluster, namespace_name, k):
@@ -99,8 +96,8 @@ def cgroup_value(container_id, controller, v1, v2):
 def test_pod_resize_updates_cgroup_limits_without_restart(k):
     small = {"requests": {"cpu": "100m", "memory": "32Mi"}, "limits": {"cpu": "200m", "memory": "64Mi"}}
     large = {"requests": {"cpu": "150m", "memory": "48Mi"}, "limits": {"cpu": "400m", "memory": "96Mi"}}
-    k("apply", "-f", "-", stdin=pod("web", {}, resources=small))
-    ready(k, "web")
+    k.create(pod("web", {}, resources=small))
+    k.wait_for_pod("web")
     before = status_of(k, "web")["containerStatuses"][0]
     assert before["resources"] == small
     patch = {"spec": {"containers": [{"name": "main", "resources": large}]}}
@@ -130,7 +127,7 @@ def test_pod_resize_updates_cgroup_limits_without_restart(k):
     huge["spec"]["containers"][0]["resources"]["requests"]["memory"] = "900Gi"
     refused = k("patch", "pod", "web", "--subresource", "resize", "--patch", json.dumps(huge), check=False)
     assert "node didn't have enough allocatable resources: memory" in refused
-    k("delete", "pod", "web", "--wait=true")
+    k.delete(core.PODS, "web")
 
 
 def test_pod_volumes_groups_capabilities_and_sidecar_take_effect_in_container(k):
@@ -183,7 +180,7 @@ def test_pod_volumes_groups_capabilities_and_sidecar_take_effect_in_container(k)
         }
     ]
     main = {"volumeMounts": mounts, "env": env, "command": ["sh", "-c", script + "; ls -l /tmp/x"]}
-    k("apply", "-f", "-", stdin=pod("probe", spec, **main))
+    k.create(pod("probe", spec, **main))
     eventually(lambda: status_of(k, "probe").get("phase") in ("Succeeded", "Failed"), "the pod has finished")
     text = k("logs", "probe", "-c", "main")
     assert "made before" in text
@@ -206,7 +203,7 @@ def test_pod_volumes_groups_capabilities_and_sidecar_take_effect_in_container(k)
     status = status_of(k, "probe")
     sidecar = status["initContainerStatuses"][1]
     assert "terminated" in sidecar["state"], "the sidecar is still running after the pod finished"
-    k("delete", "pod", "probe", "--wait=true")
+    k.delete(core.PODS, "probe")
 
 
 def test_containers_in_pod_share_dev_shm_and_ipc_and_uts_namespaces(k):
@@ -221,8 +218,8 @@ def test_containers_in_pod_share_dev_shm_and_ipc_and_uts_namespaces(k):
     )
     tree = json.loads(text)
     tree["spec"]["containers"].append(other)
-    k("apply", "-f", "-", stdin=json.dumps(tree))
-    ready(k, "pair")
+    k.create(json.dumps(tree))
+    k.wait_for_pod("pair")
     read = ("exec", "pair", "-c", "other", "--", "cat", "/dev/shm/word")
     eventually(lambda: k(*read, check=False) == "shared\n", "the other container reads the file")
     script = ("--", "sh", "-c", "hostname; readlink /proc/1/ns/ipc; readlink /proc/1/ns/uts")
@@ -230,7 +227,7 @@ def test_containers_in_pod_share_dev_shm_and_ipc_and_uts_namespaces(k):
     namespaces = k("exec", "pair", "-c", first, *script)
     assert namespaces.split()[0] == "pair"
     assert k("exec", "pair", "-c", "other", *script) == namespaces
-    k("delete", "pod", "pair", "--wait=true")
+    k.delete(core.PODS, "pair")
 
 
 def test_runtime_class_selects_oci_runtime_and_unknown_handler_is_reported(k, namespace_name):
@@ -241,10 +238,10 @@ def test_runtime_class_selects_oci_runtime_and_unknown_handler_is_reported(k, na
             "metadata": {"name": f"{namespace_name}-{name}"},
             "handler": handler,
         }
-        k("apply", "-f", "-", stdin=json.dumps(tree))
-    k("apply", "-f", "-", stdin=pod("good", {"runtimeClassName": f"{namespace_name}-good"}))
-    k("apply", "-f", "-", stdin=pod("bad", {"runtimeClassName": f"{namespace_name}-bad"}))
-    ready(k, "good")
+        k.create(json.dumps(tree))
+    k.create(pod("good", {"runtimeClassName": f"{namespace_name}-good"}))
+    k.create(pod("bad", {"runtimeClassName": f"{namespace_name}-bad"}))
+    k.wait_for_pod("good")
     waiting = eventually(
         lambda: (
             (status_of(k, "bad").get("containerStatuses") or [{"state": {}}])[0]["state"]
@@ -255,5 +252,5 @@ def test_runtime_class_selects_oci_runtime_and_unknown_handler_is_reported(k, na
     )
     assert "nosuch" in waiting
     for name in ("good", "bad"):
-        k("delete", "pod", name, "--wait=true")
+        k.delete(core.PODS, name)
         k("delete", "runtimeclass", f"{namespace_name}-{name}")

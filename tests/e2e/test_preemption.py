@@ -28,10 +28,10 @@ spec:
 """  # noqa: E501
 
     try:
-        k("apply", "-f", "-", stdin=pod("first", "low"))
-        k("wait", "--for=condition=Ready", "pod/first", "--timeout=60s")
-        k("apply", "-f", "-", stdin=pod("second", "high"))
-        k("wait", "--for=condition=Ready", "pod/second", "--timeout=60s")
+        k.create(pod("first", "low"))
+        k.wait_for_pod("first")
+        k.create(pod("second", "high"))
+        k.wait_for_pod("second")
         assert "first" not in k("get", "pods", "-o", "name")
         eventually(lambda: "Preempted" in k("get", "events"), "there is a Preempted event")
     finally:

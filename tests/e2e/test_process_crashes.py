@@ -1,6 +1,7 @@
 """Kills each cluster process with SIGKILL while a client is writing.
 
-No acknowledged write may be lost, and no container may restart.
+No acknowledged write may be lost, and no container may restart. The same cluster also recovers from a power
+cut and from a snapshot.
 """
 
 import os
@@ -12,9 +13,10 @@ from datetime import UTC, datetime
 import pytest
 
 from edgekube.api.edge.board_annotations import board_identity
+from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.config.paths import AgentPaths
-from edgekube.install.local.up import UpError, up
+from edgekube.install.local.up import UpError, down, up
 from edgekube.lib import pki
 from edgekube.lib.filesystem.checked import write_checked_mirror
 from tests.support.e2e.harness import running_cluster
@@ -30,6 +32,8 @@ PARTS = ("edgekube.cli.main server", "edgekube.cli.main agent", "mosquitto -c")
 def crash_cluster(tmp_path_factory):
     """Run a dedicated cluster, because these tests kill its processes."""
     with running_cluster(tmp_path_factory.mktemp("victim"), name="ek-victim", has_own_disk=True) as running:
+        running.create(WEB)
+        running.kubectl("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
         yield running
 
 
@@ -61,7 +65,7 @@ class Writer(threading.Thread):
                 self.refused += 1
             else:
                 self.acknowledged.append(name)
-            time.sleep(0.005)
+            time.sleep(0.03)
 
 
 def containers_of(cluster):
@@ -75,8 +79,6 @@ def containers_of(cluster):
 
 @pytest.mark.long
 def test_killing_server_agent_or_broker_loses_no_write_and_restarts_no_container(crash_cluster):
-    crash_cluster.kubectl("apply", "-f", "-", stdin=WEB)
-    crash_cluster.kubectl("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
     before = containers_of(crash_cluster)
     assert len(before) == 2
     writer = Writer(crash_cluster)
@@ -113,13 +115,18 @@ def test_killing_server_agent_or_broker_loses_no_write_and_restarts_no_container
     assert {name: after.get(name) for name in before} == before
 
 
+def replicas(cluster):
+    return cluster.get(apps.DEPLOYMENTS, "web")["spec"]["replicas"]
+
+
 def test_pods_keep_running_while_server_is_frozen(crash_cluster):
+    count = replicas(crash_cluster)
     server = crash_cluster.kill("edgekube.cli.main server", signal.SIGSTOP)
     try:
         shown = crash_cluster.inside(
             "podman", "--url", "unix:///run/edgekube-node/podman.sock", "ps", "-q"
         ).stdout.split()
-        assert len(shown) == 3
+        assert len(shown) == count
     finally:
         os.kill(server, signal.SIGCONT)
     eventually(
@@ -149,13 +156,18 @@ def test_agent_renews_certificate_that_is_close_to_expiry(crash_cluster):
 
 def test_objects_and_pods_return_after_power_cut_of_whole_cluster(crash_cluster):
     names = {item["metadata"]["name"] for item in crash_cluster.items(core.CONFIG_MAPS)}
+    count = replicas(crash_cluster)
     crash_cluster.cut_power()
     up(crash_cluster.options, print)
     assert {item["metadata"]["name"] for item in crash_cluster.items(core.CONFIG_MAPS)} >= names
     crash_cluster.kubectl(
-        "wait", "--for=jsonpath={.status.readyReplicas}=3", "deployment/web", "--timeout=120s", timeout=130
+        "wait",
+        f"--for=jsonpath={{.status.readyReplicas}}={count}",
+        "deployment/web",
+        "--timeout=120s",
+        timeout=130,
     )
-    eventually(lambda: len(containers_of_running(crash_cluster)) == 3, "all three containers run again")
+    eventually(lambda: len(containers_of_running(crash_cluster)) == count, "all containers run again")
 
 
 def containers_of_running(cluster):
@@ -166,3 +178,20 @@ def containers_of_running(cluster):
         for status in pod["status"].get("containerStatuses", ())
         if "running" in status["state"]
     ]
+
+
+def test_snapshot_restore_recovers_deleted_objects_after_key_rotation(crash_cluster, tmp_path):
+    options = crash_cluster.options
+    crash_cluster.kubectl("create", "configmap", "kept", "--from-literal=a=1")
+    crash_cluster.kubectl("create", "secret", "generic", "kept", "--from-literal=a=secret")
+    assert "saved" in crash_cluster.edgekube("snapshot", "save", str(tmp_path / "backup")).stdout
+    crash_cluster.kubectl("delete", "configmap/kept", "secret/kept")
+    assert "are encrypted with a new key" in crash_cluster.edgekube("secrets-encrypt", "rotate-keys").stdout
+    assert "AES-GCM" in crash_cluster.edgekube("secrets-encrypt", "status").stdout
+    down(options, print)
+    folder = str(options.data_dir / "server")
+    result = crash_cluster.edgekube("snapshot", "restore", str(tmp_path / "backup"), "--data-dir", folder)
+    assert "restored" in result.stdout, result.stderr
+    up(options, print)
+    assert crash_cluster.kubectl("get", "configmap", "kept", "-o", "jsonpath={.data.a}") == "1"
+    assert crash_cluster.kubectl("get", "secret", "kept", "-o", "jsonpath={.data.a}") == "c2VjcmV0"

@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -45,12 +46,12 @@ def test_replaced_and_deleted_secret_values_are_erased_from_disk(cluster, namesp
     k("create", "secret", "generic", "login", f"--from-literal=password={values[0]}")
     for value in values:
         k("patch", "secret", "login", "-p", f'{{"stringData": {{"password": "{value}"}}}}')
-        k("apply", "-f", "-", stdin=POD)
-        k("wait", "--for=condition=Ready", "pod/reader", "--timeout=60s")
+        k.create(POD)
+        k.wait_for_pod("reader")
         assert files_containing(cluster.options.data_dir / "agent", [value]), (
             "the agent must store the Secret to start the pod offline"
         )
-        k("delete", "pod", "reader")
+        k.delete(core.PODS, "reader")
     k("delete", "secret", "login")
     eventually(
         lambda: not files_containing(cluster.options.data_dir, values), "no Secret value is left on disk"

@@ -115,7 +115,7 @@ def node_credentials(cluster, name, folder):
     key_digest = sha256(name.encode()).hexdigest()
     meta = {"name": name, "annotations": {KEY_ANNOTATION: key_digest}}
     node = {"apiVersion": "v1", "kind": "Node", "metadata": meta, "spec": {"unschedulable": True}}
-    cluster.kubectl("create", "-f", "-", stdin=json.dumps(node))
+    cluster.create(json.dumps(node))
     tls = cluster.paths.tls
     authority = pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key")
     certificate = folder / f"{name}.crt"
@@ -258,24 +258,6 @@ def test_node_receives_only_its_own_mqtt_topics_encoded_as_msgpack(cluster, name
     for line in lines:
         version, _epoch, _seq, _kind, _body = msgspec.msgpack.decode(bytes.fromhex(line.split()[1]))
         assert version == 1
-
-
-def test_snapshot_restore_recovers_deleted_objects_after_key_rotation(tmp_path):
-    with running_cluster(tmp_path, name="ek-snap") as cluster:
-        options = cluster.options
-        cluster.kubectl("create", "configmap", "kept", "--from-literal=a=1")
-        cluster.kubectl("create", "secret", "generic", "kept", "--from-literal=a=secret")
-        assert "saved" in cluster.edgekube("snapshot", "save", str(tmp_path / "backup")).stdout
-        cluster.kubectl("delete", "configmap/kept", "secret/kept")
-        assert "are encrypted with a new key" in cluster.edgekube("secrets-encrypt", "rotate-keys").stdout
-        assert "AES-GCM" in cluster.edgekube("secrets-encrypt", "status").stdout
-        down(options, print)
-        folder = str(options.data_dir / "server")
-        result = cluster.edgekube("snapshot", "restore", str(tmp_path / "backup"), "--data-dir", folder)
-        assert "restored" in result.stdout, result.stderr
-        up(options, print)
-        assert cluster.kubectl("get", "configmap", "kept", "-o", "jsonpath={.data.a}") == "1"
-        assert cluster.kubectl("get", "secret", "kept", "-o", "jsonpath={.data.a}") == "c2VjcmV0"
 
 
 @pytest.mark.long

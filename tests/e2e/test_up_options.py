@@ -47,7 +47,7 @@ def cluster(tmp_path_factory):
 
 def test_ingress_routes_to_pods_in_ipv6_only_cluster(cluster):
     assert "Hello from demo-" in cluster.run_demo()
-    cluster.kubectl("apply", "-f", "-", stdin=json.dumps(SITE))
+    cluster.create(json.dumps(SITE))
     address = cluster.options.node_addresses[0]
     wget = (
         "timeout",

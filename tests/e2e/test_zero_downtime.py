@@ -6,13 +6,14 @@ import json
 import pytest
 
 from edgekube.api.kinds import core_v1 as core
-from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE
+from tests.support.e2e.shared_labs import TWO_LANS
 from tests.support.e2e.traffic_sources import TrafficSource
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 
+LAB = TWO_LANS
 REQUEST_INTERVAL_SECONDS = 0.01
 """The time between two requests from one source."""
 WEB = f"""
@@ -64,11 +65,11 @@ spec:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("traffic"), name="ek-traf", nodes=3, lans=2) as running:
-        running.kubectl("apply", "-f", "-", stdin=WEB)
+def cluster(shared_labs):
+    with shared_labs.borrow(LAB) as running:
+        running.create(WEB)
         running.kubectl("rollout", "status", "deployment/web", "--timeout=60s", timeout=70)
-        running.kubectl("wait", "--for=condition=Ready", "pod/visitor", "--timeout=60s", timeout=70)
+        running.wait_for_pod("visitor")
         yield running
 
 
@@ -137,7 +138,7 @@ def test_first_connection_to_a_service_succeeds_before_the_node_has_fetched_its_
         "ports": [{"name": "80", "port": 8080}],
         "endpoints": [*unready, {"addresses": [address]}],
     }
-    cluster.kubectl("create", "-f", "-", stdin=json.dumps(endpoints))
+    cluster.create(json.dumps(endpoints))
     cluster.kubectl("create", "service", "nodeport", "large", "--tcp=80")
     spec = cluster.get(core.SERVICES, "large")["spec"]
     targets = {

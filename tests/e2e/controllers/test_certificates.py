@@ -48,7 +48,7 @@ spec: {{request: {encoded}, signerName: {signer}, usages: [client auth], expirat
 
 def test_approved_csr_yields_working_client_certificate(cluster, namespace_name, anonymous_flags, tmp_path):
     key, manifest = request(tmp_path, namespace_name, "kubernetes.io/kube-apiserver-client")
-    cluster.kubectl("apply", "-f", "-", stdin=manifest)
+    cluster.create(manifest)
     assert "Pending" in cluster.kubectl("get", "csr", namespace_name)
     cluster.kubectl("certificate", "approve", namespace_name)
     eventually(
@@ -78,7 +78,7 @@ def test_approved_csr_yields_working_client_certificate(cluster, namespace_name,
 
 def test_denied_csr_has_no_certificate(cluster, namespace_name, tmp_path):
     _, manifest = request(tmp_path, namespace_name, "kubernetes.io/kube-apiserver-client")
-    cluster.kubectl("create", "-f", "-", stdin=manifest)
+    cluster.create(manifest)
     cluster.kubectl("certificate", "deny", namespace_name)
     assert "Denied" in cluster.kubectl("get", "csr", namespace_name)
     assert cluster.kubectl("get", "csr", namespace_name, "-o", "jsonpath={.status.certificate}") == ""

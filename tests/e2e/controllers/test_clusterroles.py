@@ -16,7 +16,7 @@ metadata: {{name: {namespace_name}-whole}}
 aggregationRule: {{clusterRoleSelectors: [{{matchLabels: {{part-of: {namespace_name}}}}}]}}
 rules: []
 """
-        cluster.kubectl("apply", "-f", "-", stdin=whole)
+        cluster.create(whole)
         cluster.kubectl("create", "clusterrole", f"{namespace_name}-part", "--verb=get", "--resource=pods")
         cluster.kubectl("label", "clusterrole", f"{namespace_name}-part", f"part-of={namespace_name}")
 

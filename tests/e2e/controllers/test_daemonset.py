@@ -22,7 +22,7 @@ spec:
 
 
 def test_daemonset_replaces_deleted_pod_and_rolls_out_updates(cluster, namespace_name, k):
-    k("apply", "-f", "-", stdin=DAEMONS)
+    k.create(DAEMONS)
     k("rollout", "status", "ds/ds", "--timeout=90s", timeout=100)
     (pod,) = cluster.items(core.PODS, namespace=namespace_name, labels="app=ds")
     assert pod["spec"]["nodeName"] == "edge1"

@@ -47,7 +47,7 @@ def addresses(cluster, namespace_name):
 
 
 def test_endpoints_exclude_pod_while_it_is_not_ready(cluster, namespace_name, k):
-    k("apply", "-f", "-", stdin=WEB)
+    k.create(WEB)
     k("rollout", "status", "deployment/web", "--timeout=60s")
     pods = {
         p["metadata"]["name"]: p["status"]["podIP"]

@@ -6,11 +6,13 @@ Deployment pods move to the other node. A StatefulSet pod must never run twice, 
 import pytest
 
 from edgekube.api.kinds import core_v1 as core
-from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE
+from tests.support.e2e.shared_labs import TWO_NODES
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+
+LAB = TWO_NODES
 
 
 def template(app, node=""):
@@ -53,8 +55,8 @@ spec:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with running_lab(tmp_path_factory.mktemp("lost"), name="ek-lost", nodes=2, lans=1) as running:
+def cluster(shared_labs):
+    with shared_labs.borrow(LAB) as running:
         yield running
 
 
@@ -71,20 +73,22 @@ def ready(pod):
 
 
 @pytest.mark.long
-def test_node_power_cut_moves_deployment_pods_but_not_statefulset_pod(cluster):
+def test_node_power_cut_is_reported_and_moves_deployment_pods_but_not_statefulset_pod(cluster):
     victim, other = cluster.lab.names
-    cluster.kubectl("apply", "-f", "-", stdin=manifests(victim))
+    cluster.create(manifests(victim))
     cluster.kubectl("rollout", "status", "sts/db", "--timeout=60s", timeout=70)
     cluster.kubectl("rollout", "status", "deployment/web", "--timeout=60s", timeout=70)
     first = pods(cluster, "db")["db-0"]["metadata"]["uid"]
 
+    cluster.api.call("DELETE", core.EVENTS.path("default"))
     cluster.lab.cut_power(victim)
     eventually(
-        lambda: "NotReady" in cluster.kubectl("get", "node", victim),
+        lambda: not cluster.api.node_ready(victim),
         "the node is NotReady",
         seconds=100,
         interval=1,
     )
+    assert "NotReady" in cluster.kubectl("get", "node", victim)
 
     def moved():
         running = [pod for pod in pods(cluster, "web").values() if ready(pod)]
@@ -102,8 +106,16 @@ def test_node_power_cut_moves_deployment_pods_but_not_statefulset_pod(cluster):
     def back():
         pod = pods(cluster, "db").get("db-0")
         restarted = pod["status"]["containerStatuses"][0]["restartCount"]
-        return pod["metadata"]["uid"] == first and restarted and ready(pod)
+        return pod["metadata"]["uid"] == first and restarted == 1 and ready(pod)
 
     eventually(back, "the same StatefulSet pod is ready again", seconds=100)
     assert cluster.kubectl("exec", "db-0", "--", "cat", "/data/who").split() == ["db-0", "db-0"]
     eventually(lambda: len(pods(cluster, "web")) == 2, "the Deployment's old pods are deleted")
+
+    def node_events():
+        events = cluster.items(core.EVENTS)
+        of_node = [event for event in events if event["involvedObject"]["name"] == victim]
+        return {(event["source"]["component"], event["reason"]) for event in of_node}
+
+    expected = {("node-controller", "NodeNotReady"), ("kubelet", "Rebooted")}
+    eventually(lambda: expected <= node_events(), "there are NodeNotReady and Rebooted events")

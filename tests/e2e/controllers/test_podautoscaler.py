@@ -10,20 +10,26 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
+BUSY = f"""
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{name: busy}}
+spec:
+  selector: {{matchLabels: {{app: busy}}}}
+  template:
+    metadata: {{labels: {{app: busy}}}}
+    spec:
+      containers:
+      - name: main
+        image: {IMAGE}
+        command: [sh, -c, "trap exit TERM; while :; do :; done"]
+        resources: {{requests: {{cpu: 10m}}, limits: {{cpu: 30m}}}}
+"""
+
 
 @pytest.mark.long
 def test_autoscaler_scales_up_deployment_under_cpu_load(cluster, namespace_name, k):
-    k(
-        "create",
-        "deployment",
-        "busy",
-        f"--image={IMAGE}",
-        "--",
-        "sh",
-        "-c",
-        "trap exit TERM; while :; do :; done",
-    )
-    k("set", "resources", "deployment", "busy", "--requests=cpu=10m", "--limits=cpu=50m")
+    k.create(BUSY)
     k("rollout", "status", "deployment/busy", "--timeout=90s", timeout=100)
     k("autoscale", "deployment", "busy", "--min=1", "--max=2", "--cpu=50%")
     eventually(

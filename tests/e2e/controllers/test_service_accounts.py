@@ -23,7 +23,7 @@ def test_pod_token_has_service_account_permissions_until_pod_is_deleted(
         "--",
         *IDLE_COMMAND,
     )
-    k("wait", "--for=condition=Ready", "pod/p", "--timeout=60s")
+    k.wait_for_pod("p")
     token_dir = "/var/run/secrets/kubernetes.io/serviceaccount"
     assert k("exec", "p", "--", "cat", f"{token_dir}/namespace") == namespace_name
     assert k("exec", "p", "--", "cat", f"{token_dir}/ca.crt") == k(

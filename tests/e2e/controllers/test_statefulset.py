@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -38,12 +39,12 @@ spec:
 
 
 def test_statefulset_pod_keeps_name_and_data_when_recreated(cluster, namespace_name, k):
-    k("apply", "-f", "-", stdin=DATABASE)
+    k.create(DATABASE)
     k("rollout", "status", "sts/db", "--timeout=90s", timeout=100)
     assert re.search(r"data-db-0 +Bound +pvc-\S+ +10Mi +RWO +local-path", k("get", "pvc"))
-    k("delete", "pod", "db-1", "--wait=true")
+    k.delete(core.PODS, "db-1")
     k("wait", "--for=create", "pod/db-1", "--timeout=60s")
-    k("wait", "--for=condition=Ready", "pod/db-1", "--timeout=60s")
+    k.wait_for_pod("db-1")
     assert k("exec", "db-1", "--", "cat", "/data/who").split() == ["db-1", "db-1"]
     assert k("exec", "db-0", "--", "cat", "/data/who").split() == ["db-0"]
     k("delete", "sts", "db")

@@ -31,13 +31,13 @@ spec:
 
 
 def test_pvc_binds_on_first_use_expands_and_is_protected_while_in_use(cluster, namespace_name, k):
-    k("apply", "-f", "-", stdin=claim("data"))
+    k.create(claim("data"))
     eventually(
         lambda: "WaitForFirstConsumer" in k("get", "events"), "the claim is waiting for its first consumer"
     )
     assert k("get", "pvc", "data", "-o", "jsonpath={.status.phase}") == "Pending"
-    k("apply", "-f", "-", stdin=consumer_pod("one"))
-    k("wait", "--for=condition=Ready", "pod/one", "--timeout=60s")
+    k.create(consumer_pod("one"))
+    k.wait_for_pod("one")
     k("patch", "pvc", "data", "-p", '{"spec":{"resources":{"requests":{"storage":"5Mi"}}}}')
     k("wait", "--for=jsonpath={.status.capacity.storage}=5Mi", "pvc/data", "--timeout=20s")
     k("delete", "pvc", "data", "--wait=false")
@@ -46,15 +46,16 @@ def test_pvc_binds_on_first_use_expands_and_is_protected_while_in_use(cluster, n
         == 'Bound ["kubernetes.io/pvc-protection"]'
     )
     volume = k("get", "pvc", "data", "-o", "jsonpath={.spec.volumeName}")
-    k("delete", "pod", "one", "--wait=true")
+    k.delete(core.PODS, "one")
     eventually(
-        lambda: "NotFound" in cluster.kubectl("get", "pv", volume, check=False), "the volume is reclaimed"
+        lambda: volume not in {each["metadata"]["name"] for each in cluster.items(core.PERSISTENT_VOLUMES)},
+        "the volume is reclaimed",
     )
 
 
 def test_retained_volume_keeps_data_for_next_claim(cluster, namespace_name, k):
-    k("apply", "-f", "-", stdin=claim("data") + "---" + consumer_pod("one"))
-    k("wait", "--for=condition=Ready", "pod/one", "--timeout=60s")
+    k.create(claim("data") + "---" + consumer_pod("one"))
+    k.wait_for_pod("one")
     volume = k("get", "pvc", "data", "-o", "jsonpath={.spec.volumeName}")
     cluster.kubectl("patch", "pv", volume, "-p", '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}')
     k("delete", "pod/one", "pvc/data", "--wait=true")
@@ -75,10 +76,11 @@ def test_retained_volume_keeps_data_for_next_claim(cluster, namespace_name, k):
         + "---"
         + consumer_pod("two"),
     )
-    k("wait", "--for=condition=Ready", "pod/two", "--timeout=60s")
+    k.wait_for_pod("two")
     assert k("exec", "two", "--", "cat", "/data/x").split() == ["one", "two"]
     cluster.kubectl("patch", "pv", volume, "-p", '{"spec":{"persistentVolumeReclaimPolicy":"Delete"}}')
     k("delete", "pod/two", "pvc/data", "--wait=true")
     eventually(
-        lambda: "NotFound" in cluster.kubectl("get", "pv", volume, check=False), "the volume is reclaimed"
+        lambda: volume not in {each["metadata"]["name"] for each in cluster.items(core.PERSISTENT_VOLUMES)},
+        "the volume is reclaimed",
     )

@@ -17,13 +17,16 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
+import yaml
 
+from edgekube.api.helpers.conditions import is_condition_true
+from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Resource
 from edgekube.client import kubeconfig
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.install.local import sandbox
-from edgekube.install.local.up import Api, UpError, down, up
+from edgekube.install.local.up import Api, NotFoundError, UpError, down, up
 from edgekube.lab import Lab, LabOptions, demo, power
 from edgekube.lab.disk import Disk
 from tests.support import cluster_logs
@@ -91,6 +94,40 @@ class Tools:
         path = resource.path(namespace)
         return self.api.json("GET", f"{path}?labelSelector={quote(labels)}")["items"]
 
+    def create(self, manifests: str, *, namespace: str = "default") -> None:
+        """Create the objects in a YAML text, like `kubectl create -f`."""
+        api = self.api
+        for tree in filter(None, yaml.safe_load_all(manifests)):
+            path = "/api/v1" if tree["apiVersion"] == "v1" else f"/apis/{tree['apiVersion']}"
+            resources = api.json("GET", path)["resources"]
+            found = next(
+                each for each in resources if each["kind"] == tree["kind"] and "/" not in each["name"]
+            )
+            if found["namespaced"]:
+                path += f"/namespaces/{tree['metadata'].get('namespace', namespace)}"
+            api.json("POST", f"{path}/{found['name']}?fieldValidation=Strict", tree)
+
+    def delete(self, resource: Resource, name: str, *, namespace: str = "default") -> None:
+        """Delete an object, and wait until it is gone or replaced."""
+        uid = self.get(resource, name, namespace=namespace)["metadata"]["uid"]
+        self.api.call("DELETE", resource.path(namespace, name))
+
+        def is_gone() -> bool:
+            try:
+                return self.get(resource, name, namespace=namespace)["metadata"]["uid"] != uid
+            except NotFoundError:
+                return True
+
+        eventually(is_gone, f"{name} is deleted", seconds=120)
+
+    def wait_for_pod(self, name: str, *, namespace: str = "default") -> None:
+        """Wait until an existing pod is Ready."""
+        eventually(
+            lambda: is_condition_true(self.get(core.PODS, name, namespace=namespace), "Ready"),
+            f"pod {name} is Ready",
+            seconds=200,
+        )
+
     def logs(self) -> str:
         text = ""
         for file in self.log_files:
@@ -105,7 +142,30 @@ class Tools:
             f"namespace {name} has its default ServiceAccount",
         )
         yield name
-        self.kubectl("delete", "namespace", name, "--wait=true", timeout=120)
+        self.delete(core.NAMESPACES, name)
+
+
+@dataclass(frozen=True)
+class Namespaced:
+    """Runs kubectl in one namespace when it is called. Its methods use the API, which is cheaper."""
+
+    cluster: Tools
+    name: str
+
+    def __call__(self, *args: str, **options: Any) -> str:
+        return self.cluster.kubectl("-n", self.name, *args, **options)
+
+    def create(self, manifests: str) -> None:
+        self.cluster.create(manifests, namespace=self.name)
+
+    def get(self, resource: Resource, name: str) -> Any:
+        return self.cluster.get(resource, name, namespace=self.name)
+
+    def delete(self, resource: Resource, name: str) -> None:
+        self.cluster.delete(resource, name, namespace=self.name)
+
+    def wait_for_pod(self, name: str) -> None:
+        self.cluster.wait_for_pod(name, namespace=self.name)
 
 
 @dataclass(frozen=True)

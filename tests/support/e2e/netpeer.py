@@ -11,118 +11,106 @@ on request. Each line on stdin is a JSON command, and each line on stdout is the
 - `["talk", timeout]` returns, for each open connection, whether it still echoes.
 """
 
-import asyncio
 import contextlib
 import json
+import selectors
+import socket
 import sys
+import threading
+import time
+
+SOCKET_TYPES = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
+OPEN_TIMEOUT_SECONDS = 30
 
 
-class Echo(asyncio.DatagramProtocol):
-    def __init__(self, name):
-        self.name = name.encode()
-
-    def connection_made(self, transport):
-        self.transport = transport
-
-    def datagram_received(self, data, sender):
-        del data
-        self.transport.sendto(self.name, sender)
-
-
-class UdpClient(asyncio.DatagramProtocol):
-    def __init__(self):
-        self.answer = asyncio.get_running_loop().create_future()
-
-    def datagram_received(self, data, sender):
-        del sender
-        if not self.answer.done():
-            self.answer.set_result(data)
-
-    def error_received(self, error):
-        if not self.answer.done():
-            self.answer.set_exception(error)
-
-
-class Peer:
-    def __init__(self, name):
-        self.name = name
-        self.connections = {}
-        self.serving = set()
-
-    async def listen(self, endpoints):
+class Server:
+    def __init__(self, name, endpoints):
+        self.greeting = f"{name}\n".encode()
+        self.selector = selectors.DefaultSelector()
         for endpoint in endpoints:
             protocol, port = endpoint.split("/")
             if protocol == "tcp":
-                await asyncio.start_server(self.serve, "0.0.0.0", int(port))
+                sock = socket.create_server(("", int(port)))
             else:
-                loop = asyncio.get_running_loop()
-                await loop.create_datagram_endpoint(lambda: Echo(self.name), ("0.0.0.0", int(port)))
+                sock = socket.socket(type=socket.SOCK_DGRAM)
+                sock.bind(("", int(port)))
+            self.watch(sock, self.accept if protocol == "tcp" else self.reply)
 
-    async def serve(self, reader, writer):
-        self.serving.add(asyncio.current_task())
+    def watch(self, sock, handler):
+        sock.setblocking(False)
+        self.selector.register(sock, selectors.EVENT_READ, handler)
+
+    def run(self):
+        while True:
+            for key, _ in self.selector.select():
+                with contextlib.suppress(OSError):
+                    key.data(key.fileobj)
+
+    def reply(self, sock):
+        _, sender = sock.recvfrom(100)
+        sock.sendto(self.greeting, sender)
+
+    def accept(self, listener):
+        sock, _ = listener.accept()
+        self.watch(sock, self.echo)
+        sock.send(self.greeting)
+
+    def echo(self, sock):
         with contextlib.suppress(OSError):
-            writer.write(self.name.encode() + b"\n")
-            while line := await reader.readline():
-                writer.write(line)
-        writer.close()
-        self.serving.discard(asyncio.current_task())
-
-    async def reach(self, targets, timeout):
-        answers = await asyncio.gather(*(self.query(endpoint, timeout) for endpoint in targets.values()))
-        return dict(zip(targets, answers, strict=True))
-
-    async def query(self, endpoint, timeout):
-        protocol, host, port = endpoint
-        try:
-            async with asyncio.timeout(timeout):
-                return await (query_tcp if protocol == "tcp" else query_udp)(host, port)
-        except OSError:  # This includes TimeoutError.
-            return None
-
-    async def open(self, target, host, port):
-        reader, writer = await asyncio.open_connection(host, port)
-        self.connections[target] = reader, writer
-        return (await reader.readline()).decode().strip()
-
-    async def talk(self, timeout):
-        return {target: await self.is_echoing(target, timeout) for target in self.connections}
-
-    async def is_echoing(self, target, timeout):
-        reader, writer = self.connections[target]
-        try:
-            async with asyncio.timeout(timeout):
-                writer.write(b"still there?\n")
-                return await reader.readline() == b"still there?\n"
-        except OSError:
-            return False
+            if data := sock.recv(100):
+                sock.send(data)
+                return
+        self.selector.unregister(sock)
+        sock.close()
 
 
-async def query_tcp(host, port):
-    reader, writer = await asyncio.open_connection(host, port)
+class Client:
+    def __init__(self):
+        self.connections = {}
+
+    def reach(self, targets, timeout):
+        answers = dict.fromkeys(targets)
+        with selectors.DefaultSelector() as selector, contextlib.ExitStack() as stack:
+            for target, (protocol, host, port) in targets.items():
+                sock = stack.enter_context(socket.socket(type=SOCKET_TYPES[protocol] | socket.SOCK_NONBLOCK))
+                with contextlib.suppress(OSError):
+                    sock.connect_ex((host, port))
+                    if protocol == "udp":
+                        sock.send(b"who?")
+                    selector.register(sock, selectors.EVENT_READ, target)
+            deadline = time.monotonic() + timeout
+            while selector.get_map() and (events := selector.select(deadline - time.monotonic())):
+                for key, _ in events:
+                    selector.unregister(key.fileobj)
+                    with contextlib.suppress(OSError):
+                        answers[key.data] = key.fileobj.recv(100).decode().strip()
+        return answers
+
+    def open(self, target, host, port):
+        self.connections[target] = socket.create_connection((host, port), OPEN_TIMEOUT_SECONDS)
+        return self.connections[target].recv(100).decode().strip()
+
+    def talk(self, timeout):
+        return {target: is_echoing(sock, timeout) for target, sock in self.connections.items()}
+
+
+def is_echoing(sock, timeout):
+    sock.settimeout(timeout)
     try:
-        return (await reader.readline()).decode().strip()
-    finally:
-        writer.close()
+        sock.sendall(b"still there?\n")
+        return sock.recv(100) == b"still there?\n"
+    except OSError:
+        return False
 
 
-async def query_udp(host, port):
-    loop = asyncio.get_running_loop()
-    transport, client = await loop.create_datagram_endpoint(UdpClient, remote_addr=(host, port))
-    try:
-        transport.sendto(b"who?")
-        return (await client.answer).decode()
-    finally:
-        transport.close()
-
-
-async def main(name, *endpoints):
-    peer = Peer(name)
-    await peer.listen(endpoints)
+def main(name, *endpoints):
+    threading.Thread(target=Server(name, endpoints).run, daemon=True).start()
     print_json("listening")
-    commands = {"reach": peer.reach, "open": peer.open, "talk": peer.talk}
-    while line := await asyncio.to_thread(sys.stdin.readline):
+    client = Client()
+    commands = {"reach": client.reach, "open": client.open, "talk": client.talk}
+    for line in sys.stdin:
         command, *arguments = json.loads(line)
-        print_json(await commands[command](*arguments))
+        print_json(commands[command](*arguments))
 
 
 def print_json(answer):
@@ -131,4 +119,4 @@ def print_json(answer):
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    main(*sys.argv[1:])

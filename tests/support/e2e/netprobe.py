@@ -58,13 +58,13 @@ def read_body(response):
 
 
 def get(*urls):
-    print_json([fetch(url) for url in urls])
+    return [fetch(url) for url in urls]
 
 
 def knock(timeout, *urls):
-    """Print the response to each URL, or null if the request fails within `timeout` seconds."""
+    """Return the response to each URL, or null if the request fails within `timeout` seconds."""
     answers = [fetch(url, float(timeout)) for url in urls]
-    print_json([None if answer.startswith("error") else answer for answer in answers])
+    return [None if answer.startswith("error") else answer for answer in answers]
 
 
 def connect(host, port):
@@ -78,8 +78,8 @@ def connect(host, port):
 
 
 def spread(url, count):
-    """Send `count` requests, each on a new connection, and print how often each response occurred."""
-    print_json(Counter(fetch(url) for _ in range(int(count))))
+    """Send `count` requests, each on a new connection, and return how often each response occurred."""
+    return dict(Counter(fetch(url) for _ in range(int(count))))
 
 
 def steady(url, pause):
@@ -279,8 +279,8 @@ def crc32c(data):
 
 
 def resolve(server, *names):
-    """Print the sorted DNS records for each query, given as `name` (type A) or `TYPE:name`."""
-    print_json([query_dns(server, name) for name in names])
+    """Return the sorted DNS records for each query, given as `name` (type A) or `TYPE:name`."""
+    return [query_dns(server, name) for name in names]
 
 
 def query_dns(server, question):
@@ -371,24 +371,24 @@ def print_json(answer):
     sys.stdout.flush()
 
 
-ACTIONS = {
+QUERIES = {function.__name__: function for function in (get, knock, spread, resolve)}
+"""The actions that return their result, so that they can also run in a thread of the test process."""
+ACTIONS = QUERIES | {
     function.__name__: function
     for function in (
-        get,
-        knock,
         connect,
-        spread,
         steady,
         hold,
         datagrams,
         serve_datagrams,
         associate,
         serve_associations,
-        resolve,
         overtake,
         serve_names,
     )
 }
 
 if __name__ == "__main__":
-    ACTIONS[sys.argv[1]](*sys.argv[2:])
+    result = ACTIONS[sys.argv[1]](*sys.argv[2:])
+    if sys.argv[1] in QUERIES:
+        print_json(result)

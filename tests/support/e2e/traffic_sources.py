@@ -1,9 +1,12 @@
 """Runs netprobe.py in a pod, on a node or on a LAN host of a lab."""
 
 import contextlib
+import ctypes
 import json
 import subprocess
 import sys
+import threading
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,6 +14,28 @@ from edgekube.lab import Lab
 from tests.support.e2e import netprobe
 
 PROBE = (sys.executable, "-I", "-S", str(Path(netprobe.__file__)))
+CLONE_NEWNET = 0x40000000
+
+
+def call_in_network_namespace(path, function, *, timeout):
+    """Call a function in a new thread that has joined a network namespace, and return its result."""
+    result = Future()
+
+    def run():
+        try:
+            join_network_namespace(path)
+            result.set_result(function())
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return result.result(timeout)
+
+
+def join_network_namespace(path):
+    with path.open("rb") as namespace:
+        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), f"cannot join the network namespace {path}")
 
 
 @dataclass(frozen=True)
@@ -24,6 +49,11 @@ class TrafficSource:
 
     def ask(self, action, *arguments, timeout=60):
         """Run a netprobe action, and return its decoded output."""
+        if query := netprobe.QUERIES.get(action):
+            # Starting Python would take much more CPU time than the query.
+            process = Path(f"/proc/{self.lab.machine(self.machine).handle.pid}")
+            path = process / (f"root/run/netns/ek-{self.uid}" if self.uid else "ns/net")
+            return call_in_network_namespace(path, lambda: query(*map(str, arguments)), timeout=timeout)
         done = self.lab.run(self.machine, self._command(action, *arguments), timeout=timeout)
         assert done.returncode == 0, f"{self.machine}: {action} {arguments}: {done.stderr}"
         return json.loads(done.stdout)
