@@ -42,6 +42,8 @@ def group_name(item):
     if uses_shared_cluster(item):
         # Each worker starts its own copy of the shared cluster, so only one worker per folder uses it.
         return f"shared {item.path.parent.name}"
+    if "crash_cluster" in item.fixturenames:
+        return "crashes"
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
     name = item.module.LAB["name"] if hasattr(item.module, "LAB") else item.path.stem
     variants = [each for each in map(parameters.get, CLUSTER_FIXTURES) if each not in {None, "routes"}]
@@ -84,6 +86,13 @@ def shared_labs(tmp_path_factory) -> Iterator[SharedLabs]:
 def cluster(tmp_path_factory) -> Iterator[Cluster]:
     """Run one cluster for all tests that leave no changes behind."""
     with running_cluster(tmp_path_factory.mktemp("e2e"), name="ek") as running:
+        yield running
+
+
+@pytest.fixture(scope="session")
+def crash_cluster(tmp_path_factory) -> Iterator[Cluster]:
+    """Run one cluster for the tests that kill or restart it. Each of them leaves its node Ready."""
+    with running_cluster(tmp_path_factory.mktemp("victim"), name="ek-victim", has_own_disk=True) as running:
         yield running
 
 

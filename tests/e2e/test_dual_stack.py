@@ -9,7 +9,9 @@ import json
 
 import pytest
 
+from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
+from edgekube.lab import demo
 from tests.support.e2e.manifests import NODE_WEB
 from tests.support.e2e.shared_labs import TWO_LANS
 from tests.support.e2e.traffic_sources import TrafficSource
@@ -62,7 +64,7 @@ class WebLab:
         ]
         self.cluster.create(NODE_WEB)
         self.cluster.create("\n---\n".join(map(json.dumps, trees)))
-        self.cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
+        self.cluster.wait_for_rollout(apps.DAEMON_SETS, "web")
         for pod in self.cluster.items(core.PODS, labels="app=web"):
             node = pod["spec"]["nodeName"]
             self.addresses[node] = [entry["ip"] for entry in pod["status"]["podIPs"]]
@@ -205,7 +207,7 @@ def test_network_policy_is_enforced_for_ipv4_and_ipv6(web_lab):
         spec = {"podSelector": {"matchLabels": {"app": "web"}}, "policyTypes": ["Ingress"], "ingress": rules}
         meta = {"name": "both"}
         tree = {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": meta, "spec": spec}
-        web_lab.cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
+        demo.apply(web_lab.cluster.api, "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies", tree)
 
     def block(cidr, *holes):
         return {"from": [{"ipBlock": {"cidr": cidr, "except": holes}}]}

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from edgekube.api.kinds import apps_v1 as apps
+from edgekube.api.kinds import core_v1 as core
 from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lab import demo
 from edgekube.lib.architecture import goarch
@@ -85,15 +87,10 @@ def test_example_manifest_deploys_serves_http_and_writes_to_its_volume(cluster, 
         for document in documents:
             if document["kind"] == "Deployment":
                 namespace_name = document["metadata"].get("namespace", "default")
-                cluster.kubectl(
-                    "-n",
-                    namespace_name,
-                    "rollout",
-                    "status",
-                    f"deploy/{document['metadata']['name']}",
-                    timeout=90,
+                cluster.wait_for_rollout(
+                    apps.DEPLOYMENTS, document["metadata"]["name"], namespace=namespace_name
                 )
-        node = cluster.kubectl("get", "nodes", "-o", "jsonpath={.items[0].status.addresses[0].address}")
+        node = cluster.get(core.NODES, "edge1")["status"]["addresses"][0]["address"]
         ask = (
             "timeout",
             "5",

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from edgekube.api.kinds import apps_v1 as apps
 from edgekube.install.local import sandbox
 from edgekube.lib import pki
 from tests.support.e2e.harness import BIN
@@ -91,7 +92,7 @@ type: kubernetes.io/tls
 data: {{tls.crt: {data["crt"]}, tls.key: {data["key"]}}}
 """
     k.create(secret + "---" + SITE)
-    k("rollout", "status", "deployment/shop", "--timeout=60s")
+    k.wait_for_rollout(apps.DEPLOYMENTS, "shop")
     eventually(
         lambda: request_site(cluster, "http://10.50.0.2:8088/").stdout == "hello\n", "the site responds"
     )

@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import NODE_WEB
 from tests.support.e2e.shared_labs import TWO_NODES
@@ -42,7 +43,7 @@ spec:
 def cluster(shared_labs, request):
     with shared_labs.borrow(LAB if request.param == "routes" else LAB | {"network": "vxlan"}) as running:
         running.create(WEB)
-        running.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
+        running.wait_for_rollout(apps.DAEMON_SETS, "web")
         yield running
 
 

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import node_web
 from tests.support.e2e.shared_labs import HOST_ROUTES
@@ -70,7 +71,7 @@ class WebLab:
             for name, spec in SERVICES.items()
         ]
         self.cluster.create("\n---\n".join(map(json.dumps, trees)))
-        self.cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
+        self.cluster.wait_for_rollout(apps.DAEMON_SETS, "web")
         for pod in self.cluster.items(core.PODS, labels="app=web"):
             node = pod["spec"]["nodeName"]
             self.pods[node] = TrafficSource(self.lab, node, pod["metadata"]["uid"], pod["status"]["podIP"])
@@ -253,7 +254,7 @@ def test_traffic_distribution_prefers_same_node_or_zone_and_falls_back(web_lab):
         for pod in web_lab.cluster.items(core.PODS, labels="app=web")
     }
     for node, zone in zones.items():
-        web_lab.cluster.kubectl("label", "node", node, f"topology.kubernetes.io/zone={zone}")
+        web_lab.cluster.patch(core.NODES, node, metadata={"labels": {"topology.kubernetes.io/zone": zone}})
     web_lab.cluster.kubectl("label", "pod", *names.values(), "near=yes")
     try:
         cluster_ips = web_lab.cluster.kubectl(

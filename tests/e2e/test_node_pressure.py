@@ -180,7 +180,7 @@ def test_static_pod_runs_and_its_deleted_mirror_pod_is_recreated(board):
     eventually(
         lambda: any(
             each["metadata"]["uid"] != found["metadata"]["uid"] and each["status"].get("phase") == "Running"
-            for each in board.json("get", "pods", f"--field-selector=metadata.name={name}")["items"]
+            for each in board.items(core.PODS, labels="app=static")
         ),
         "the mirror pod is recreated",
     )

@@ -16,7 +16,7 @@ from edgekube.config.paths import AgentPaths
 from edgekube.install.local import sandbox
 from edgekube.install.local.up import down, up
 from edgekube.lib.filesystem.checked import remove_mirrored
-from tests.support.e2e.harness import free_port, running_cluster
+from tests.support.e2e.harness import free_port
 from tests.support.waiting import eventually
 
 pytestmark = [
@@ -28,9 +28,8 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with running_cluster(tmp_path_factory.mktemp("removed"), name="ek-removed") as running:
-        yield running
+def cluster(crash_cluster):
+    return crash_cluster
 
 
 def agent_paths(cluster):

@@ -33,6 +33,6 @@ spec:
         k.create(pod("second", "high"))
         k.wait_for_pod("second")
         assert "first" not in k("get", "pods", "-o", "name")
-        eventually(lambda: "Preempted" in k("get", "events"), "there is a Preempted event")
+        eventually(lambda: "Preempted" in k.event_reasons(), "there is a Preempted event")
     finally:
         cluster.kubectl("delete", "priorityclass", f"{namespace_name}-low", f"{namespace_name}-high")

@@ -19,7 +19,6 @@ from edgekube.config.paths import AgentPaths
 from edgekube.install.local.up import UpError, down, up
 from edgekube.lib import pki
 from edgekube.lib.filesystem.checked import write_checked_mirror
-from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import WEB
 from tests.support.waiting import eventually
 
@@ -28,13 +27,12 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 PARTS = ("edgekube.cli.main server", "edgekube.cli.main agent", "mosquitto -c")
 
 
-@pytest.fixture(scope="module")
-def crash_cluster(tmp_path_factory):
-    """Run a dedicated cluster, because these tests kill its processes."""
-    with running_cluster(tmp_path_factory.mktemp("victim"), name="ek-victim", has_own_disk=True) as running:
-        running.create(WEB)
-        running.kubectl("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
-        yield running
+@pytest.fixture(scope="module", autouse=True)
+def web(crash_cluster):
+    crash_cluster.create(WEB)
+    crash_cluster.wait_for_rollout(apps.DEPLOYMENTS, "web")
+    yield
+    crash_cluster.delete(apps.DEPLOYMENTS, "web")
 
 
 class Writer(threading.Thread):

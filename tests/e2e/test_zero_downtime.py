@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.e2e.shared_labs import TWO_LANS
@@ -68,7 +69,7 @@ spec:
 def cluster(shared_labs):
     with shared_labs.borrow(LAB) as running:
         running.create(WEB)
-        running.kubectl("rollout", "status", "deployment/web", "--timeout=60s", timeout=70)
+        running.wait_for_rollout(apps.DEPLOYMENTS, "web")
         running.wait_for_pod("visitor")
         yield running
 
@@ -118,7 +119,7 @@ def requests(sources):
 def roll_out(cluster, *args, replicas=3):
     """Run a kubectl command, and wait until the rollout is complete and the old pods are gone."""
     cluster.kubectl(*args)
-    cluster.kubectl("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
+    cluster.wait_for_rollout(apps.DEPLOYMENTS, "web")
     eventually(lambda: len(pods(cluster)) == replicas, "the old pods are gone")
 
 
@@ -183,4 +184,4 @@ def test_no_request_to_a_service_fails_while_its_pods_are_deleted(cluster, sourc
     with requests(sources):
         for name in pods(cluster)[:2]:
             cluster.kubectl("delete", "pod", name, timeout=60)
-            cluster.kubectl("rollout", "status", "deployment/web", "--timeout=60s", timeout=70)
+            cluster.wait_for_rollout(apps.DEPLOYMENTS, "web")

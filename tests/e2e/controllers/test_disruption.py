@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from edgekube.api.kinds import apps_v1 as apps
 from tests.support.e2e.manifests import IDLE_COMMAND, IMAGE
 from tests.support.waiting import eventually
 
@@ -12,7 +13,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 def test_disruption_budget_blocks_eviction_until_it_allows_a_disruption(namespace_name, k):
     k("create", "deployment", "web", f"--image={IMAGE}", "--replicas=2", "--", *IDLE_COMMAND)
-    k("rollout", "status", "deployment/web", "--timeout=90s", timeout=100)
+    k.wait_for_rollout(apps.DEPLOYMENTS, "web")
     k("create", "pdb", "web", "--selector=app=web", "--min-available=2")
     eventually(lambda: re.search(r"web +2 +N/A +0", k("get", "pdb")), "the budget allows no disruption")
     pod = k("get", "pods", "-l", "app=web", "-o", "name").split()[0].removeprefix("pod/")

@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from tests.support.e2e.manifests import IMAGE
@@ -48,7 +49,7 @@ def addresses(cluster, namespace_name):
 
 def test_endpoints_exclude_pod_while_it_is_not_ready(cluster, namespace_name, k):
     k.create(WEB)
-    k("rollout", "status", "deployment/web", "--timeout=60s")
+    k.wait_for_rollout(apps.DEPLOYMENTS, "web")
     pods = {
         p["metadata"]["name"]: p["status"]["podIP"]
         for p in cluster.items(core.PODS, namespace=namespace_name)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.kinds import batch_v1 as batch
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -51,7 +52,7 @@ def test_suspended_job_runs_after_resume_and_is_deleted_after_ttl(cluster, names
     assert k("get", "pods", "-l", "job-name=later", "-o", "name") == ""
     k("patch", "job", "later", "-p", '{"spec":{"suspend":false,"ttlSecondsAfterFinished":1}}')
     eventually(
-        lambda: "later" not in k("get", "jobs", "-o", "name"),
+        lambda: not k.cluster.items(batch.JOBS, namespace=k.name),
         "the Job has finished and is deleted",
         seconds=90,
     )

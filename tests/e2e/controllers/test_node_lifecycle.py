@@ -5,6 +5,7 @@ Deployment pods move to the other node. A StatefulSet pod must never run twice, 
 
 import pytest
 
+from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from tests.support.e2e.manifests import IMAGE
 from tests.support.e2e.shared_labs import TWO_NODES
@@ -76,8 +77,8 @@ def ready(pod):
 def test_node_power_cut_is_reported_and_moves_deployment_pods_but_not_statefulset_pod(cluster):
     victim, other = cluster.lab.names
     cluster.create(manifests(victim))
-    cluster.kubectl("rollout", "status", "sts/db", "--timeout=60s", timeout=70)
-    cluster.kubectl("rollout", "status", "deployment/web", "--timeout=60s", timeout=70)
+    cluster.wait_for_rollout(apps.STATEFUL_SETS, "db")
+    cluster.wait_for_rollout(apps.DEPLOYMENTS, "web")
     first = pods(cluster, "db")["db-0"]["metadata"]["uid"]
 
     cluster.api.call("DELETE", core.EVENTS.path("default"))

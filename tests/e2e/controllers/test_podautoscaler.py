@@ -30,7 +30,7 @@ spec:
 @pytest.mark.long
 def test_autoscaler_scales_up_deployment_under_cpu_load(cluster, namespace_name, k):
     k.create(BUSY)
-    k("rollout", "status", "deployment/busy", "--timeout=90s", timeout=100)
+    k.wait_for_rollout(apps.DEPLOYMENTS, "busy")
     k("autoscale", "deployment", "busy", "--min=1", "--max=2", "--cpu=50%")
     eventually(
         lambda: cluster.get(apps.DEPLOYMENTS, "busy", namespace=namespace_name)["spec"]["replicas"] == 2,
@@ -38,7 +38,7 @@ def test_autoscaler_scales_up_deployment_under_cpu_load(cluster, namespace_name,
         seconds=120,
         interval=2,
     )
-    eventually(lambda: "SuccessfulRescale" in k("get", "events"), "there is a SuccessfulRescale event")
+    eventually(lambda: "SuccessfulRescale" in k.event_reasons(), "there is a SuccessfulRescale event")
     eventually(
         lambda: re.search(r"busy-\S+ +\d+m", k("top", "pod", "-l", "app=busy", check=False)),
         "kubectl top shows the pod's CPU usage",

@@ -33,9 +33,9 @@ spec:
 def test_pvc_binds_on_first_use_expands_and_is_protected_while_in_use(cluster, namespace_name, k):
     k.create(claim("data"))
     eventually(
-        lambda: "WaitForFirstConsumer" in k("get", "events"), "the claim is waiting for its first consumer"
+        lambda: "WaitForFirstConsumer" in k.event_reasons(), "the claim is waiting for its first consumer"
     )
-    assert k("get", "pvc", "data", "-o", "jsonpath={.status.phase}") == "Pending"
+    assert k.get(core.PERSISTENT_VOLUME_CLAIMS, "data")["status"]["phase"] == "Pending"
     k.create(consumer_pod("one"))
     k.wait_for_pod("one")
     k("patch", "pvc", "data", "-p", '{"spec":{"resources":{"requests":{"storage":"5Mi"}}}}')
@@ -45,7 +45,7 @@ def test_pvc_binds_on_first_use_expands_and_is_protected_while_in_use(cluster, n
         k("get", "pvc", "data", "-o", "jsonpath={.status.phase} {.metadata.finalizers}")
         == 'Bound ["kubernetes.io/pvc-protection"]'
     )
-    volume = k("get", "pvc", "data", "-o", "jsonpath={.spec.volumeName}")
+    volume = k.get(core.PERSISTENT_VOLUME_CLAIMS, "data")["spec"]["volumeName"]
     k.delete(core.PODS, "one")
     eventually(
         lambda: volume not in {each["metadata"]["name"] for each in cluster.items(core.PERSISTENT_VOLUMES)},
@@ -56,8 +56,8 @@ def test_pvc_binds_on_first_use_expands_and_is_protected_while_in_use(cluster, n
 def test_retained_volume_keeps_data_for_next_claim(cluster, namespace_name, k):
     k.create(claim("data") + "---" + consumer_pod("one"))
     k.wait_for_pod("one")
-    volume = k("get", "pvc", "data", "-o", "jsonpath={.spec.volumeName}")
-    cluster.kubectl("patch", "pv", volume, "-p", '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}')
+    volume = k.get(core.PERSISTENT_VOLUME_CLAIMS, "data")["spec"]["volumeName"]
+    cluster.patch(core.PERSISTENT_VOLUMES, volume, spec={"persistentVolumeReclaimPolicy": "Retain"})
     k("delete", "pod/one", "pvc/data", "--wait=true")
     eventually(
         lambda: cluster.get(core.PERSISTENT_VOLUMES, volume)["status"]["phase"] == "Released",
@@ -78,7 +78,7 @@ def test_retained_volume_keeps_data_for_next_claim(cluster, namespace_name, k):
     )
     k.wait_for_pod("two")
     assert k("exec", "two", "--", "cat", "/data/x").split() == ["one", "two"]
-    cluster.kubectl("patch", "pv", volume, "-p", '{"spec":{"persistentVolumeReclaimPolicy":"Delete"}}')
+    cluster.patch(core.PERSISTENT_VOLUMES, volume, spec={"persistentVolumeReclaimPolicy": "Delete"})
     k("delete", "pod/two", "pvc/data", "--wait=true")
     eventually(
         lambda: volume not in {each["metadata"]["name"] for each in cluster.items(core.PERSISTENT_VOLUMES)},

@@ -128,6 +128,29 @@ class Tools:
             seconds=200,
         )
 
+    def patch(self, resource: Resource, name: str, *, namespace: str = "default", **fields: Any) -> None:
+        """Change top-level fields of an object with a JSON merge patch."""
+        path = resource.path(namespace, name)
+        self.api.json("PATCH", path, fields, content_type="application/merge-patch+json")
+
+    def wait_for_rollout(self, resource: Resource, name: str, *, namespace: str = "default") -> None:
+        """Wait until all pods of a Deployment, StatefulSet or DaemonSet are up to date and available."""
+
+        def is_complete() -> bool:
+            tree = self.get(resource, name, namespace=namespace)
+            status = tree.get("status", {})
+            if status.get("observedGeneration") != tree["metadata"]["generation"]:
+                return False
+            if tree["kind"] == "DaemonSet":
+                desired = status["desiredNumberScheduled"]
+                counts = ("updatedNumberScheduled", "numberAvailable")
+            else:
+                desired = tree["spec"]["replicas"]
+                counts = ("replicas", "updatedReplicas", "availableReplicas")
+            return all(status.get(count) == desired for count in counts)
+
+        eventually(is_complete, f"{name} is rolled out", seconds=120)
+
     def logs(self) -> str:
         text = ""
         for file in self.log_files:
@@ -163,6 +186,12 @@ class Namespaced:
 
     def delete(self, resource: Resource, name: str) -> None:
         self.cluster.delete(resource, name, namespace=self.name)
+
+    def wait_for_rollout(self, resource: Resource, name: str) -> None:
+        self.cluster.wait_for_rollout(resource, name, namespace=self.name)
+
+    def event_reasons(self) -> set[str]:
+        return {event["reason"] for event in self.cluster.items(core.EVENTS, namespace=self.name)}
 
     def wait_for_pod(self, name: str) -> None:
         self.cluster.wait_for_pod(name, namespace=self.name)
