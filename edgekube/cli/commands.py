@@ -21,7 +21,7 @@ from edgekube.cli.parsing import (
     split_command,
     split_command_name,
 )
-from edgekube.client.discovery import suggestion
+from edgekube.lib.errors import suggestion
 
 MACHINE = "Machines"
 FLEET = "Cluster"

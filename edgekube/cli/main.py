@@ -19,8 +19,7 @@ from edgekube.cli.parsing import (
     split_command_name,
 )
 from edgekube.cli.terminal import escape_controls
-from edgekube.client.discovery import suggestion
-from edgekube.lib.errors import EdgekubeError, leaf_exceptions
+from edgekube.lib.errors import EdgekubeError, leaf_exceptions, suggestion
 
 LOCAL_SERVER = "The connection to the server 127.0.0.1:"
 LOCAL_DATA = "/var/lib/edgekube/server"

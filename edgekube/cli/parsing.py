@@ -13,8 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
-from edgekube.client.discovery import suggestion
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, suggestion
 from edgekube.lib.formats.duration import parse_option_duration
 
 FLAGS_WITH_VALUE = frozenset(

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from edgekube.client.rest import RestClient
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, suggestion
 
 ACCEPT = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json"
 CORE = "/api"
@@ -160,11 +160,3 @@ def resources_of(group: dict[str, Any]) -> Iterator[ApiResource]:
                 preferred=entry["resource"] not in seen,
             )
             seen.add(entry["resource"])
-
-
-def suggestion(word: str, known: Sequence[str]) -> str:
-    """Return a "did you mean" suffix with similar known words, or "" if none is similar."""
-    from difflib import get_close_matches  # noqa: PLC0415 - only needed for errors
-
-    similar = get_close_matches(word, known, n=3, cutoff=0.6)
-    return "; did you mean " + " or ".join(similar) + "?" if similar else ""

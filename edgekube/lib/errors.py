@@ -1,6 +1,6 @@
-"""The base class of edgekube's exceptions, and functions that work on any exception."""
+"""The base class of edgekube's exceptions, and functions that help to report any error."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 
 class EdgekubeError(Exception):
@@ -67,3 +67,11 @@ def release_frames(error: BaseException | None, *, keep: BaseException | None = 
                 each.__cause__ = None  # `raise group.exceptions[0] from group` also creates a cycle.
             if isinstance(each, BaseExceptionGroup):
                 pending += each.exceptions
+
+
+def suggestion(word: str, known: Sequence[str]) -> str:
+    """Return a "did you mean" suffix with similar known words, or "" if none is similar."""
+    from difflib import get_close_matches  # noqa: PLC0415 - only needed for errors
+
+    similar = get_close_matches(word, known, n=3, cutoff=0.6)
+    return "; did you mean " + " or ".join(similar) + "?" if similar else ""

@@ -9,6 +9,7 @@ UNNEEDED_MODULES = (
     "aiohttp",
     "cryptography",
     "edgekube.apiserver",
+    "edgekube.client.rest",
     "edgekube.server",
     "grpc",
     "uvloop",
