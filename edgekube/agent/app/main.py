@@ -6,7 +6,6 @@ an MQTT broker.
 
 import asyncio
 import contextlib
-import gc
 import logging
 import os
 import signal
@@ -91,10 +90,6 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
     _set_oom_score_adj(options.node.oom_score_adj)
     open_files.raise_limit()
     single_heap.share_between_threads()
-    # Exclude the imported modules from garbage collection. Netlink messages trigger full collections, and
-    # scanning the modules each time would stall the event loop.
-    gc.collect()
-    gc.freeze()
     asyncio.run(publisher.monitor(_run_until_signal(options, member, notifier=notifier, problems=problems)))
     leave_if_copied(options, paths)
     return 0

@@ -6,6 +6,7 @@ from edgekube.cli.machine.host import (
     add_settings,
     given_settings,
     need_root,
+    permanent_imports,
     start_logging,
 )
 from edgekube.cli.parsing import describe
@@ -37,8 +38,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run the agent until it receives SIGTERM."""
-    load_lean_pyroute2()
-    from edgekube.agent.app import main as agent  # noqa: PLC0415
+    with permanent_imports():
+        load_lean_pyroute2()
+        from edgekube.agent.app import main as agent  # noqa: PLC0415
 
     need_root("agent")
     start_logging(verbose=options.verbose)

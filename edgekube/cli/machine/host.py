@@ -4,9 +4,12 @@ It checks for root privileges, sets up logging and turns settings into flags.
 """
 
 import argparse
+import gc
 import logging
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from edgekube.cli.hints import repeat_with_sudo
@@ -88,3 +91,18 @@ def start_logging(*, verbose: bool) -> None:
     logging.basicConfig(
         stream=sys.stderr, level=level, format="%(asctime)s %(levelname).1s %(name)s: %(message)s"
     )
+
+
+@contextmanager
+def permanent_imports() -> Iterator[None]:
+    """Exclude the modules that a service imports from garbage collection, because they are never freed.
+
+    Scanning them would take a fifth of the start time, and would later stall the event loop.
+    """
+    gc.disable()
+    try:
+        yield
+        gc.collect()
+        gc.freeze()
+    finally:
+        gc.enable()

@@ -5,6 +5,7 @@ import argparse
 from edgekube.cli.machine.host import (
     add_settings,
     given_settings,
+    permanent_imports,
     start_logging,
 )
 from edgekube.cli.parsing import (
@@ -43,8 +44,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run the control plane until it receives SIGTERM."""
-    load_lean_pyroute2()
-    from edgekube.server.app import main as server  # noqa: PLC0415
+    with permanent_imports():
+        load_lean_pyroute2()
+        from edgekube.server.app import main as server  # noqa: PLC0415
 
     start_logging(verbose=options.verbose)
     if options.cluster_reset:

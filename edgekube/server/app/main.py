@@ -51,9 +51,6 @@ survive into the older generations. Collections then take a tenth of the CPU tim
 
 def run(options: ServerOptions) -> int:
     """Run the server until SIGTERM or SIGINT, and return the exit code."""
-    # The imported modules are never freed, and would be half of the work of a full garbage collection.
-    gc.collect()
-    gc.freeze()
     gc.set_threshold(YOUNG_COLLECTION_THRESHOLD)
     single_heap.share_between_threads()
     open_files.raise_limit()
