@@ -177,7 +177,10 @@ def test_node_can_be_turned_off_without_loss_as_soon_as_it_is_drained(cluster, t
     assert not any("transition" in each["spec"] for each in writer.volumes())
     cluster.lab.cut_power(writer.old)
     writer.assert_no_loss()
+    # Until the server has noticed the power cut, it still shows the node's old readiness and copies.
+    writer.wait(lambda: not cluster.lab.ready(writer.old), "the old node is NotReady")
     cluster.lab.start_node(writer.old)
+    cluster.lab.wait_ready([writer.old])
     cluster.kubectl("uncordon", writer.old)
     writer.wait(lambda: writer.count_reports("state", "Ready") == 2 * len(CLAIMS), "the old node has copies")
     # The final copy of this move is written into the directory that the old node has handed over.
