@@ -51,8 +51,8 @@ NEEDS_ROOT  := $(INTEGRATION)$(E2E)
 UNKNOWN     := $(filter-out $(KINDS),$(ONLY)) $(filter-out tests/unit% tests/integration% tests/contract% tests/e2e%,$(TESTS))
 
 # The tests start kubectl, helm and podman thousands of times. Without GOGC, these programs spend half of each
-# start collecting garbage.
-AS_ROOT := tools/as-root GOGC=1000
+# start collecting garbage. Without GOMAXPROCS, their idle threads take another sixth.
+AS_ROOT := tools/as-root GOGC=1000 GOMAXPROCS=1
 # A single sudo surrounds all runs, so that Ctrl-C reaches each of them. This prefix returns to the calling user.
 AS_USER := $(if $(SUDO),$(if $(NEEDS_ROOT),setpriv --reuid $(shell id -u) --regid $(shell id -g) --init-groups --reset-env))
 PYTEST  := $(BIN)/pytest -m "not extended" $(FLAGS)

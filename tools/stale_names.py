@@ -15,6 +15,7 @@ project, such as a Go function or a kernel constant, write it without backticks.
 
 import ast
 import builtins
+import gc
 import inspect
 import re
 import sys
@@ -131,6 +132,8 @@ def find_stale_names(files: Mapping[str, str]) -> list[Reference]:
 
 
 def _missing_files(prose: Prose, paths: set[str], words: set[str]) -> Iterator[str]:
+    if ".py" not in prose.text and "edgekube." not in prose.text:
+        return
     yield from (path for path in FILE_PATH.findall(prose.text) if path not in paths)
     for name in MODULE_NAME.findall(prose.text):
         parts = name.split(".")
@@ -170,4 +173,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    gc.disable()  # Syntax trees have no cycles, and scanning them takes as long as parsing.
     sys.exit(main())

@@ -4,6 +4,7 @@ They run against the in-memory, SQLite and encrypted stores, and against a real 
 """
 
 import asyncio
+import itertools
 import os
 import tempfile
 from contextlib import aclosing
@@ -167,20 +168,16 @@ async def test_recreated_store_key_gets_a_new_create_revision(store, durability)
     assert again.create_revision == again.revision
 
 
-@pytest.mark.parametrize("first", Durability)
-@pytest.mark.parametrize("second", Durability)
-@pytest.mark.parametrize("third", Durability)
-async def test_store_key_can_be_updated_and_deleted_with_any_combination_of_durability_levels(
-    store, first, second, third
-):
-    one = await store.put("/a/x", b"1", expected=0, durability=first)
-    two = await store.put("/a/x", b"2", expected=one.revision, durability=second)
-    assert await store.get("/a/x") == two
-    assert (await store.list("/a/")).records == [two]
-    gone = await store.delete("/a/x", expected=two.revision, durability=third)
-    assert gone.value == b"2"
-    assert await store.get("/a/x") is None
-    assert not (await store.list("/a/")).records
+async def test_store_key_can_be_updated_and_deleted_with_any_combination_of_durability_levels(store):
+    for first, second, third in itertools.product(Durability, repeat=3):
+        one = await store.put("/a/x", b"1", expected=0, durability=first)
+        two = await store.put("/a/x", b"2", expected=one.revision, durability=second)
+        assert await store.get("/a/x") == two
+        assert (await store.list("/a/")).records == [two]
+        gone = await store.delete("/a/x", expected=two.revision, durability=third)
+        assert gone.value == b"2"
+        assert await store.get("/a/x") is None
+        assert not (await store.list("/a/")).records
 
 
 async def test_store_list_returns_only_keys_with_the_prefix_in_key_order(store):
