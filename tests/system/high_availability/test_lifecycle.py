@@ -140,7 +140,10 @@ def test_each_of_three_servers_serves_pod_exec_and_node_metrics_and_events(contr
             "kubeconfig", "--data-dir", str(control_plane.lab.paths_of("server3").root.parent)
         )
     )
-    assert f"https://{control_plane.virtual_ip}:6443" in printed
+    url = f"https://{control_plane.virtual_ip}:6443"
+    assert url in control_plane.lab.paths_of("server3").remote_kubeconfig.read_text()
+    # The host cannot reach a lab's virtual IP, so the command does not print it.
+    assert "server: https://127.0.0.1:" in printed
 
 
 def test_secrets_encryption_key_is_rotated_on_all_servers(control_plane):
