@@ -115,7 +115,7 @@ def _launch(
         "log_dir": str(machine.log_dir),
         "files_dir": str(machine.files_dir or machine.log_dir / "machine"),
         "children": [[name, list(command)] for name, command in machine.children],
-        "helpers": [host_network.PROGRAM, *(name for name, _ in machine.host_children)],
+        "main": [name for name, _ in machine.children],
         "descriptors": list(descriptors),
         "hostname": machine.hostname,
     }
