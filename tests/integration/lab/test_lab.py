@@ -61,6 +61,12 @@ def round_trip_times(lab, tries=5, timeout_seconds=10.0, target="client2"):
     return json.loads(lab.run("client1", command).stdout)
 
 
+def assert_reachable_again(lab):
+    # The first connection can still fail together with an ARP request that was sent during the outage.
+    round_trip_times(lab, 1)
+    assert len(round_trip_times(lab)) == 5
+
+
 def supervisors(directory):
     lines = []
     for process in Path("/proc").glob("[0-9]*"):
@@ -80,7 +86,7 @@ def test_simulated_lans_reach_each_other_only_through_the_router(lab):
     lab.power("router", "off")
     assert round_trip_times(lab, 1, 0.3) == []
     lab.power("router", "on")
-    assert len(round_trip_times(lab)) == 5
+    assert_reachable_again(lab)
 
 
 def test_simulated_machine_has_its_own_hostname(lab):
@@ -96,14 +102,14 @@ def test_simulated_network_interface_can_be_toggled_and_stays_down_across_a_powe
     lab.power("client2", "on")
     assert round_trip_times(lab, 1, 0.3) == []
     lab.link("client2", "up")
-    assert len(round_trip_times(lab)) == 5
+    assert_reachable_again(lab)
 
 
 def test_simulated_packet_loss_can_be_enabled_and_disabled(lab):
     lab.loss("client2", 100)
     assert round_trip_times(lab, 2, 0.3) == []
     lab.loss("client2", 0)
-    assert len(round_trip_times(lab)) == 5
+    assert_reachable_again(lab)
 
 
 def test_simulated_latency_applies_in_both_directions_and_survives_reconnects_and_power_cycles(lab):

@@ -1,6 +1,6 @@
 """Tests that `edgekube status` shows why a supervised program crashes."""
 
-import time
+import re
 
 import pytest
 
@@ -8,6 +8,7 @@ from edgekube.cli.main import run
 from edgekube.config import cluster_name, saved_options
 from edgekube.config.options import UpOptions
 from edgekube.install.local import sandbox
+from tests.support.waiting import eventually
 
 
 @pytest.mark.root
@@ -24,13 +25,16 @@ def test_status_shows_exit_code_and_last_output_of_a_crashing_server(tmp_path, c
     args = ["status", "--data-dir", str(tmp_path)]
     sandbox.start(machine)
     try:
-        deadline = time.monotonic() + 20
-        while "2 times in a row" not in (output := (run(args), capsys.readouterr().out)[1]):
-            assert time.monotonic() < deadline, output
-            time.sleep(0.02)
+        # The server keeps exiting, so a slow check can miss any single count.
+        expected = (
+            r"restarting; server exited ([2-9]|\d\d) times in a row, "
+            "most recently with exit code 7: no room on the disk"
+        )
+
+        def status():
+            run(args)
+            return capsys.readouterr().out
+
+        eventually(lambda: re.search(expected, status()), "the status describes the crashes")
     finally:
         sandbox.stop(tmp_path / "run", machine.name)
-    assert (
-        "restarting; server exited 2 times in a row, most recently with exit code 7: no room on the disk"
-        in output
-    )
