@@ -101,7 +101,7 @@ def launch(machine: Machine, descriptors: Sequence[int] = ()) -> MachineRef:
     with Path("/proc/thread-self/ns/net").open("rb") as namespace:
         enter_host = ("nsenter", f"--net=/proc/1/fd/{namespace.fileno()}")
         wrapped = [(name, (*enter_host, *command)) for name, command in host_children]
-        machine = replace(machine, children=(*machine.children, *wrapped))
+        machine = replace(machine, children=(*machine.children, *wrapped), host_children=wrapped)
         return _launch(machine, descriptors, supervisor_only=(namespace.fileno(),))
 
 
@@ -115,7 +115,7 @@ def _launch(
         "log_dir": str(machine.log_dir),
         "files_dir": str(machine.files_dir or machine.log_dir / "machine"),
         "children": [[name, list(command)] for name, command in machine.children],
-        "main": [name for name, _ in machine.children],
+        "helpers": [name for name, _ in machine.host_children],
         "descriptors": list(descriptors),
         "hostname": machine.hostname,
     }

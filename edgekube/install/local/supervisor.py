@@ -307,9 +307,7 @@ def main() -> None:
             add_host_interface()
     log_dir = Path(plan["log_dir"])
     log_dir.mkdir(parents=True, exist_ok=True)
-    children = [
-        Child(name, command, is_helper=name not in plan["main"]) for name, command in plan["children"]
-    ]
+    children = [Child(name, command, is_helper=name in plan["helpers"]) for name, command in plan["children"]]
     Supervisor(children, log_dir, plan["descriptors"]).run()
 
 
