@@ -165,13 +165,15 @@ class Replica:
             group.start(Component("election", partial(self._election.campaign, self._leadership.lead)))
             group.start(Component("follower", self._follow_leader))
             await self._prepare_plane()
-            await plane.run(
+            serving = plane.run(
                 Component("server-list", self._follow_servers),
                 Component("server-tokens", self._tokens.run),
                 Component("streams", self._brokers.run_gateway),
                 Component("stale-watches", self._end_stale_watches),
                 Component("broker", self._run_broker_while_connected),
             )
+            # If this were awaited here, a stopping leader would resign only after its last request had ended.
+            group.create_task(serving, name="control-plane")
 
     async def _readmit(
         self, peer: PeerConnection, joiner: joining.ServerJoinRequest, *, roster: Roster
