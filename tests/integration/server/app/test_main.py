@@ -4,7 +4,7 @@ import asyncio
 import re
 import socket
 import sys
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import msgspec
 import psutil
@@ -26,6 +26,7 @@ from edgekube.protocol.coap import protocol as coap
 from edgekube.protocol.mqtt import open_transport
 from edgekube.protocol.options import TransportOptions
 from edgekube.server.app import main
+from edgekube.server.app.control_plane import ControlPlane
 from edgekube.server.app.leader import Leader
 from edgekube.server.dashboards.mqtt import settings
 from tests.support.etcd_cluster import lengthen_leases, running_etcd
@@ -198,6 +199,35 @@ async def test_servers_with_etcd_survive_the_end_of_each_loop_and_never_both_lea
     await until(lambda: leading and all(each.plane._replica.is_etcd_ready() for each in (first, second)))
     await check_workload(second, "after")
     assert not unprovoked_failures
+
+
+async def test_stopping_leader_resigns_before_its_last_request_has_ended(etcd, tmp_path, monkeypatch):
+    steps = []
+
+    async def lead(_leader):
+        steps.append("leads")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            steps.append("resigned")
+
+    serve_http = ControlPlane._serve_http
+
+    async def serve_and_drain(plane):
+        try:
+            await serve_http(plane)
+        finally:
+            with suppress(TimeoutError):
+                await until(lambda: "resigned" in steps, seconds=10)
+            steps.append("drained")
+
+    monkeypatch.setattr(Leader, "run", lead)
+    monkeypatch.setattr(ControlPlane, "_serve_http", serve_and_drain)
+    await etcd.ready()
+    async with server_starter(tmp_path, monkeypatch) as start_server:
+        await start_server(store=etcd.url)
+        await until(lambda: steps)
+    assert steps == ["leads", "resigned", "drained"]
 
 
 @pytest.mark.root
