@@ -4,7 +4,7 @@ import asyncio
 import re
 import socket
 import sys
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 import msgspec
 import psutil
@@ -214,11 +214,11 @@ async def test_stopping_leader_resigns_before_its_last_request_has_ended(etcd, t
     serve_http = ControlPlane._serve_http
 
     async def serve_and_drain(plane):
+        steps.append("serves")
         try:
             await serve_http(plane)
         finally:
-            with suppress(TimeoutError):
-                await until(lambda: "resigned" in steps, seconds=10)
+            await race(until(lambda: "resigned" in steps), asyncio.sleep(10))
             steps.append("drained")
 
     monkeypatch.setattr(Leader, "run", lead)
@@ -226,8 +226,8 @@ async def test_stopping_leader_resigns_before_its_last_request_has_ended(etcd, t
     await etcd.ready()
     async with server_starter(tmp_path, monkeypatch) as start_server:
         await start_server(store=etcd.url)
-        await until(lambda: steps)
-    assert steps == ["leads", "resigned", "drained"]
+        await until(lambda: {"leads", "serves"} <= set(steps))
+    assert steps[2:] == ["resigned", "drained"]
 
 
 @pytest.mark.root
