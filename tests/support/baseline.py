@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "ffa3439f9a07a152305113a561d57bb94e2fd249"
+BASELINE = "2d6e9cfc2f75894660aaeee8406b2df409c0f011"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
