@@ -64,8 +64,6 @@ from edgekube.host.network import vxlan
 from edgekube.host.network.base import Transport
 from edgekube.host.network.firewall.linux import LinuxFirewall
 from edgekube.host.network.foreign_rules import ClusterTraffic
-from edgekube.host.network.neighbors.announce import AddressAnnouncer
-from edgekube.host.network.neighbors.packet_socket import dual_stack_socket
 from edgekube.host.network.nftables.policy_rules import NftablesPolicyRules
 from edgekube.host.network.nftables.service_layout import ClusterCidrs
 from edgekube.host.network.nftables.service_rules import NftablesServiceRules
@@ -199,7 +197,6 @@ async def build_agent(
         port=DNS_LISTEN_PORT,
         usage=usage,
     )
-    announcer = AddressAnnouncer(dual_stack_socket())
     follow_metering(link, transport, name=name)
 
     def server_found(current: Membership) -> None:
@@ -250,8 +247,7 @@ async def build_agent(
         policies=policies,
         dns=dns,
         localhost_ports=LocalhostNodePorts(link.cache),
-        announcer=announcer,
-        service_addresses=ServiceAddressAnnouncer(link.cache, announcer, name),
+        service_addresses=ServiceAddressAnnouncer(link.cache, name),
     )
 
 

@@ -36,7 +36,6 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.config.membership import Membership
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths
-from edgekube.host.network.neighbors.announce import AddressAnnouncer
 from edgekube.host.runtime.base import ContainerRuntime, RuntimeUnavailable
 from edgekube.host.runtime.podman.runtime import PodmanRuntime
 from edgekube.host.runtime.podman.service import PodmanService
@@ -89,7 +88,6 @@ class Agent:
     policies: NetworkPolicyEnforcer
     dns: DnsServer
     localhost_ports: LocalhostNodePorts
-    announcer: AddressAnnouncer
     service_addresses: ServiceAddressAnnouncer
 
     def components(self) -> Iterator[Component]:
@@ -140,7 +138,7 @@ class Agent:
         yield after_network("dns", partial(kubelet.system_pods.run, DNS, self.dns.run))
         yield after_network("nameservers", self._follow_nameservers)
         yield after_network("localhost-ports", self.localhost_ports.run)
-        yield after_network("announcer", self.announcer.run)
+        yield after_network("announcer", self.service_addresses.send_packets)
         yield after_network("service-addresses", self.service_addresses.run)
         if self.kubelet_port is not None:
             yield after_network("kubelet-api", self.kubelet_port.run)

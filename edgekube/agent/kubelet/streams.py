@@ -14,9 +14,7 @@ from edgekube.agent.kubelet.common.pod_folder import PodFolder
 from edgekube.agent.kubelet.common.pod_spec import container_named, every_container
 from edgekube.agent.kubelet.common.socket_relay import BLOCK_BYTES, connect_to_localhost, relay_socket
 from edgekube.agent.kubelet.containers.cache import ContainerCache
-from edgekube.agent.kubelet.log.container_log import read_log
 from edgekube.agent.kubelet.log.files import logged_attempts
-from edgekube.agent.kubelet.log.reader import LogOptions
 from edgekube.agent.kubelet.pod.status_checkpoint import StatusCheckpoint
 from edgekube.agent.kubelet.status.network_state import NetworkState
 from edgekube.api.errors import BadRequest, NotFound, StatusError
@@ -209,6 +207,8 @@ class StreamServer:
     # Logs.
 
     async def _logs(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
+        from edgekube.agent.kubelet.log import container_log, reader  # noqa: PLC0415 - rarely needed
+
         name = self._name(request, pod)
         system_log = self._system_log(pod)
         attempt = 0 if system_log else self._attempt(request, pod, name)
@@ -216,7 +216,7 @@ class StreamServer:
         since = parse_time(request.since_time)
         if request.since_seconds is not None:
             since = self._clock() - request.since_seconds
-        options = LogOptions(
+        options = reader.LogOptions(
             follow=request.follow and not request.previous,
             timestamps=request.timestamps,
             tail_lines=request.tail_lines,
@@ -224,7 +224,7 @@ class StreamServer:
             limit_bytes=request.limit_bytes,
             merged=True,
         )
-        output = read_log(
+        output = container_log.read_log(
             path,
             options,
             lambda: not system_log and self._has_exited(pod, name, attempt),

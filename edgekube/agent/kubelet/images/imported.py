@@ -25,7 +25,6 @@ from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked, with_checksum
 from edgekube.lib.filesystem.files import sync_folder, write_changed
 from edgekube.lib.oci.reference import local_names, parse_reference
-from edgekube.lib.oci.saved_images import MissingDecompressor, read_images, verify_layers
 from edgekube.lib.problems import Problem, Problems
 
 log = logging.getLogger(__name__)
@@ -245,6 +244,8 @@ class ImportedImages:
         return None
 
     async def _try_to_load(self, file: str, version: FileVersion) -> None:
+        from edgekube.lib.oci.saved_images import MissingDecompressor, read_images  # noqa: PLC0415 - rarely needed
+
         clock = asyncio.get_running_loop().time
         key = (file, version)
         if clock() < self._retry_at.get(key, 0.0):
@@ -351,6 +352,8 @@ def _rename(source: Path, target: Path) -> FileVersion:
 
 def _damage_of(archive: Path) -> str:
     """Describe the damage to an image archive, or return "" if it is intact or cannot be checked now."""
+    from edgekube.lib.oci.saved_images import read_images, verify_layers  # noqa: PLC0415 - rarely needed
+
     try:
         read_images(archive)
         verify_layers(archive)

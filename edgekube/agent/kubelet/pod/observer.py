@@ -9,7 +9,6 @@ from edgekube.agent.kubelet.common.container_labels import CONTAINER_NAME
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
 from edgekube.agent.kubelet.common.pod_spec import container_named
 from edgekube.agent.kubelet.containers.cache import ContainerCache
-from edgekube.agent.kubelet.log.container_log import tail_text
 from edgekube.agent.kubelet.pod.allocation import FreeResources, requested_resources
 from edgekube.agent.kubelet.pod.pod_devices import PodDevices
 from edgekube.agent.kubelet.pod.state import ObservedPod, WorkerState
@@ -120,5 +119,7 @@ def termination_message(folder: PodFolder, container: core_v1.Container, info: C
     except OSError:
         text = ""
     if not text and info.exit_code != 0 and container.termination_message_policy == "FallbackToLogsOnError":
+        from edgekube.agent.kubelet.log.container_log import tail_text  # noqa: PLC0415 - rarely needed
+
         text = tail_text(folder.log(container.name, attempt), lines=LOG_LINES, limit=LOG_BYTES)
     return text

@@ -16,7 +16,6 @@ from edgekube.api.helpers.pod_references import (
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.formats import yaml
 
 CONFIG_SEEN_ANNOTATION = "kubernetes.io/config.seen"
 PRIORITIES = {"system-node-critical": 2_000_001_000, "system-cluster-critical": 2_000_000_000}
@@ -99,6 +98,8 @@ def read_manifest(data: bytes, *, path: str, node: str, now: float) -> core_v1.P
 
 
 def _parse(data: bytes) -> dict[str, Any]:
+    from edgekube.lib.formats import yaml  # noqa: PLC0415 - few nodes have static pods
+
     if len(data) > MAX_MANIFEST_BYTES:
         raise InvalidManifest(f"the file is larger than {MAX_MANIFEST_BYTES} bytes")
     try:

@@ -9,7 +9,6 @@ import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
-from edgekube.agent.network.policies.plan import PolicyInputs, plan_policies
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.host.network.base import (
@@ -176,6 +175,8 @@ class NetworkPolicyEnforcer:
         cache = self._cache
         if not len(cache.policies) and not self._isolated:
             return DesiredPolicies()
+        from edgekube.agent.network.policies.plan import PolicyInputs, plan_policies  # noqa: PLC0415 - few nodes need it
+
         attached = await (await self._network()).list()
         desired = plan_policies(
             PolicyInputs(

@@ -3,6 +3,9 @@
 The cloud controller assigns the addresses.
 """
 
+import asyncio
+from functools import cached_property
+
 from edgekube.agent.network.services.endpoints import FAMILIES
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
@@ -31,18 +34,29 @@ class ServiceAddressAnnouncer:
     It passes the addresses to an `AddressAnnouncer`, which sends the packets.
     """
 
-    def __init__(self, cache: ClusterCache, announcer: AddressAnnouncer, node_name: str) -> None:
+    def __init__(self, cache: ClusterCache, node_name: str) -> None:
         self._cache = cache
-        self._announcer = announcer
+        self._has_had_address = asyncio.Event()
         self._node_name = node_name
         self._controller: Controller[str] = Controller("announcer", self)
-        self._last: frozenset[str] | None = None
+        self._last: frozenset[str] = frozenset()
         self._controller.watch(self._cache.services, self._keys)
 
     async def run(self) -> None:
         """Watch Services and announce their load balancer addresses by ARP and NDP, until canceled."""
         self._controller.queue.add(_KEY)
         await self._controller.run()
+
+    async def send_packets(self) -> None:
+        """Run the announcer until canceled. Its sockets are opened when this node gets its first address."""
+        await self._has_had_address.wait()
+        await self._announcer.run()
+
+    @cached_property
+    def _announcer(self) -> AddressAnnouncer:
+        from edgekube.host.network.neighbors import packet_socket  # noqa: PLC0415 - few nodes need it
+
+        return AddressAnnouncer(packet_socket.dual_stack_socket())
 
     def _keys(self, service: core_v1.Service) -> list[str]:
         return [_KEY] if announced_addresses(service, self._node_name) else []
@@ -57,4 +71,5 @@ class ServiceAddressAnnouncer:
         )
         if desired != self._last:
             self._announcer.set_addresses(desired)
+            self._has_had_address.set()
             self._last = desired

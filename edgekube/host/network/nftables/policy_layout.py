@@ -44,7 +44,6 @@ from edgekube.host.network.policy import (
     PortRange,
 )
 
-TABLE = "edgekube-policies"
 SELF_TRAFFIC = "itself"
 FIXED_RULES = 10
 """The number of rules that `write_base_rules` writes."""

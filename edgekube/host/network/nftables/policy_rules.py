@@ -4,19 +4,18 @@ There is one table for IPv4 and, if needed, one for IPv6. The module uses netlin
 """
 
 import errno
+from typing import TYPE_CHECKING
 
 from edgekube.host.network.netlink.messages import NetlinkError
 from edgekube.host.network.nftables.families import FAMILIES, IPV4_FAMILY, IPV6_FAMILY, AddressFamily
-from edgekube.host.network.nftables.policy_layout import (
-    TABLE,
-    PolicyTable,
-    policies_of_family,
-    write_base_rules,
-    write_change,
-)
 from edgekube.host.network.nftables.table import KernelTable, TableSize
 from edgekube.host.network.nftables.transaction import Transaction
 from edgekube.host.network.policy import DesiredPolicies
+
+if TYPE_CHECKING:
+    from edgekube.host.network.nftables.policy_layout import PolicyTable
+
+TABLE = "edgekube-policies"
 
 
 class NftablesPolicyRules:
@@ -66,30 +65,38 @@ class NftablesPolicyRules:
         return {number: layout.count() for number, layout in self._layouts.items()}
 
     def _program(self, desired: DesiredPolicies, *, rebuild: bool) -> None:
-        layouts = {family: PolicyTable(policies_of_family(desired, family), family) for family in FAMILIES}
-        changes = {
-            family: self._change(family, layout, rebuild=rebuild)
-            for family, layout in layouts.items()
-            if rebuild or layout.desired or family.number in self._layouts
-        }
+        changes = {}
+        layouts = {}
+        for family in FAMILIES:
+            change = Transaction(self.kernel.table, family=family.number)
+            if desired and (layout := self._write(change, desired, family=family, rebuild=rebuild)):
+                layouts[family.number] = layout
+                changes[family] = change
+            elif rebuild or family.number in self._layouts:
+                change.discard_table()
+                changes[family] = change
         try:
             self.kernel.commit(*changes.values())
         except NetlinkError as error:
             # A kernel without IPv6 has nothing to remove.
-            if layouts[IPV6_FAMILY].desired or error.number not in {errno.EAFNOSUPPORT, errno.EOPNOTSUPP}:
+            if IPV6_FAMILY.number in layouts or error.number not in {errno.EAFNOSUPPORT, errno.EOPNOTSUPP}:
                 raise
             self.kernel.commit(*(change for family, change in changes.items() if family is IPV4_FAMILY))
-        self._layouts = {family.number: layout for family, layout in layouts.items() if layout.desired}
+        self._layouts = layouts
 
-    def _change(self, family: AddressFamily, layout: PolicyTable, *, rebuild: bool) -> Transaction:
-        change = Transaction(self.kernel.table, family=family.number)
-        old = self._layouts.get(family.number)
+    def _write(
+        self, change: Transaction, desired: DesiredPolicies, *, family: AddressFamily, rebuild: bool
+    ) -> "PolicyTable | None":
+        """Add the rules of one family to `change` and return its table, or None if it has no policies."""
+        from edgekube.host.network.nftables import policy_layout  # noqa: PLC0415 - few nodes need it
+
+        layout = policy_layout.PolicyTable(policy_layout.policies_of_family(desired, family), family)
         if not layout.desired:
-            change.discard_table()
-        elif rebuild or old is None:
+            return None
+        old = self._layouts.get(family.number)
+        if rebuild or old is None:
             change.recreate_table("edgekube: network policies")
-            write_base_rules(change, family)
-            write_change(change, PolicyTable(family=family), layout)
-        else:
-            write_change(change, old, layout)
-        return change
+            policy_layout.write_base_rules(change, family)
+            old = policy_layout.PolicyTable(family=family)
+        policy_layout.write_change(change, old, layout)
+        return layout

@@ -28,6 +28,13 @@ UNNEEDED_MODULES = (
     "h2",
     "sqlite3",
     "yaml",
+    # Imported for NetworkPolicies, load balancer addresses, image archives, static pods and logs.
+    "edgekube.agent.network.policies.plan",
+    "edgekube.host.network.nftables.policy_layout",
+    "edgekube.host.network.neighbors.packet_socket",
+    "edgekube.lib.oci.saved_images",
+    "edgekube.lib.formats.yaml",
+    "edgekube.agent.kubelet.log.reader",
 )
 STARTUP_SCRIPT = f"""
 import sys

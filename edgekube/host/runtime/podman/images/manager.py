@@ -24,7 +24,6 @@ from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.host.runtime.podman.translate import image as image_info
 from edgekube.lib.oci.reference import local_names, parse_reference
-from edgekube.lib.oci.saved_images import read_decompressed, read_image_names
 
 if TYPE_CHECKING:
     from edgekube.host.runtime.podman.images.pull import ImagePuller
@@ -196,6 +195,7 @@ class PodmanImages:
 
         The load method of podman-py is not used, because it reads the whole file into memory.
         """
+        from edgekube.lib.oci.saved_images import read_decompressed  # noqa: PLC0415 - rarely needed
 
         def send(client: Any) -> Any:
             response = client.api.post(
@@ -225,6 +225,8 @@ class PodmanImages:
         """
         if not any(name.startswith("localhost/") for name in loaded):
             return tuple(loaded)
+        from edgekube.lib.oci.saved_images import read_image_names  # noqa: PLC0415 - rarely needed
+
         saved = map(local_names, await asyncio.to_thread(read_image_names, archive))
         renamed = {names[1]: names[0] for names in saved if len(names) > 1 and names[1] in loaded}
         for wrong, right in renamed.items():
