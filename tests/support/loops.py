@@ -3,7 +3,10 @@
 import asyncio
 import gc
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from unittest.mock import patch
 
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.problems import Problems
@@ -81,3 +84,17 @@ class BreakableSupervisor(Supervisor):
         await until(is_reported, f"the failure of {path} is reported", seconds=seconds)
         self._crashing.discard(loop.task)
         await until(is_back, f"{path} runs again", seconds=seconds)
+
+    async def cancel_and_crash(self, *paths: str) -> None:
+        """Break each of the loops in both ways."""
+        for path in paths:
+            await self.break_loop(path, crash=False, seconds=20)
+            await self.break_loop(path, crash=True, seconds=20)
+
+
+@contextmanager
+def breakable_loops() -> Iterator[BreakableSupervisor]:
+    """Supervise the loops that start during a `with` block, and restart them almost without a delay."""
+    supervisor = BreakableSupervisor(Problems())
+    with patch("edgekube.lib.supervisor.FIRST_DELAY_SECONDS", 0.001), supervisor.supervising():
+        yield supervisor

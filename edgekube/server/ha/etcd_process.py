@@ -19,7 +19,7 @@ from edgekube.apiserver.store.etcd.client import TIMEOUT_SECONDS, EtcdClient, Tl
 from edgekube.lib.aio import race
 from edgekube.lib.architecture import goarch
 from edgekube.lib.debian_packages import install_command
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, FatalError
 from edgekube.lib.filesystem.files import opened_folder, private_folder
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.process.children import Program, ProgramFailed, ProgramHung, running
@@ -56,7 +56,7 @@ class EtcdHung(EtcdFailed):
     """etcd was killed because it hung."""
 
 
-class MemberRemoved(EdgekubeError):
+class MemberRemoved(FatalError):
     """This member has been removed from the etcd cluster."""
 
 

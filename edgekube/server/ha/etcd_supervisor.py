@@ -21,7 +21,7 @@ from typing import NoReturn
 
 from edgekube.apiserver.store.etcd import members
 from edgekube.lib.aio import race, wait_for_event
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import FatalError
 from edgekube.lib.problems import READ_LOG, Problem, Problems, expected_if
 from edgekube.server.ha.etcd_process import EtcdExited, EtcdHung, EtcdOptions, run_once
 from edgekube.server.ha.state import MemberState, Phase
@@ -75,7 +75,7 @@ FAILING = "EtcdFailing"
 DIVERGED = "EtcdDiverged"
 
 
-class MemberDamaged(EdgekubeError):
+class MemberDamaged(FatalError):
     """This member's data is damaged, and a majority of the members holds an intact copy."""
 
     def __init__(self, evidence: str) -> None:

@@ -17,6 +17,7 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import cancel_and_wait, race
 from edgekube.lib.problems import Problem, ProblemError, Problems
+from edgekube.lib.supervisor import Component, supervise
 from edgekube.server.app.addons import IngressProxy
 from edgekube.server.app.ha.replica import Replica
 from edgekube.server.ha import etcd_process, joining, migration, split_brain_checks
@@ -178,7 +179,7 @@ async def _serve_member(
         await replica.run()
 
     # etcd stops after everything else, so that the server can still release its lease.
-    member = asyncio.create_task(supervisor.run(), name="etcd")
+    member = asyncio.create_task(supervise(Component("etcd", supervisor.run)), name="etcd")
     try:
         await race(run_replica(), _until_removed(member, replica, paths=paths))
     finally:
@@ -210,11 +211,12 @@ async def _rejoin(options: ServerOptions, state: MemberState, *, problems: Probl
 async def _until_removed(member: "asyncio.Task[None]", replica: Replica, *, paths: ServerPaths) -> None:
     try:
         await asyncio.shield(member)
-    except MemberDamaged:
-        # The service manager restarts the server, which then finds no etcd data and rejoins.
-        set_etcd_data_aside(paths)
-        raise
-    except MemberRemoved as error:
+    except ExceptionGroup as error:
+        if error.subgroup(MemberDamaged):
+            # The service manager restarts the server, which then finds no etcd data and rejoins.
+            set_etcd_data_aside(paths)
+        if not error.subgroup(MemberRemoved):
+            raise
         if replica.state.phase is Phase.JOINING:
             set_etcd_data_aside(paths)
             raise MembershipError(

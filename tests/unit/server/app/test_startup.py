@@ -1,5 +1,6 @@
 """Tests that a starting server never creates a second cluster or serves outdated data."""
 
+import asyncio
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
@@ -7,9 +8,13 @@ import pytest
 
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.aio import race
+from edgekube.lib.errors import EdgekubeError, leaf_exceptions
 from edgekube.server.app.ha import startup
-from edgekube.server.ha.state import MemberState, Phase, effective_options, save_state
+from edgekube.server.ha.etcd_process import MemberRemoved
+from edgekube.server.ha.etcd_supervisor import MemberDamaged
+from edgekube.server.ha.state import MemberState, Phase, effective_options, has_etcd_data, save_state
+from tests.support.loops import breakable_loops
 
 WAL = "etcd/member/wal/0.wal"
 MEMBER = MemberState(phase=Phase.MEMBER, name="a", address="192.0.2.1", peers=("192.0.2.2",))
@@ -69,6 +74,7 @@ def steps(monkeypatch):
     """Replace etcd, the other servers and the control plane, and record the calls to them."""
     steps = AsyncMock()
     steps.join.return_value = MEMBER
+    steps.EtcdSupervisor.run.side_effect = asyncio.Event().wait
     monkeypatch.setattr(startup, "joining", steps)
     monkeypatch.setattr(startup, "credentials", Mock())
     monkeypatch.setattr(startup, "etcd_options", Mock())
@@ -97,3 +103,37 @@ async def test_only_member_does_not_start_empty_after_losing_its_data(tmp_path):
         await startup._serve_member(
             server(tmp_path), MemberState(phase=Phase.MEMBER), problems=Mock(), ingress=None
         )
+
+
+@pytest.fixture
+def serve_member(tmp_path, steps):
+    steps.is_superseded.return_value = False
+    steps.Replica.run.side_effect = asyncio.Event().wait
+    return lambda: startup._serve_member(server(tmp_path, [WAL]), MEMBER, problems=Mock(), ingress=None)
+
+
+@pytest.mark.looptime
+async def test_etcd_loop_restarts_while_the_server_keeps_running(steps, serve_member):
+    with breakable_loops() as supervisor:
+        await race(serve_member(), supervisor.cancel_and_crash("etcd"))
+    assert (steps.EtcdSupervisor.run.await_count, steps.Replica.run.await_count) == (3, 1)
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("error", "phase", "message", "keeps_data"),
+    [
+        (MemberDamaged, Phase.MEMBER, "is damaged", False),
+        (MemberRemoved, Phase.MEMBER, "was removed", True),
+        (MemberRemoved, Phase.JOINING, "could not reach", False),
+    ],
+)
+async def test_damaged_or_removed_member_stops_the_server(
+    tmp_path, steps, serve_member, error, phase, message, keeps_data
+):
+    steps.Replica.state = MemberState(phase=phase)
+    steps.EtcdSupervisor.run.side_effect = error("a")
+    with pytest.raises((EdgekubeError, ExceptionGroup)) as caught:
+        await race(serve_member(), asyncio.sleep(60))
+    assert message in str(next(leaf_exceptions(caught.value)))
+    assert has_etcd_data(ServerPaths(tmp_path)) == keeps_data
