@@ -15,7 +15,7 @@ from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
 from edgekube.lib import pki
-from edgekube.lib.supervisor import Component, LoopGroup, Restart
+from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
 from edgekube.server.ingress.controller import IngressController, IngressFailed, Proxy
 from edgekube.server.ingress.haproxy import ProxyOptions
 from edgekube.server.ingress.haproxy_process import NOT_INSTALLED, PROGRAM, HaProxy
@@ -53,7 +53,7 @@ async def serve(options: IngressOptions) -> None:
         HttpsTransport(options.load_access(), reload=options.load_access) as transport,
         LoopGroup() as group,
     ):
-        group.start(Component("haproxy", proxy.run, restart=Restart.WITH_PARENT))
+        group.start(Component("haproxy", proxy.run))
         await control_proxy(
             Client(transport),
             proxy,
@@ -93,6 +93,4 @@ async def control_proxy(
         cluster_cidrs=cluster_cidrs,
         default_certificate=pair.certificate + pair.key,
     )
-    async with LoopGroup() as group:
-        group.start(Component("informers", informers.run, restart=Restart.WITH_PARENT))
-        group.start(Component("controller", controller.run, restart=Restart.WITH_PARENT))
+    await supervise(informers, Component("controller", controller.run, restart=Restart.WITH_PARENT))
