@@ -92,5 +92,10 @@ def running_etcd(folder, size=1, *flags):
 
 
 def lengthen_leases(monkeypatch):
-    """Keep servers in the test process from losing their leases when one of them blocks the event loop."""
-    monkeypatch.setattr("edgekube.server.app.ha.replica.Election", partial(Election, lease_seconds=15))
+    """Keep servers in the test process from losing their leases on a busy machine.
+
+    A lease expires in real time, but its renewal follows the clock of `SteadyLoop`, which can be many times
+    slower. The lease therefore outlasts the test, and a server that resigns waits for the revocation.
+    """
+    monkeypatch.setattr("edgekube.apiserver.store.etcd.election.REVOKE_SECONDS", 20)
+    monkeypatch.setattr("edgekube.server.app.ha.replica.Election", partial(Election, lease_seconds=600))
