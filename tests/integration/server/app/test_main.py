@@ -3,8 +3,10 @@
 import asyncio
 import re
 import socket
+import subprocess
 import sys
 from contextlib import aclosing
+from unittest.mock import Mock
 
 import msgspec
 import psutil
@@ -29,6 +31,7 @@ from edgekube.server.app import main
 from edgekube.server.app.control_plane import ControlPlane
 from edgekube.server.app.leader import Leader
 from edgekube.server.dashboards.mqtt import settings
+from tests.support.disks import fill_disk
 from tests.support.etcd_cluster import lengthen_leases, running_etcd
 from tests.support.loops import BreakableSupervisor, InjectedCrash, Subscriptions
 from tests.support.ports import free_port
@@ -128,12 +131,6 @@ async def check_backups_and_mqtt(server, node):
     await race(transport.run(), until(lambda: received, seconds=60))
 
 
-async def break_loops(supervisor, paths):
-    for path in paths:
-        await supervisor.break_loop(path, crash=False, seconds=20)
-        await supervisor.break_loop(path, crash=True, seconds=20)
-
-
 def unobserved_tasks(foreign):
     """Return the names of the tasks whose end neither a task group nor another task would notice."""
     return sorted(
@@ -158,7 +155,7 @@ async def test_single_server_works_after_each_loop_was_canceled_and_crashed(
     # The restart of a parent would hide a child that has not recovered.
     parents = [path for path in paths if any(each.startswith(f"{path}/") for each in paths)]
     for name, broken in (("children", [each for each in paths if each not in parents]), ("parents", parents)):
-        await break_loops(supervisor, broken)
+        await supervisor.cancel_and_crash(*broken)
         await until(lambda: set(paths) <= set(supervisor.paths()), "all loops run")
         await check_workload(server, name)
         await check_backups_and_mqtt(server, name)
@@ -189,13 +186,13 @@ async def test_servers_with_etcd_survive_the_end_of_each_loop_and_never_both_lea
     first, leader = await start(store=etcd.url)
     await until(lambda: leading)
     # The test of a single server covers the nested loops.
-    await break_loops(leader, [each for each in leader.paths() if re.fullmatch("election/[^/]+", each)])
+    await leader.cancel_and_crash(*[each for each in leader.paths() if re.fullmatch("election/[^/]+", each)])
     second, follower = await start(store=etcd.url)
-    await until(lambda: follower.find("follower/history/informers"))
+    await until(lambda: follower.find("follower/history/history-recorder"))
     paths = [each for each in follower.paths() if "/" not in each or each.startswith("follower/")]
     assert {"peers", "election", "etcd-watch"} <= set(paths)
-    await break_loops(follower, paths)
-    await break_loops(leader, ["servers", "peers", "election"])
+    await follower.cancel_and_crash(*paths)
+    await leader.cancel_and_crash("servers", "peers", "election")
     await until(lambda: leading and all(each.plane._replica.is_etcd_ready() for each in (first, second)))
     await check_workload(second, "after")
     assert not unprovoked_failures
@@ -278,7 +275,7 @@ async def test_server_on_a_lan_works_after_the_end_of_each_loop_that_needs_a_net
         await until(works, seconds=60, interval=0.2)
         paths = [each for each in supervisor.paths() if each.startswith(parents)]
         assert all(any(each.startswith(parent) for each in paths) for parent in parents), paths
-        await break_loops(supervisor, paths)
+        await supervisor.cancel_and_crash(*paths)
         await until(works, seconds=60, interval=0.2)
 
     with supervisor.supervising():
@@ -292,3 +289,34 @@ async def test_server_exits_if_its_port_is_in_use(tmp_path):
         with pytest.raises(ExceptionGroup) as caught:
             await asyncio.wait_for(main.serve(options, Problems()), 60)
     assert caught.group_contains(OSError, match="in use")
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    subprocess.run(("mount", "-t", "tmpfs", "-o", "size=40m,mode=755", "test", tmp_path), check=True)
+    yield tmp_path
+    subprocess.run(("umount", "--lazy", tmp_path), check=True)
+
+
+@pytest.mark.root
+def test_server_starts_on_a_full_disk(small_disk, monkeypatch):
+    async def run_until_started(options, problems):
+        await race(main.serve(options, problems), until(lambda: problems.is_started))
+
+    # These settings would stay in effect for the rest of the test process.
+    for name in ("gc", "single_heap", "open_files", "os"):
+        monkeypatch.setattr(main, name, Mock())
+    monkeypatch.setattr(main, "_run_until_signal", run_until_started)
+    monkeypatch.setattr(ControlPlane, "run_broker", lambda _plane: asyncio.Event().wait())
+    monkeypatch.setattr(Leader, "run", lambda _leader: asyncio.Event().wait())
+    options = ServerOptions(
+        data_dir=small_disk / "server",
+        bind=("127.0.0.1",),
+        port=free_port(),
+        broker_port=free_port(),
+        dashboard_port=free_port(),
+        discovery=False,
+    )
+    assert main.run(options) == 0
+    fill_disk(small_disk / "filler")
+    assert main.run(options) == 0

@@ -18,6 +18,7 @@ from edgekube.server.app.config import broker_options
 from edgekube.server.app.dashboards.broker import DashboardBroker, dashboard_broker_options
 from edgekube.server.broker import mosquitto
 from edgekube.server.security import credentials
+from tests.support.loops import breakable_loops
 from tests.support.mqtt import ONE, TWO, MqttLab
 from tests.support.waiting import until
 
@@ -27,12 +28,13 @@ ACCEPTED = b"\x20\x02\x00\x00"
 
 @asynccontextmanager
 async def running(broker):
-    task = asyncio.create_task(broker.run())
-    try:
-        await until(broker.up.is_set)
-        yield
-    finally:
-        await cancel_and_wait(task)
+    with breakable_loops() as supervisor:
+        task = asyncio.create_task(broker.run())
+        try:
+            await until(broker.up.is_set)
+            yield supervisor
+        finally:
+            await cancel_and_wait(task)
 
 
 def listening(broker):
@@ -61,7 +63,8 @@ async def test_broker_listens_on_the_bound_addresses_as_they_appear(tmp_path, na
     subprocess.run(("ip", "link", "set", "lo", "up"), check=True)
     subprocess.run(("ip", "address", "add", "192.0.2.1/32", "dev", "lo"), check=True)
     broker = create(ServerOptions(data_dir=tmp_path, bind=("192.0.2.1", "192.0.2.2")))
-    async with running(broker):
+    async with running(broker) as supervisor:
+        await supervisor.cancel_and_crash("addresses")
         assert listening(broker) == {"127.0.0.1", "192.0.2.1"}
         first = broker.pid
         subprocess.run(("ip", "address", "add", "192.0.2.2/32", "dev", "lo"), check=True)

@@ -4,6 +4,7 @@ import os
 import signal
 from unittest.mock import Mock
 
+from edgekube.install.local import sandbox, supervisor
 from edgekube.install.local.supervisor import Child, Supervisor
 
 
@@ -24,3 +25,23 @@ def test_supervisor_restart_delay_never_exceeds_five_seconds():
         child.started = now
         child.ended(now, 1)
         assert child.due - now <= 5
+
+
+def test_only_the_programs_on_the_host_network_are_helpers(tmp_path, monkeypatch):
+    monkeypatch.setattr(sandbox.subprocess, "Popen", popen := Mock(return_value=Mock(pid=0)))
+    monkeypatch.setattr(sandbox.host_network, "slirp_command", lambda: ("slirp4netns",))
+    monkeypatch.setattr(supervisor, "Supervisor", create := Mock())
+    machine = sandbox.Machine(
+        name="test",
+        run_dir=tmp_path,
+        log_dir=tmp_path,
+        children=[("server", ())],
+        host_children=[("ports", ())],
+        isolated=False,
+        online=True,
+    )
+    sandbox.launch(machine)
+    monkeypatch.setattr("sys.argv", popen.call_args.args[0][-2:])
+    supervisor.main()
+    helpers = {child.name: child.is_helper for child in create.call_args.args[0]}
+    assert helpers == {"server": False, "ports": True, "slirp4netns": True}

@@ -3,11 +3,14 @@
 import asyncio
 import contextlib
 import socket
+from unittest.mock import AsyncMock
 
 import pytest
 
 from edgekube.agent.network.relays.relay import PortRelays, connect_socket, relay_tcp, relay_udp
 from edgekube.lib.aio import cancel_and_wait
+from tests.support.loops import breakable_loops
+from tests.support.waiting import until
 
 
 def bound_socket(kind):
@@ -117,3 +120,19 @@ async def test_port_relay_forwards_traffic_from_a_listening_socket_until_it_is_s
             assert not relays.ports
             with pytest.raises(ConnectionRefusedError):
                 await asyncio.open_connection(*address)
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
+async def test_port_relay_accepts_clients_after_its_loop_has_failed(kind):
+    connect = AsyncMock(side_effect=ConnectionRefusedError)
+    relays = PortRelays(connect, max_clients=1)
+    with breakable_loops() as supervisor, bound_socket(kind) as listener, socket.socket(type=kind) as client:
+        if kind == socket.SOCK_STREAM:
+            listener.listen()
+        async with relays.running():
+            relays.start("web", listener)
+            await supervisor.cancel_and_crash(f"port-{listener.getsockname()[1]}")
+            client.connect(listener.getsockname())
+            client.send(b"hello")
+            await until(lambda: connect.await_count)
+            await relays.stop("web")

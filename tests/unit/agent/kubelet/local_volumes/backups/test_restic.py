@@ -2,6 +2,8 @@
 
 import asyncio
 import re
+import socket
+from contextlib import closing
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 from edgekube.agent.kubelet.local_volumes.backups import restic
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
+from tests.support.loops import breakable_loops
 
 
 async def run(monkeypatch, code, errors=b""):
@@ -50,3 +53,17 @@ async def test_restic_is_confined_and_is_killed_before_a_pod(monkeypatch, tmp_pa
     assert not re.search("secret|sys_chroot|sys_admin|dac_read_search", command)
     assert (tmp_path / "score").read_text() == "1000"
     start.return_value.kill.assert_called_once()
+
+
+async def test_relay_responds_after_its_loop_has_failed(monkeypatch, tmp_path):
+    with breakable_loops() as supervisor, socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        monkeypatch.setattr(restic, "shutil", Mock())
+        monkeypatch.setattr(restic, "open_sandbox", Mock(return_value=Mock(listener=listener)))
+        monkeypatch.setattr(Relay, "_handle", lambda _relay, client, _request: client.respond(200, {}))
+        async with restic.open_restic(Mock(), tmp_path, is_writable=False):
+            await supervisor.cancel_and_crash("relay")
+            reader, writer = await asyncio.open_connection(*listener.getsockname())
+            with closing(writer):
+                writer.write(b"GET /config HTTP/1.1\r\nHost: relay\r\n\r\n")
+                assert (await reader.read()).startswith(b"HTTP/1.1 200")
