@@ -7,6 +7,7 @@ from edgekube.agent.kubelet.containers.freeze import Freezer
 from edgekube.agent.kubelet.local_volumes.backups.service import BackupService
 from edgekube.host.runtime.cgroups import ROOT
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.supervisor import Component, supervise
 from tests.support.kubelet.standby import Handle
 from tests.support.waiting import until
 
@@ -35,7 +36,7 @@ class Primary(Handle):
         service = BackupService(
             self.open_repository, freezer=Freezer(ROOT), budget_obstacle=lambda: self.obstacle
         )
-        task = asyncio.create_task(service.follow_requests(self))
+        task = asyncio.create_task(supervise(Component("back-up", lambda: service.follow_requests(self))))
         try:
             yield self
         finally:

@@ -4,6 +4,7 @@ import pytest
 
 from edgekube.agent.kubelet.local_volumes.backups.gateway import Refused, ServerUnreachable
 from tests.support.kubelet.backup_primary import Primary
+from tests.support.loops import breakable_loops
 from tests.support.waiting import until
 
 
@@ -27,3 +28,12 @@ async def test_request_that_has_ended_does_not_wait_for_the_budget(tmp_path):
         primary.obstacle = "spent"
         await until(lambda: primary.reports)
         assert primary.reports == [None]
+
+
+@pytest.mark.looptime
+async def test_waiting_request_is_resumed_after_the_loop_has_failed(tmp_path):
+    with breakable_loops() as supervisor:
+        async with Primary(tmp_path, ServerUnreachable("down")).running() as primary:
+            await supervisor.cancel_and_crash("back-up")
+            primary.response = Refused(503, "full")
+            await primary.until_reported("first", "Failed", "full")
