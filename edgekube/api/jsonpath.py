@@ -45,7 +45,6 @@ class JsonPathError(EdgekubeError, ValueError):
 class JsonPath:
     """A parsed JSONPath expression."""
 
-    text: str
     steps: tuple[Step, ...]
 
     def find(self, tree: Any) -> list[Any]:
@@ -54,10 +53,6 @@ class JsonPath:
         for step in self.steps:
             found = [value for node in found for value in step(node)]
         return found
-
-    def first(self, tree: Any) -> Any:
-        """Return the first value that this JSONPath selects in `tree`, or None if there is none."""
-        return next(iter(self.find(tree)), None)
 
 
 def fields(text: str) -> tuple[str, ...] | None:
@@ -97,7 +92,7 @@ def parse(text: str) -> JsonPath:
             raise JsonPathError(f"unrecognized character in JSONPath {text!r} at position {at}")
         steps.append(_step(match, text))
         at = match.end()
-    return JsonPath(text, tuple(steps))
+    return JsonPath(tuple(steps))
 
 
 def _step(match: re.Match[str], text: str) -> Step:

@@ -6,11 +6,10 @@ from edgekube.api.errors import from_tree
 from edgekube.api.resource import Durability
 from edgekube.apiserver.base.codec import from_json
 from edgekube.apiserver.base.request import Request
-from edgekube.apiserver.base.request_info import METHODS
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.cache.watch_stream import close
 from edgekube.apiserver.endpoints.handler import ApiHandler
-from edgekube.client.base import ApiRequest, RawWatchEvent
+from edgekube.client.base import METHODS, ApiRequest, RawWatchEvent
 from edgekube.lib.time_budget import TimeBudget
 
 

@@ -13,6 +13,18 @@ import msgspec
 from edgekube.api.resource import AnyResource
 from edgekube.client.errors import Unreachable as Unreachable  # noqa: PLC0414 - re-exported
 
+METHODS = {
+    "get": "GET",
+    "list": "GET",
+    "watch": "GET",
+    "create": "POST",
+    "update": "PUT",
+    "patch": "PATCH",
+    "delete": "DELETE",
+    "deletecollection": "DELETE",
+}
+"""The HTTP method of each API verb."""
+
 
 class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to the Kubernetes API.

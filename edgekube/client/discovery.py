@@ -39,11 +39,6 @@ class ApiResource(NamedTuple):
         return f"{self.group}/{self.version}" if self.group else self.version
 
     @property
-    def group_resource(self) -> str:
-        """The plural name with its group, such as `pods` or `deployments.apps`."""
-        return f"{self.plural}.{self.group}" if self.group else self.plural
-
-    @property
     def type_name(self) -> str:
         """The TYPE part of TYPE/NAME, such as `pod` or `deployment.apps`."""
         name = self.singular or self.kind.lower()

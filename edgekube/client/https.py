@@ -10,20 +10,10 @@ import aiohttp
 import msgspec
 
 from edgekube.api.errors import Unauthorized, from_tree
-from edgekube.client.base import ApiRequest, RawWatchEvent, Unreachable
+from edgekube.client.base import METHODS, ApiRequest, RawWatchEvent, Unreachable
 from edgekube.client.errors import KubeconfigError, error_of
 from edgekube.client.kubeconfig import ClientConfig
 
-METHODS = {
-    "get": "GET",
-    "list": "GET",
-    "watch": "GET",
-    "create": "POST",
-    "update": "PUT",
-    "patch": "PATCH",
-    "delete": "DELETE",
-    "deletecollection": "DELETE",
-}
 CONNECT_TIMEOUT_SECONDS = 10.0
 """The timeout for opening a connection."""
 REQUEST_TIMEOUT_SECONDS = 60.0

@@ -286,24 +286,17 @@ class Client:
         return _decode(response, resource.type)
 
     async def delete_collection(
-        self,
-        resource: Resource[Any],
-        *,
-        namespace: str = "",
-        labels: str = "",
-        fields: str = "",
-        propagation: str = "",
+        self, resource: Resource[Any], *, namespace: str = "", fields: str = "", propagation: str = ""
     ) -> None:
-        """Delete all objects that match the selectors.
+        """Delete all objects that match the field selector.
 
         Args:
             resource: The resource type.
             namespace: The namespace of the objects.
-            labels: A label selector, or "" for no filter.
             fields: A field selector, or "" for no filter.
             propagation: Background, Foreground or Orphan, or "" for the default.
         """
-        query = _options(labelSelector=labels, fieldSelector=fields, propagationPolicy=propagation)
+        query = _options(fieldSelector=fields, propagationPolicy=propagation)
         await self.transport.do(
             ApiRequest(verb="deletecollection", resource=resource, namespace=namespace, query=query)
         )

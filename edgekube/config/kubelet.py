@@ -96,7 +96,6 @@ class KubeletConfig:
     ssh_ports: tuple[int, ...] = (node_ssh.DEFAULT_PORT,)
     """The loopback ports that API users can reach through the subresource `nodes/ssh`."""
     ssh_host_key_dir: Path = Path("/etc/ssh")
-    service_cidr: str = ""
     kubelet_version: str = "v1.37.0+edgekube"
     relist_period: float = 60.0
     status_period: float = 300.0

@@ -6,9 +6,7 @@ from pathlib import Path
 
 from edgekube.install.steps import ProvisionError, output_of
 
-_PROPERTIES = (
-    "Id,LoadState,ActiveState,SubState,NRestarts,NeedDaemonReload,StatusText,ActiveEnterTimestampMonotonic"
-)
+_PROPERTIES = "Id,ActiveState,SubState,NRestarts,NeedDaemonReload,StatusText,ActiveEnterTimestampMonotonic"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -18,7 +16,6 @@ class UnitState:
     `since` is when the unit became active, in seconds on the monotonic clock.
     """
 
-    loaded: bool = False
     active: str = "inactive"
     sub: str = "dead"
     restarts: int = 0
@@ -42,7 +39,6 @@ def unit_states(names: Sequence[str]) -> dict[str, UnitState]:
     units = [dict(line.partition("=")[::2] for line in block.splitlines()) for block in blocks]
     return {
         properties["Id"]: UnitState(
-            loaded=properties["LoadState"] == "loaded",
             active=properties["ActiveState"],
             sub=properties["SubState"],
             restarts=int(properties.get("NRestarts", 0)),

@@ -13,8 +13,8 @@ After a power cut, the kernel needs a moment to remove the old one.
 """
 
 
-def run_in(pid: int, command: Sequence[str], text: str = "") -> str:
-    """Run a command in the network namespace of a process, and return its output.
+def run_in(pid: int, command: Sequence[str], text: str = "") -> None:
+    """Run a command in the network namespace of a process.
 
     Only the network namespace is entered, so PIDs and file paths are those of the host.
 
@@ -30,7 +30,6 @@ def run_in(pid: int, command: Sequence[str], text: str = "") -> str:
     result = subprocess.run(line, input=text, capture_output=True, text=True, check=False)  # noqa: S603 - our own
     if result.returncode:
         raise LabError(f"{' '.join(command)}: {result.stderr.strip() or result.returncode}\n{text}".strip())
-    return result.stdout
 
 
 def batch(pid: int, lines: Sequence[str]) -> None:

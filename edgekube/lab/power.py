@@ -14,14 +14,13 @@ The disk keeps every write that the kernel has sent to it. Torn sectors and a ca
 simulated.
 """
 
-import contextlib
 import os
 import signal
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from edgekube.install.local.sandbox import thaw_killed
+from edgekube.install.local.sandbox import send_signal, thaw_killed
 from edgekube.lab.disk import Disk
 from edgekube.lab.topology import LabError
 from edgekube.lib.libc import libc
@@ -87,7 +86,7 @@ def _kill(processes: Collection[int]) -> None:
     """Kill stopped processes, and wait until they have exited."""
     outside_parents = {parent for pid in processes if (parent := _parent(pid))}.difference(processes)
     for pid in processes:
-        _signal(pid, signal.SIGKILL)
+        send_signal(pid, signal.SIGKILL)
     thaw_killed(processes)
     deadline = time.monotonic() + EXIT_TIMEOUT_SECONDS
     while remaining := [pid for pid in processes if _parent(pid) is not None]:
@@ -95,13 +94,8 @@ def _kill(processes: Collection[int]) -> None:
             raise LabError(f"the processes {remaining} did not exit after SIGKILL")
         # nsenter(1) stops itself when its child stops. A PID namespace cannot end before it reaps that child.
         for parent in outside_parents:
-            _signal(parent, signal.SIGCONT)
+            send_signal(parent, signal.SIGCONT)
         time.sleep(0.01)
-
-
-def _signal(pid: int, number: int) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, number)
 
 
 def _threads(pid: int) -> list[int]:

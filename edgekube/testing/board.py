@@ -21,7 +21,6 @@ FACTS = BoardFacts(
     model="Raspberry Pi 4 Model B Rev 1.5",
     cpus=4,
     memory=4 << 30,
-    page_size=4096,
     labels={
         BOARD_MODEL: "raspberry-pi-4-model-b-rev-1.5",
         "edgekube.io/storage": "sd",
@@ -30,7 +29,6 @@ FACTS = BoardFacts(
     },
 )
 STATS = BoardStats(
-    time=1_800_000_000.0,
     cpu_ns=60_000_000_000,
     memory_used=2 << 30,
     memory_working_set=1 << 30,
@@ -41,7 +39,6 @@ STATS = BoardStats(
     inodes_free=1_500_000,
     received_bytes=1_000_000,
     sent_bytes=500_000,
-    load=(0.5, 0.4, 0.3),
     temperature=48.3,
 )
 
@@ -52,12 +49,10 @@ class FakeBoard:
     Tests change these values with the `set_*` methods.
     """
 
-    def __init__(
-        self, facts: BoardFacts = FACTS, stats: BoardStats = STATS, failures: Sequence[PreflightFailure] = ()
-    ) -> None:
+    def __init__(self, facts: BoardFacts = FACTS, stats: BoardStats = STATS) -> None:
         self._facts = facts
         self._stats = stats
-        self._failures = tuple(failures)
+        self._failures: Sequence[PreflightFailure] = ()
         self._waiting: dict[asyncio.Event, int] = {}
 
     def facts(self) -> BoardFacts:

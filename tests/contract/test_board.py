@@ -39,7 +39,6 @@ def test_board_hardware_and_os_information_is_stable_and_plausible(board: Board)
     assert facts.system_uuid or not facts.machine_id, "a system without systemd may have no machine ID"
     assert facts.cpus >= 1
     assert facts.memory > 1 << 20
-    assert facts.page_size in {4096, 16384, 65536}
     for key, value in facts.labels.items():
         assert key.startswith("edgekube.io/")
         assert LABEL.fullmatch(value)
@@ -48,22 +47,19 @@ def test_board_hardware_and_os_information_is_stable_and_plausible(board: Board)
 def test_board_stats_are_within_plausible_bounds(board: Board) -> None:
     usage = board.stats()
     facts = board.facts()
-    assert usage.time > 0
     assert usage.cpu_ns > 0
     assert 0 < usage.memory_working_set <= facts.memory
     assert 0 < usage.memory_used <= facts.memory
     assert 0 < usage.memory_available <= facts.memory
     assert 0 <= usage.disk_available <= usage.disk_capacity
     assert 0 <= usage.inodes_free <= usage.inodes
-    assert min(usage.load) >= 0
     assert usage.temperature is None or -40 < usage.temperature < 120
 
 
-def test_board_cpu_counter_and_timestamp_never_decrease(board: Board) -> None:
+def test_board_cpu_counter_never_decreases(board: Board) -> None:
     first = board.stats()
     second = board.stats()
     assert second.cpu_ns >= first.cpu_ns
-    assert second.time >= first.time
 
 
 def test_each_failed_board_preflight_check_describes_the_problem_and_a_fix(board: Board) -> None:

@@ -783,8 +783,7 @@ async def test_containers_keep_running_while_the_runtime_service_is_down(harness
     assert (await harness.runtime.containers.inspect(container)).exit_code == 7
 
 
-async def test_runtime_info_reports_name_version_and_cgroup_version(harness: RuntimeHarness) -> None:
+async def test_runtime_info_reports_name_and_version(harness: RuntimeHarness) -> None:
     info = await harness.runtime.info()
     assert info.name in {"docker", "fake", "podman"}
     assert re.match(r"\d+\.\d+", info.version)
-    assert info.cgroup_version in {1, 2}

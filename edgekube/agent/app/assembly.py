@@ -371,7 +371,6 @@ def _kubelet_config(
         cluster_dns=(facts.cluster_dns,),
         cluster_domain=facts.cluster_domain,
         cgroup_root=options.cgroup_root,
-        service_cidr=facts.service_cidr,
         run_dir=options.run_dir,
         max_pods=node.max_pods,
         kube_reserved=kube_reserved,

@@ -1,4 +1,6 @@
-"""Annotation keys that more than one package reads or writes."""
+"""Reads annotations, and defines the keys that more than one package uses."""
+
+from edgekube.lib.json_types import JsonObject
 
 MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 """Marks a mirror pod, which represents a static pod in the API. The value is the static pod's hash."""
@@ -22,3 +24,8 @@ DEFAULT_CONTAINER_ANNOTATION = "kubectl.kubernetes.io/default-container"
 """The container that logs, exec and attach use if the user names none."""
 ANNOUNCED_BY_ANNOTATION = "edgekube.io/announced-by"
 """The node that announces a Service's load balancer address on the LAN."""
+
+
+def annotations_of(tree: JsonObject) -> dict[str, str]:
+    """Return the annotations of an object in its JSON form."""
+    return tree.get("metadata", {}).get("annotations") or {}

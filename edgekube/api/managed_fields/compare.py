@@ -17,22 +17,18 @@ class SchemaMismatch(EdgekubeError):
     """An object does not match its schema. The message names the field."""
 
 
-def fields_of(tree: dict[str, Any], field_schema: FieldSchema, *, strict: bool = False) -> Fields:
-    """Return the fields of an object as a FieldsV1 set.
+def fields_of(value: Any, field_schema: FieldSchema, *, strict: bool = False, path: str = "") -> Fields:
+    """Return the fields nested in a value as a FieldsV1 set, which is empty if there are none.
 
     Args:
-        tree: The object as JSON.
+        value: An object as JSON, or a part of it.
         field_schema: Describes which parts of the object can have separate field managers.
         strict: Whether undeclared fields and invalid list items are errors. If False, they are skipped.
+        path: The field path of `value`, for error messages.
 
     Raises:
         SchemaMismatch: `strict` is set and the object does not match the schema.
     """
-    return _nested_fields(tree, field_schema, strict=strict)
-
-
-def _nested_fields(value: Any, field_schema: FieldSchema, *, strict: bool, path: str = "") -> Fields:
-    """Return the fields nested in a value as a FieldsV1 set, which is empty if there are none."""
     fields: Fields = {}
     if isinstance(value, dict) and field_schema.maps:
         is_map = field_schema.form is Ownership.MAP
@@ -48,16 +44,14 @@ def _nested_fields(value: Any, field_schema: FieldSchema, *, strict: bool, path:
                 # code.
                 fields["f:" + name] = {}
                 continue
-            inner = _nested_fields(item, child, strict=strict, path=f"{path}.{name}" if strict else "")
+            inner = fields_of(item, child, strict=strict, path=f"{path}.{name}" if strict else "")
             # A map key is itself a member of the set. A struct field is present only through its children.
             fields["f:" + name] = {SELF: {}, **inner} if inner and is_map else inner
     elif isinstance(value, list) and field_schema.lists:
         for element, item, child in items_of(value, field_schema, path=path, strict=strict):
             inner = {}
             if child is not None:
-                inner = _nested_fields(
-                    item, child, strict=strict, path=f"{path}[{element}]" if strict else ""
-                )
+                inner = fields_of(item, child, strict=strict, path=f"{path}[{element}]" if strict else "")
             fields[element] = {SELF: {}, **inner} if inner else {}
     return fields
 
@@ -100,17 +94,6 @@ class FieldChanges(msgspec.Struct):
         return bool(self.changed or self.removed)
 
 
-def compare(old: dict[str, Any], new: dict[str, Any], field_schema: FieldSchema) -> FieldChanges:
-    """Return the fields that were added, changed or removed between two versions of an object.
-
-    Args:
-        old: The object before the write.
-        new: The object after the write.
-        field_schema: Describes which parts of the object can have separate field managers.
-    """
-    return _compare(old, new, field_schema)
-
-
 def unchanged_paths(config: dict[str, Any], live: dict[str, Any], field_schema: FieldSchema) -> set[Path]:
     """Return the field paths whose values are equal in `config` and in the stored object.
 
@@ -124,11 +107,13 @@ def unchanged_paths(config: dict[str, Any], live: dict[str, Any], field_schema: 
     return {path for path in paths(fields) if path not in different}
 
 
-def _compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
+def compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
     """Return the fields that were added, changed or removed between `old` and `new`.
 
-    The two values must differ. Both must be maps, or both must be lists whose items can have different field
-    managers.
+    Both must be maps, or both must be lists whose items can have different field managers.
+
+    Args:
+        field_schema: Describes which parts of the object can have separate field managers.
     """
     change = FieldChanges()
     before = _children(old, field_schema, other=new)
@@ -142,14 +127,14 @@ def _compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
                     added_fields(item, child, field_schema) if _walkable(item, child) else {}
                 )
                 continue
-            inner = _compare(previous, item, child) if child is not None else FieldChanges()
+            inner = compare(previous, item, child) if child is not None else FieldChanges()
             if inner.changed:
                 change.changed[element] = inner.changed
             if inner.removed:
                 change.removed[element] = inner.removed
     for element, (item, child) in before.items():
         if element not in after:
-            inner_fields = _nested_fields(item, child, strict=False) if child is not None else {}
+            inner_fields = fields_of(item, child, strict=False) if child is not None else {}
             change.removed[element] = {SELF: {}, **inner_fields} if inner_fields else {}
     return change
 
@@ -165,7 +150,7 @@ def added_fields(item: Any, child: FieldSchema | None, parent: FieldSchema) -> F
         child: Describes which parts of `item` can have separate field managers. None if it has no such parts.
         parent: The `FieldSchema` of the map, struct or list that contains `item`.
     """
-    inner = _nested_fields(item, child, strict=False) if child is not None else {}
+    inner = fields_of(item, child, strict=False) if child is not None else {}
     includes_self = parent.form is not Ownership.STRUCT or (child is not None and child.form is Ownership.MAP)
     return {SELF: {}, **inner} if inner and includes_self else inner
 

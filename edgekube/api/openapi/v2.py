@@ -68,7 +68,7 @@ def _v2_operation(operation: JsonObject) -> JsonObject:
 
 
 def _content(by_media_type: JsonObject) -> JsonObject:
-    return next(({"schema": _schema(one["schema"])} for one in by_media_type.values()), {})
+    return next(({"schema": to_v2(one["schema"])} for one in by_media_type.values()), {})
 
 
 def merge_definitions(definitions: JsonObject, others: Iterable[JsonObject]) -> JsonObject:
@@ -138,11 +138,6 @@ def _references(value: Any) -> list[str]:
     return [name for inner in value for name in _references(inner)] if isinstance(value, list) else []
 
 
-def to_v2(schema: Any) -> JsonObject:
-    """Convert an OpenAPI v3 schema to OpenAPI v2."""
-    return _schema(schema)
-
-
 def to_v3(definitions: JsonObject, paths: JsonObject, title: str) -> JsonObject:
     """Convert the definitions and paths of an OpenAPI v2 document to a v3 document.
 
@@ -208,11 +203,11 @@ def _definition(schema: Any) -> JsonObject:
     fields are the only valid ones (apiextensions-apiserver, pkg/controller/openapi/builder).
     """
     if not schema.get(_PRESERVE) or _KINDS not in schema:
-        return _schema(schema)
+        return to_v2(schema)
     return {"type": "object", _KINDS: schema[_KINDS]}
 
 
-def _schema(schema: Any) -> JsonObject:
+def to_v2(schema: Any) -> JsonObject:
     """Convert an OpenAPI v3 schema to OpenAPI v2."""
     result: JsonObject = {}
     for name, value in schema.items():
@@ -221,9 +216,9 @@ def _schema(schema: Any) -> JsonObject:
         if name == "$ref":
             result[name] = value.replace(V3, V2)
         elif name == "properties":
-            result[name] = {key: _schema(inner) for key, inner in value.items()}
+            result[name] = {key: to_v2(inner) for key, inner in value.items()}
         elif name in {"items", "additionalProperties"} and isinstance(value, dict):
-            result[name] = _schema(value)
+            result[name] = to_v2(value)
         elif name == "allOf":
             result |= _merged(value)
         else:
@@ -235,4 +230,4 @@ def _schema(schema: Any) -> JsonObject:
 
 def _merged(parts: list[JsonObject]) -> JsonObject:
     """Unwrap an `allOf` that holds a single `$ref`. Any other `allOf` is dropped."""
-    return _schema(parts[0]) if len(parts) == 1 and "$ref" in parts[0] else {}
+    return to_v2(parts[0]) if len(parts) == 1 and "$ref" in parts[0] else {}

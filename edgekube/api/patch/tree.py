@@ -1,10 +1,11 @@
-"""Copies and compares JSON trees."""
+"""Copies, changes and compares JSON trees."""
 
 import functools
 from collections.abc import Callable, Hashable
 from typing import Any, ParamSpec, TypeVar
 
 from edgekube.api.errors import BadRequest
+from edgekube.lib.json_types import JsonObject
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -66,3 +67,19 @@ def _canonical_text(tree: Any) -> str:
     if isinstance(tree, list):
         return "[" + ",".join(map(_canonical_text, tree)) + "]"
     return repr(int(tree) if isinstance(tree, float) and tree.is_integer() else tree)
+
+
+def restore_field(new: JsonObject, old: JsonObject, field: str) -> None:
+    """Make a field of `new` equal to that of `old`, removing it if `old` lacks it."""
+    if field in old:
+        new[field] = old[field]
+    else:
+        new.pop(field, None)
+
+
+def set_or_remove(fields: JsonObject, name: str, value: object) -> None:
+    """Set a field, or remove it if the value is empty, like `omitempty` in Go."""
+    if value:
+        fields[name] = value
+    else:
+        fields.pop(name, None)

@@ -8,6 +8,4 @@ from edgekube.api.protobuf.decode import decode
 from edgekube.api.protobuf.encode import Encoder
 from edgekube.api.protobuf.table import FieldTable
 
-CONTENT_TYPE = "application/vnd.kubernetes.protobuf"
-
-__all__ = ["CONTENT_TYPE", "Encoder", "FieldTable", "decode"]
+__all__ = ["Encoder", "FieldTable", "decode"]

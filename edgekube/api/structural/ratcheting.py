@@ -7,9 +7,8 @@ update does not change that value.
 from collections.abc import Iterator
 from typing import Any
 
-import msgspec
-
 from edgekube.api.structural.schema import LIST_TYPE, MAP_KEYS, Schema, field_schema
+from edgekube.lib.distinct import flat_key
 
 NEW: Any = object()
 """The placeholder for the old value if there is none."""
@@ -17,7 +16,7 @@ NEW: Any = object()
 
 def is_unchanged(value: Any, old: Any) -> bool:
     """Return whether two values are equal as JSON. Unlike in Python, true does not equal 1."""
-    return bool(value == old) and _canonical(value) == _canonical(old)
+    return bool(value == old) and flat_key(value) == flat_key(old)
 
 
 def old_field(old: Any, name: str) -> Any:
@@ -37,16 +36,12 @@ def with_old_items(items: list[Any], old: Any, *, schema: Schema) -> Iterator[tu
         return ((item, NEW) for item in items)
 
     def key_of(item: Any) -> bytes:
-        return _canonical(
+        return flat_key(
             [item.get(key) for key in schema.get(MAP_KEYS, ())] if isinstance(item, dict) else item
         )
 
     old_by_key = {key_of(item): item for item in old}
     return ((item, old_by_key.get(key_of(item), NEW)) for item in items)
-
-
-def _canonical(value: Any) -> bytes:
-    return msgspec.json.encode(value, order="sorted")
 
 
 def in_order_of(new: Any, old: Any, schema: Schema | None) -> Any:
@@ -69,7 +64,7 @@ def in_order_of(new: Any, old: Any, schema: Schema | None) -> Any:
     if not isinstance(new, list) or not isinstance(old, list) or len(new) != len(old):
         return old
     if schema.get(LIST_TYPE) == "set":
-        return new if sorted(map(_canonical, new)) == sorted(map(_canonical, old)) else old
+        return new if sorted(map(flat_key, new)) == sorted(map(flat_key, old)) else old
     is_map = schema.get(LIST_TYPE) == "map"
     pairs = list(with_old_items(new, old, schema=schema) if is_map else zip(new, old, strict=True))
     if any(before is NEW for _, before in pairs):

@@ -6,20 +6,16 @@ from edgekube.api.helpers.annotations import (
     INGRESS_CLASS_ANNOTATION,
     TOPOLOGY_HINTS_ANNOTATION,
     TOPOLOGY_MODE_ANNOTATION,
+    annotations_of,
 )
 from edgekube.api.warnings.addresses import address, network
 from edgekube.lib.json_types import JsonObject
 
 
-def _annotations(tree: JsonObject) -> JsonObject:
-    found: JsonObject = tree.get("metadata", {}).get("annotations") or {}
-    return found
-
-
 def service(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings for a Service."""
     spec = tree.get("spec", {})
-    if TOPOLOGY_HINTS_ANNOTATION in _annotations(tree):
+    if TOPOLOGY_HINTS_ANNOTATION in annotations_of(tree):
         yield (
             f"annotation {TOPOLOGY_HINTS_ANNOTATION} is deprecated, "
             f"please use {TOPOLOGY_MODE_ANNOTATION} instead"
@@ -59,7 +55,7 @@ def policy(tree: JsonObject) -> Iterator[str]:
 
 def ingress(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings for an Ingress."""
-    if INGRESS_CLASS_ANNOTATION in _annotations(tree):
+    if INGRESS_CLASS_ANNOTATION in annotations_of(tree):
         yield (
             f'annotation "{INGRESS_CLASS_ANNOTATION}" is deprecated, '
             "please use 'spec.ingressClassName' instead"

@@ -3,7 +3,11 @@
 from collections.abc import Iterator
 
 from edgekube.api.helpers import mount_options
-from edgekube.api.helpers.annotations import MOUNT_OPTIONS_ANNOTATION, MOUNTABLE_SECRETS_ANNOTATION
+from edgekube.api.helpers.annotations import (
+    MOUNT_OPTIONS_ANNOTATION,
+    MOUNTABLE_SECRETS_ANNOTATION,
+    annotations_of,
+)
 from edgekube.api.warnings import pods
 from edgekube.api.warnings.addresses import network
 from edgekube.api.warnings.data_sources import dropped_source
@@ -21,15 +25,10 @@ GROUP_ANNOTATION = "pv.beta.kubernetes.io/gid"
 """The kubelet adds this group to the pods that use a PersistentVolume. The agent does not."""
 
 
-def _annotations(tree: JsonObject) -> JsonObject:
-    found: JsonObject = tree.get("metadata", {}).get("annotations") or {}
-    return found
-
-
 def volume(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings for a PersistentVolume."""
     spec = tree.get("spec", {})
-    annotations = _annotations(tree)
+    annotations = annotations_of(tree)
     for name, message in DEPRECATED_VOLUME_ANNOTATIONS.items():
         if name in annotations:
             yield f"metadata.annotations[{name}]: {message}"
@@ -93,7 +92,7 @@ def stateful_set(tree: JsonObject) -> Iterator[str]:
 
 def account(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings for a ServiceAccount."""
-    if MOUNTABLE_SECRETS_ANNOTATION in _annotations(tree):
+    if MOUNTABLE_SECRETS_ANNOTATION in annotations_of(tree):
         yield (
             f"metadata.annotations[{MOUNTABLE_SECRETS_ANNOTATION}]: deprecated in v1.32+; prefer "
             "separate namespaces to isolate access to mounted secrets"

@@ -27,13 +27,13 @@ from edgekube.apiserver.registry.errors import invalid
 from edgekube.apiserver.registry.service_fields import (
     HEADLESS,
     addresses_of,
-    canonical,
     needs_node_ports,
     ports_of,
 )
 from edgekube.apiserver.store.base import StoreUnavailable
 from edgekube.lib.clock import utcnow
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.net.hosts import canonical_ip
 
 log = logging.getLogger(__name__)
 
@@ -158,7 +158,7 @@ class ServiceAddressAllocation:
                 break
             if index >= len(requested):
                 requested.append(await self._allocate(attributes, family))
-            elif canonical(requested[index]) not in previous:
+            elif canonical_ip(requested[index]) not in previous:
                 self._allocate_requested(attributes, requested[index], index)
         if requested:
             spec["clusterIP"] = requested[0]

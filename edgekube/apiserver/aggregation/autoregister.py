@@ -17,7 +17,7 @@ from edgekube.api.kinds.apiregistration_v1 import API_SERVICES
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.base.request_info import RequestTarget
-from edgekube.apiserver.base.user import User
+from edgekube.apiserver.base.user import SERVER_USER
 from edgekube.apiserver.cache.loop_errors import LoopErrors
 from edgekube.apiserver.endpoints import virtual_resources
 from edgekube.apiserver.registry.deletion import DeleteOptions
@@ -29,7 +29,6 @@ from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)
 
-SERVER_USER = User("system:apiserver", ("system:masters",))
 AUTOMANAGED_LABEL = "kube-aggregator.kubernetes.io/automanaged"
 METRICS_API_SERVICE = "v1beta1.metrics.k8s.io"
 RETRY_SECONDS = 5.0

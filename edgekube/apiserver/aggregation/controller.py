@@ -15,7 +15,7 @@ from edgekube.apiserver.aggregation.availability import LOCAL, Availability, Ava
 from edgekube.apiserver.aggregation.extension_server import ExtensionServer, extension_server_of
 from edgekube.apiserver.aggregation.openapi import OpenApiDocument, OpenApiDownloader
 from edgekube.apiserver.base.request_info import RequestTarget
-from edgekube.apiserver.base.user import User
+from edgekube.apiserver.base.user import SERVER_USER
 from edgekube.apiserver.cache.loop_errors import LoopErrors
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.discovery.documents import ExtensionGroupVersion
@@ -31,7 +31,6 @@ from edgekube.lib.tasks import TaskGroup
 
 log = logging.getLogger(__name__)
 
-SERVER_USER = User("system:apiserver", ("system:masters",))
 PROBE_SECONDS = 20.0
 """The interval between probes of an available extension API server."""
 UNAVAILABLE_PROBE_SECONDS = 1.0

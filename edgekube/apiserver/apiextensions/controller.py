@@ -23,7 +23,7 @@ from edgekube.apiserver.apiextensions import crd_status
 from edgekube.apiserver.apiextensions.resources import fingerprint, served_resources, storage_version
 from edgekube.apiserver.base.offload import Offload
 from edgekube.apiserver.base.request_info import RequestTarget
-from edgekube.apiserver.base.user import User
+from edgekube.apiserver.base.user import SERVER_USER
 from edgekube.apiserver.cache.loop_errors import LoopErrors
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.deletion import DeleteOptions
@@ -48,7 +48,6 @@ from edgekube.lib.workers import WorkerThreads
 
 log = logging.getLogger(__name__)
 
-SERVER_USER = User("system:apiserver", ("system:masters",))
 RETRY_SECONDS = 1.0
 CLEANUP_SECONDS = 1.0
 MAX_CLEANUP_SECONDS = 15.0

@@ -22,16 +22,6 @@ OBJECT_VERBS = {
     "DELETE": "delete",
     "POST": "create",
 }
-METHODS = {
-    "get": "GET",
-    "list": "GET",
-    "watch": "GET",
-    "create": "POST",
-    "update": "PUT",
-    "patch": "PATCH",
-    "delete": "DELETE",
-    "deletecollection": "DELETE",
-}
 NAMESPACE_SUBRESOURCES = frozenset({"status", "finalize"})
 
 

@@ -38,6 +38,7 @@ class User:
 
 
 ANONYMOUS = User("system:anonymous", (UNAUTHENTICATED,))
+SERVER_USER = User("system:apiserver", (MASTERS,))
 UNKNOWN_USER = User("")
 """The user in the audit event of a request with invalid credentials."""
 

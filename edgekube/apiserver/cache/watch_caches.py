@@ -204,11 +204,6 @@ class WatchCaches:
         return cache
 
     @property
-    def ready(self) -> bool:
-        """Whether every watch cache has loaded its initial list of objects from the store."""
-        return all(cache.ready.is_set() for cache in self._caches.values())
-
-    @property
     def is_following(self) -> bool:
         """Whether the `run` method, which keeps the watch caches synchronized with the store, is running."""
         return self._group is not None

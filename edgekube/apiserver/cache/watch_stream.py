@@ -25,11 +25,6 @@ LARGE_BATCH_BYTES = 2 * BATCH_BYTES
 INITIAL_EVENTS_END = {"k8s.io/initial-events-end": "true"}
 
 
-def event(kind: str, raw: bytes) -> Event:
-    """Build a watch event that is not shared between watchers, from its type and the object's JSON."""
-    return Event(kind, raw)
-
-
 def bookmark(resource: AnyResource, revision: int, *, initial: bool = False) -> Event:
     """Return a BOOKMARK event for a revision.
 
@@ -40,12 +35,12 @@ def bookmark(resource: AnyResource, revision: int, *, initial: bool = False) -> 
     if initial:
         metadata["annotations"] = INITIAL_EVENTS_END
     tree = {"kind": resource.kind, "apiVersion": resource.api_version, "metadata": metadata}
-    return event("BOOKMARK", msgspec.json.encode(tree))
+    return Event("BOOKMARK", msgspec.json.encode(tree))
 
 
 def error_event(error: StatusError) -> Event:
     """Return the ERROR event that ends a watch."""
-    return event("ERROR", msgspec.json.encode(error.tree()))
+    return Event("ERROR", msgspec.json.encode(error.tree()))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from edgekube.api.selectors import FieldMatcher
 from edgekube.apiserver.base.request import Event, Events, Response
 from edgekube.apiserver.cache import WatchEvent, field_selectors
 from edgekube.apiserver.cache.lists import item_batches, list_of, without_items
-from edgekube.apiserver.cache.watch_stream import DerivedEvents, close, event
+from edgekube.apiserver.cache.watch_stream import DerivedEvents, close
 from edgekube.apiserver.endpoints import verbs
 from edgekube.apiserver.endpoints.request_context import RequestContext, VerbHandler
 from edgekube.apiserver.registry.versions import ServedVersion
@@ -108,7 +108,7 @@ class ConvertedSelection:
         matches = await self._matches([msgspec.json.decode(form) for form in states])
         if not any(matches):
             return None
-        return item if all(matches) else event("ADDED" if matches[-1] else "DELETED", item.raw)
+        return item if all(matches) else Event("ADDED" if matches[-1] else "DELETED", item.raw)
 
     async def _matches(self, stored: list[JsonObject]) -> Sequence[bool]:
         paths = field_selectors.paths_of(self.view.resource)

@@ -9,7 +9,7 @@ from edgekube.api.errors import BadRequest
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.base.request import Event, Events, Response
 from edgekube.apiserver.cache.lists import END, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches, without_items
-from edgekube.apiserver.cache.watch_stream import DerivedEvents, close, event
+from edgekube.apiserver.cache.watch_stream import DerivedEvents, close
 from edgekube.apiserver.endpoints.request_context import RequestContext
 from edgekube.apiserver.printers import printer_of
 from edgekube.lib.json_types import JsonObject
@@ -114,7 +114,7 @@ class ResponseTransformer:
                         headers = headers and item.type == "BOOKMARK"
                     else:
                         tree = partial_of(tree)
-                    shaped.append(event(item.type, msgspec.json.encode(_in_version(tree, version))))
+                    shaped.append(Event(item.type, msgspec.json.encode(_in_version(tree, version))))
                 tree = None
                 yield shaped
                 del batch, shaped, item  # An idle watch must not keep its last events in memory.

@@ -17,7 +17,7 @@ from edgekube.api.errors import AlreadyExists, Expired, NotFound, StatusError, T
 from edgekube.api.helpers.conditions import conditions_with
 from edgekube.api.kinds.networking_v1 import IP_ADDRESSES, SERVICE_CIDRS
 from edgekube.apiserver.base.request_info import RequestTarget
-from edgekube.apiserver.base.user import User
+from edgekube.apiserver.base.user import SERVER_USER
 from edgekube.apiserver.cache.loop_errors import LoopErrors
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.ipallocator.cluster_ips import DEFAULT_CIDR, ClusterIpAllocator, Network
@@ -32,7 +32,6 @@ from edgekube.lib.tasks import TaskGroup
 
 log = logging.getLogger(__name__)
 
-SERVER_USER = User("system:apiserver", ("system:masters",))
 FINALIZER = "networking.k8s.io/service-cidr-finalizer"
 RETRY_SECONDS = 1.0
 RELEASE_CHECK_SECONDS = 1.0

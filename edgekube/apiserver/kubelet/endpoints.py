@@ -15,13 +15,11 @@ from edgekube.api.edge.budgets import OVER_BUDGET
 from edgekube.api.errors import NotFound, ServiceUnavailable, StatusError
 from edgekube.api.helpers.conditions import is_condition_true
 from edgekube.apiserver.base.request import Request, Response
-from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.base.user import SERVER_USER
 from edgekube.apiserver.endpoints.handler import ApiHandler
 from edgekube.apiserver.kubelet import reports
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
-
-SERVER_USER = User("system:apiserver", (MASTERS,))
 
 
 class KubeletEndpoints:

@@ -15,6 +15,7 @@ from typing import Any
 
 from edgekube.api.errors import BadRequest, Cause, Invalid
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.patch.tree import set_or_remove
 from edgekube.api.resource import AnyResource
 from edgekube.lib.clock import format_time, parse_datetime
 from edgekube.lib.json_types import JsonObject
@@ -118,7 +119,7 @@ def plan(resource: AnyResource, obj: JsonObject, options: DeleteOptions, now: da
     if not grace and not has_finalizers:
         return DeletionDecision(remove=True)
     marked = copy.deepcopy(obj)
-    _set(marked["metadata"], "finalizers", finalizers)
+    set_or_remove(marked["metadata"], "finalizers", finalizers)
     _mark(marked, grace, now, explicit=options.grace is not None)
     for hook in ON_TERMINATION.get(resource.group_resource, ()):
         hook(marked)
@@ -162,13 +163,6 @@ def _finalizers(present: list[str], propagation: str) -> list[str]:
     others = [name for name in present if name not in {ORPHAN, FOREGROUND}]
     finalizer = {"Orphan": ORPHAN, "Foreground": FOREGROUND}.get(propagation)
     return [*others, finalizer] if finalizer else others
-
-
-def _set(fields: JsonObject, name: str, value: object) -> None:
-    if value:
-        fields[name] = value
-    else:
-        fields.pop(name, None)
 
 
 def _pod_grace(pod: JsonObject, options: DeleteOptions) -> int:

@@ -8,6 +8,7 @@ from edgekube.api.managed_fields import entries as managed_fields
 from edgekube.api.managed_fields import versioned_entries
 from edgekube.api.managed_fields.entries import Manager, Managers
 from edgekube.api.managed_fields.field_schema import DEDUCED, BuiltInSchemas, FieldSchema, of_schema
+from edgekube.api.patch.tree import set_or_remove
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.registry.versions import Convert, VersionRegistry
@@ -188,10 +189,7 @@ def decode_managers(entries: Sequence[JsonObject], *, known: bool = False) -> Ma
 def set_managed_fields(tree: JsonObject, managers: Managers) -> None:
     """Write the field managers to an object's metadata.managedFields."""
     entries = managed_fields.encode(managers)
-    if entries:
-        tree["metadata"]["managedFields"] = entries
-    else:
-        tree["metadata"].pop("managedFields", None)
+    set_or_remove(tree["metadata"], "managedFields", entries)
 
 
 def _without_managed_fields(tree: JsonObject) -> JsonObject:

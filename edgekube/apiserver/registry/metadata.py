@@ -6,6 +6,7 @@ See "Metadata" in the Kubernetes API conventions.
 import secrets
 from zlib import crc32
 
+from edgekube.api.patch.tree import restore_field, set_or_remove
 from edgekube.lib.distinct import distinct
 from edgekube.lib.json_types import JsonObject
 
@@ -50,10 +51,7 @@ def fill_new_metadata(obj: JsonObject, namespace: str, *, uid: str, now: str) ->
         meta.pop(field, None)
     if not meta.get("name") and meta.get("generateName"):
         meta["name"] = generated_name(meta["generateName"])
-    if namespace:
-        meta["namespace"] = namespace
-    else:
-        meta.pop("namespace", None)
+    set_or_remove(meta, "namespace", namespace)
     _drop_repeated_owners(meta)
     meta["uid"] = uid
     meta["creationTimestamp"] = now
@@ -70,10 +68,7 @@ def keep_immutable_metadata(new: JsonObject, old: JsonObject) -> None:
     meta.pop("selfLink", None)
     _drop_repeated_owners(meta)
     for field in IMMUTABLE_METADATA:
-        if field in before:
-            meta[field] = before[field]
-        else:
-            meta.pop(field, None)
+        restore_field(meta, before, field)
     if "deletionTimestamp" in before:
         meta["deletionTimestamp"] = before["deletionTimestamp"]
     # Validation rejects an update that starts a deletion or changes its grace period.

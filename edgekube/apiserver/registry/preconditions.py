@@ -1,6 +1,7 @@
 """Checks that the name, namespace, UID and resourceVersion in a write match the stored object."""
 
 from edgekube.api.errors import BadRequest, Cause
+from edgekube.api.patch.tree import set_or_remove
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.registry import errors
@@ -52,10 +53,7 @@ def check_identity(target: RequestTarget, desired: JsonObject, old: JsonObject, 
     check_namespace(desired, target)
     if fields.setdefault("name", target.name) != target.name:
         raise errors.wrong_name(fields["name"], target.name)
-    if target.namespace:
-        fields["namespace"] = target.namespace
-    else:
-        fields.pop("namespace", None)
+    set_or_remove(fields, "namespace", target.namespace)
     version = fields.get("resourceVersion") or ""
     if version not in {"", "0", str(stored.revision)}:
         raise errors.conflict(target.resource, target.name)

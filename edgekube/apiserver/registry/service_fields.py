@@ -1,10 +1,10 @@
 """Reads the cluster IPs and node ports from the spec of a Service."""
 
-import ipaddress
 from collections.abc import Sequence
 from typing import Any
 
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.net.hosts import canonical_ip
 
 HEADLESS = "None"
 
@@ -18,15 +18,7 @@ def addresses_of(service: JsonObject) -> Sequence[str]:
     """Return the cluster IPs of a Service in canonical form (RFC 5952)."""
     spec = spec_of(service)
     addresses = spec.get("clusterIPs") or (spec.get("clusterIP", ""),)
-    return [canonical(address) for address in addresses if address and address != HEADLESS]
-
-
-def canonical(address: str) -> str:
-    """Return an IP address in canonical form. An invalid address is returned unchanged."""
-    try:
-        return str(ipaddress.ip_address(address))
-    except ValueError:
-        return address
+    return [canonical_ip(address) for address in addresses if address and address != HEADLESS]
 
 
 def ports_of(service: JsonObject) -> Sequence[int]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from edgekube.api.defaults.pod import pod_level_resources
 from edgekube.api.helpers.qos import qos_class
+from edgekube.api.patch.tree import restore_field
 from edgekube.api.resource import WRITABLE_METADATA, AnyResource, Durability
 from edgekube.apiserver.registry.strategies import claims, leases, pods, services, workloads
 from edgekube.lib.clock import format_time, utcnow
@@ -149,7 +150,7 @@ def stamp_phase(new: JsonObject, old: JsonObject | None = None) -> None:
 
 def keep_spec(new: JsonObject, old: JsonObject) -> None:
     """Keep the stored spec of a CertificateSigningRequest, which is immutable."""
-    _restore_field(new, old, "spec")
+    restore_field(new, old, "spec")
 
 
 def stamp_taints(new: JsonObject, _old: JsonObject | None = None) -> None:
@@ -413,7 +414,7 @@ def prepare_update(resource: AnyResource, new: JsonObject, old: JsonObject) -> N
     """
     strategy = strategy_of(resource)
     if "status" in resource.subresources:
-        _restore_field(new, old, "status")
+        restore_field(new, old, "status")
     for hook in strategy.on_update:
         hook(new, old)
     generation_fields = strategy.generation_of
@@ -429,20 +430,12 @@ def prepare_status(resource: AnyResource, new: JsonObject, old: JsonObject) -> N
     """Prepare a status update by resetting all of `new` except status and metadata to `old`."""
     for field in old.keys() | new.keys():
         if field not in {"status", "metadata", "kind", "apiVersion"}:
-            _restore_field(new, old, field)
+            restore_field(new, old, field)
     strategy = strategy_of(resource)
     for field in strategy.status_keeps:
-        _restore_field(new["metadata"], old["metadata"], field)
+        restore_field(new["metadata"], old["metadata"], field)
     for hook in strategy.on_update:
         hook(new, old)
-
-
-def _restore_field(new: JsonObject, old: JsonObject, field: str) -> None:
-    """Make a field of `new` equal to that of `old`, removing it if `old` lacks it."""
-    if field in old:
-        new[field] = old[field]
-    else:
-        new.pop(field, None)
 
 
 def _generation_field(obj: JsonObject, field: str) -> object:

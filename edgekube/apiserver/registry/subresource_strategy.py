@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from edgekube.api import validation
 from edgekube.api.errors import Cause
+from edgekube.api.patch.tree import set_or_remove
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.apiserver.registry.strategies.certificates import prepare_approval, prepare_csr_status
 from edgekube.apiserver.registry.strategies.pods import prepare_ephemeral, prepare_resize
@@ -63,10 +64,7 @@ def keep_only(*path: str) -> Prepare:
         for step in path[:-1]:
             parent[step] = dict(parent.get(step) or {})
             parent = parent[step]
-        if desired:
-            parent[path[-1]] = desired
-        else:
-            parent.pop(path[-1], None)
+        set_or_remove(parent, path[-1], desired)
 
     return prepare
 

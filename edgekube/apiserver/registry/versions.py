@@ -15,7 +15,7 @@ from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import ALTERNATE_VERSIONS
 from edgekube.apiserver.base.request import Event, Events, Response
 from edgekube.apiserver.cache.lists import item_batches, list_of, without_items
-from edgekube.apiserver.cache.watch_stream import close, event
+from edgekube.apiserver.cache.watch_stream import close
 from edgekube.lib.json_types import JsonObject
 
 Convert = Callable[[list[JsonObject], str], Awaitable[list[JsonObject]]]
@@ -93,7 +93,7 @@ class ServedVersion:
             tree = {**tree, "kind": self.resource.kind, "apiVersion": self.resource.api_version}
         else:
             tree = await self.to_served(tree)
-        return event(item.type, msgspec.json.encode(tree))
+        return Event(item.type, msgspec.json.encode(tree))
 
 
 class VersionRegistry:

@@ -27,15 +27,14 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
     target: str = ""
     """The path and query as the client sent them."""
 
-    def to_request(self, user: User, body: bytes = b"") -> Request:
-        """Combine the parsed method, path, query and headers with a user and body into a Request."""
+    def to_request(self, user: User) -> Request:
+        """Combine the parsed method, path, query and headers with a user into a Request."""
         return Request(
             method=self.method,
             path=self.path,
             user=user,
             query=self.query,
             headers=self.headers,
-            body=body,
             peer=self.peer,
             certificate=self.certificate,
             target=self.target,

@@ -14,7 +14,7 @@ REBOOT = "sudo reboot"
 class BoardFacts:
     """The hardware and operating system properties that stay constant until the next boot.
 
-    `memory` and `page_size` are in bytes.
+    `memory` is in bytes.
     """
 
     hostname: str
@@ -29,7 +29,6 @@ class BoardFacts:
     model: str
     cpus: int
     memory: int
-    page_size: int
     labels: Mapping[str, str] = field(default_factory=dict)
     """Node labels detected from the hardware, e.g. edgekube.io/storage=ssd, edgekube.io/gpu=v3d."""
 
@@ -42,8 +41,6 @@ class BoardStats:
     is no sensor.
     """
 
-    time: float
-    """Seconds since the epoch."""
     cpu_ns: int
     memory_used: int
     memory_working_set: int
@@ -62,10 +59,7 @@ class BoardStats:
     processes: int = 0
     """The number of processes and threads, or 0 if unknown."""
     processes_limit: int = 0
-    load: tuple[float, float, float] = (0.0, 0.0, 0.0)
     temperature: float | None = None
-    throttled: bool = False
-    undervoltage: bool = False
     link_bytes: Mapping[str, int] = field(default_factory=dict)
     """The bytes received and sent since boot, by network interface."""
     uplinks: tuple[str, ...] = ()

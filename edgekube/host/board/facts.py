@@ -31,13 +31,12 @@ Earlier entries take priority, because a Raspberry Pi has both v3d and vc4.
 LABEL_VALUE_LENGTH = 63
 
 
-def read_facts(files: SystemFiles, *, machine: str, pointer_bits: int, page_size: int) -> BoardFacts:
+def read_facts(files: SystemFiles, *, machine: str, pointer_bits: int) -> BoardFacts:
     """Read a machine's hardware and operating system properties.
 
     Args:
         machine: The output of `uname -m`.
         pointer_bits: The pointer size of userland programs, 32 or 64.
-        page_size: The memory page size in bytes.
     """
     model = board_model(files)
     system = files.fields("/etc/os-release", "=") or files.fields("/usr/lib/os-release", "=")
@@ -55,7 +54,6 @@ def read_facts(files: SystemFiles, *, machine: str, pointer_bits: int, page_size
         model=model,
         cpus=count_cpus(files.text("/sys/devices/system/cpu/online")),
         memory=memory(files, "MemTotal")[0],
-        page_size=page_size,
         labels=labels(files, model),
     )
 

@@ -16,15 +16,19 @@ from edgekube.host.board.disk_health import (
     refuses_writes,
 )
 from edgekube.host.board.kernel_log import UNDERVOLTAGE, KernelLog, Occurrences
-from edgekube.host.board.stats import (
-    THROTTLED_BITS,
-    UNDERVOLTAGE_BIT,
-    temperature,
-    throttled_flags,
-    undervoltage_alarm,
-)
+from edgekube.host.board.stats import temperature
 from edgekube.host.board.system_files import SystemFiles, read, read_number
 
+THROTTLED = (
+    "/sys/devices/platform/soc/soc:firmware/get_throttled",
+    "/sys/devices/platform/soc@107c000000/soc@107c000000:firmware/get_throttled",
+    "/sys/devices/platform/firmware/get_throttled",
+)
+UNDERVOLTAGE_BIT = 0x1
+THROTTLED_BITS = 0xE
+"""The Raspberry Pi firmware's status bits for a currently active frequency cap, throttling or soft
+temperature limit.
+"""
 SINCE_BOOT_SHIFT = 16
 """The bit offset of the "has occurred since boot" flags in the Raspberry Pi firmware's throttling status."""
 WEAR_SECONDS = 3600.0
@@ -81,7 +85,7 @@ class HealthSensors:
         files = self._files
         logged = self._log.read()
         uptime = float(files.text("/proc/uptime").partition(" ")[0] or 0)
-        flags = throttled_flags(files)
+        flags = _throttled_flags(files)
         data = filesystem_of(files, self._data_dir)
         filesystems = {each.partition: each for each in (filesystem_of(files, Path("/")), data)}
         wear = self._last.wear
@@ -135,7 +139,7 @@ class HealthSensors:
         )
 
     def _under_voltage(self, logged: Occurrences, flags: int, uptime: float) -> Occurrences | None:
-        is_low = bool(flags & UNDERVOLTAGE_BIT) or undervoltage_alarm(self._files)
+        is_low = bool(flags & UNDERVOLTAGE_BIT) or _undervoltage_alarm(self._files)
         before = self._last.under_voltage or Occurrences()
         total = max(logged.total, before.total, int(is_low), flags >> SINCE_BOOT_SHIFT & UNDERVOLTAGE_BIT)
         if not total and not self._files.text("/proc/device-tree/model").startswith("Raspberry Pi"):
@@ -165,3 +169,18 @@ def _is_thermally_throttled(files: SystemFiles) -> bool:
     """
     devices = files.glob("/sys/class/thermal/cooling_device*")
     return any("cpufreq" in read(each / "type") and read_number(each / "cur_state") for each in devices)
+
+
+def _throttled_flags(files: SystemFiles) -> int:
+    """Return the Raspberry Pi firmware's throttling status bits, or 0 on other machines."""
+    text = files.first(*THROTTLED)
+    try:
+        return int(text, 16) if text else 0
+    except ValueError:
+        return 0
+
+
+def _undervoltage_alarm(files: SystemFiles) -> bool:
+    """Return whether the Raspberry Pi's voltage sensor reports undervoltage (hwmon driver rpi_volt)."""
+    sensors = (name.parent for name in files.glob("/sys/class/hwmon/hwmon*/name") if read(name) == "rpi_volt")
+    return any(read(sensor / "in0_lcrit_alarm") == "1" for sensor in sensors)

@@ -69,15 +69,12 @@ class LinuxBoard:
         """Return the machine's hardware and operating system properties."""
         process = self._process
         return read_facts(
-            self._files,
-            machine=process.machine or os.uname().machine,
-            pointer_bits=process.pointer_bits,
-            page_size=self._page_size(),
+            self._files, machine=process.machine or os.uname().machine, pointer_bits=process.pointer_bits
         )
 
     def stats(self, *, sensors: bool = True) -> BoardStats:
         """Return the machine's current resource usage."""
-        stats = read_stats(self._files, disk=self._disk, now=self._now(), images=self._images)
+        stats = read_stats(self._files, disk=self._disk, images=self._images)
         return with_sensors(stats, self._files, disk=self._disk) if sensors else stats
 
     async def wait_for_memory_growth(self, size: int) -> None:
@@ -106,9 +103,6 @@ class LinuxBoard:
             now=self._now(),
             not_before=max(self._not_before, EARLIEST_CLOCK),
             user=os.geteuid() if self._process.user is None else self._process.user,
-            page_size=self._page_size(),
+            page_size=self._process.page_size or os.sysconf("SC_PAGE_SIZE"),
             server=self._server,
         )
-
-    def _page_size(self) -> int:
-        return self._process.page_size or os.sysconf("SC_PAGE_SIZE")

@@ -1,6 +1,6 @@
 """Collect a machine's resource statistics.
 
-Most values come from psutil. Inode counts and firmware status are read from the kernel directly.
+Most values come from psutil. Inode counts are read from the kernel directly.
 """
 
 import os
@@ -15,16 +15,6 @@ import psutil
 from edgekube.host.board.base import BoardStats
 from edgekube.host.board.system_files import SystemFiles, read
 
-THROTTLED = (
-    "/sys/devices/platform/soc/soc:firmware/get_throttled",
-    "/sys/devices/platform/soc@107c000000/soc@107c000000:firmware/get_throttled",
-    "/sys/devices/platform/firmware/get_throttled",
-)
-UNDERVOLTAGE_BIT = 0x1
-THROTTLED_BITS = 0xE
-"""The Raspberry Pi firmware's status bits for a currently active frequency cap, throttling or soft
-temperature limit.
-"""
 VIRTUAL_INTERFACES = ("lo", "veth", "vxlan", "tap", "ifb", "dummy", "docker", "podman", "cni")
 DEFAULT_ROUTES = {
     "/proc/net/route": r"^(?P<name>\S+)\t0{8}(\t\w+){4}\t(?P<metric>\d+)\t0{8}",
@@ -33,12 +23,11 @@ DEFAULT_ROUTES = {
 NS_PER_SECOND = 1_000_000_000
 
 
-def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | None = None) -> BoardStats:
+def read_stats(files: SystemFiles, *, disk: Path, images: Path | None = None) -> BoardStats:
     """Return the usage of memory, disk space, inodes and processes. The other counters are zero.
 
     Args:
         disk: A path on the file system to report.
-        now: The current time in Unix seconds.
         images: A path on the file system that stores images.
     """
     with _procfs(files):
@@ -46,7 +35,6 @@ def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | Non
     space = os.statvfs(disk)
     image_space = _image_filesystem_stats(images, disk)
     return BoardStats(
-        time=now,
         cpu_ns=0,
         memory_used=memory.total - memory.free,
         memory_working_set=memory.total - memory.available,
@@ -67,7 +55,7 @@ def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | Non
 
 
 def with_sensors(stats: BoardStats, files: SystemFiles, *, disk: Path) -> BoardStats:
-    """Return `stats` with CPU, network and disk counters, temperature and voltage added.
+    """Return `stats` with CPU, network and disk counters and the temperature added.
 
     Args:
         disk: A path on the disk whose written bytes are counted.
@@ -77,8 +65,6 @@ def with_sensors(stats: BoardStats, files: SystemFiles, *, disk: Path) -> BoardS
         counters = psutil.net_io_counters(pernic=True, nowrap=False)
     external = _external_interfaces(files, counters.keys())
     routed = _default_interfaces(files) & counters.keys()
-    load = [float(word) for word in files.text("/proc/loadavg").split()[:3]] or [0.0, 0.0, 0.0]
-    word = throttled_flags(files)
     return replace(
         stats,
         cpu_ns=cpu_ns,
@@ -89,10 +75,7 @@ def with_sensors(stats: BoardStats, files: SystemFiles, *, disk: Path) -> BoardS
         },
         uplinks=tuple(routed or external),
         disk_written_bytes=_written_bytes(files, disk),
-        load=(load[0], load[1], load[2]),
         temperature=temperature(files),
-        throttled=bool(word & THROTTLED_BITS),
-        undervoltage=bool(word & UNDERVOLTAGE_BIT) or undervoltage_alarm(files),
     )
 
 
@@ -183,18 +166,3 @@ def temperature(files: SystemFiles) -> float | None:
 
 def _is_cpu_sensor(name: str) -> bool:
     return any(word in name.lower() for word in ("cpu", "soc", "coretemp", "k10temp"))
-
-
-def throttled_flags(files: SystemFiles) -> int:
-    """Return the Raspberry Pi firmware's throttling status bits, or 0 on other machines."""
-    text = files.first(*THROTTLED)
-    try:
-        return int(text, 16) if text else 0
-    except ValueError:
-        return 0
-
-
-def undervoltage_alarm(files: SystemFiles) -> bool:
-    """Return whether the Raspberry Pi's voltage sensor reports undervoltage (hwmon driver rpi_volt)."""
-    sensors = (name.parent for name in files.glob("/sys/class/hwmon/hwmon*/name") if read(name) == "rpi_volt")
-    return any(read(sensor / "in0_lcrit_alarm") == "1" for sensor in sensors)

@@ -428,7 +428,6 @@ class RuntimeInfo:
 
     name: str
     version: str
-    cgroup_version: int
 
 
 class ContainerRuntime(Protocol):

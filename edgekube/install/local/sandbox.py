@@ -178,7 +178,7 @@ def stop(run_dir: Path, name: str, *, timeout: float = 30.0) -> None:
     handle = find(run_dir, name)
     if handle is not None:
         for number, seconds in ((signal.SIGTERM, timeout), (signal.SIGKILL, 10.0)):
-            _signal(handle.pid, number)
+            send_signal(handle.pid, number)
             if wait_for_exit(handle, seconds):
                 break
         else:
@@ -196,7 +196,7 @@ def kill(handle: MachineRef) -> None:
     """
     if not alive(handle):
         return
-    _signal(handle.pid, signal.SIGKILL)
+    send_signal(handle.pid, signal.SIGKILL)
     if not wait_for_exit(handle, 1.0):
         thaw_killed([handle.pid])
     if not wait_for_exit(handle, 9.0):
@@ -220,17 +220,14 @@ def thaw_killed(pids: Iterable[int]) -> None:
                 pending += map(int, children.read_text().split())
 
 
-def kill_strays(logs: Path) -> int:
+def kill_strays(logs: Path) -> None:
     """Kill every sandbox (processes in their own namespaces) whose log directory is under `logs`.
 
     Each sandbox is found by the command line of its supervisor process, so no state file is needed.
-
-    Returns:
-        The number of processes that were killed.
     """
     found = {pid: _start_time(pid) for pid in _supervisors(logs)}
     for pid in found:
-        _signal(pid, signal.SIGKILL)
+        send_signal(pid, signal.SIGKILL)
     deadline = time.monotonic() + 10.0
     while any(began is not None and _start_time(pid) == began for pid, began in found.items()):
         if time.monotonic() > deadline:
@@ -239,7 +236,6 @@ def kill_strays(logs: Path) -> int:
                 "exit within 10 s of SIGKILL"
             )
         time.sleep(0.02)
-    return len(found)
 
 
 def enter(handle: MachineRef, command: Sequence[str]) -> list[str]:
@@ -319,7 +315,8 @@ def log_dir_of(pid: int) -> Path | None:
     return None
 
 
-def _signal(pid: int, number: int) -> None:
+def send_signal(pid: int, number: int) -> None:
+    """Send a signal to a process, unless it has already exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, number)
 

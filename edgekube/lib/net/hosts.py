@@ -26,3 +26,11 @@ def socket_family(address: str) -> socket.AddressFamily:
 def url_host(host: str) -> str:
     """Return a host as it is written in a URL or before a port, with brackets around an IPv6 address."""
     return f"[{host}]" if ":" in host else host
+
+
+def canonical_ip(address: str) -> str:
+    """Return an IP address in canonical form (RFC 5952). An invalid address is returned unchanged."""
+    try:
+        return str(ip_address(address))
+    except ValueError:
+        return address

@@ -148,15 +148,11 @@ class FakeMachine:
                 return image
         raise ImageNotFound(f"{key}: image not known")
 
-    def add_image(
-        self, name: str, *, command: tuple[str, ...] = (), user: str = "", size: int = 1 << 20
-    ) -> str:
+    def add_image(self, name: str, *, size: int = 1 << 20) -> str:
         """Add an image to the machine unless it already exists, and return its ID.
 
         Args:
             name: The image name. The tag defaults to `latest`.
-            command: The default command. If it is empty, `default_command` provides one.
-            user: The image's USER.
             size: The image size in bytes.
         """
         full_name = name if ":" in name.rpartition("/")[2] or "@" in name else f"{name}:latest"
@@ -165,8 +161,8 @@ class FakeMachine:
         except ImageNotFound:
             image_id = self.next_id()
             digest = f"{full_name.rpartition(':')[0]}@sha256:{image_id}"
-            info = ImageInfo(id=image_id, names=(full_name,), digests=(digest,), size=size, user=user)
-            self.images[image_id] = FakeImage(info, command or default_command(name))
+            info = ImageInfo(id=image_id, names=(full_name,), digests=(digest,), size=size)
+            self.images[image_id] = FakeImage(info, default_command(name))
             return image_id
 
     def tag(self, image_id: str, name: str) -> None:

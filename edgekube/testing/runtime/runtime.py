@@ -372,7 +372,7 @@ class FakeRuntime:
     async def info(self) -> RuntimeInfo:
         """Return the runtime's name and version."""
         self.machine.check("info")
-        return RuntimeInfo("fake", "1.0", 2)
+        return RuntimeInfo("fake", "1.0")
 
     async def close(self) -> None:
         """Do nothing. The fake containers keep running after the runtime client is closed."""

@@ -109,10 +109,8 @@ FACTS = BoardFacts(
     model="Pi",
     cpus=4,
     memory=4 << 30,
-    page_size=4096,
 )
 USAGE = BoardStats(
-    time=0,
     cpu_ns=0,
     memory_used=1 << 30,
     memory_working_set=1 << 30,

@@ -1,6 +1,6 @@
 """Table-driven tests that the API server accepts, stores and rejects the same objects as kube-apiserver."""
 
-from edgekube.api import protobuf, validation
+from edgekube.api import validation
 from edgekube.api.kinds.batch_v1 import JOBS
 from edgekube.api.kinds.core_v1 import PODS as POD_RESOURCE
 from edgekube.api.scheme import Scheme
@@ -269,7 +269,7 @@ async def test_zero_values_from_json_and_protobuf_are_kept_or_dropped_as_in_kube
     for kind, path, body, field_path, expected in ZERO_VALUES:
         tree = named({"apiVersion": "discovery.k8s.io/v1" if path == SLICES else "v1", "kind": kind, **body})
         packed = encoded(tree)
-        for sent, media_type in ((tree, "application/json"), (packed, protobuf.CONTENT_TYPE)):
+        for sent, media_type in ((tree, "application/json"), (packed, "application/vnd.kubernetes.protobuf")):
             result = await api.post(f"{path}?dryRun=All", sent, content_type=media_type)
             assert value_at(result, field_path) == expected
 

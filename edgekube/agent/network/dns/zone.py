@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from ipaddress import AddressValueError, IPv4Address, IPv6Address, ip_address
+from ipaddress import AddressValueError, IPv4Address, IPv6Address
 from itertools import islice
 
 from edgekube.agent.network.dns.message import Answer, Name, Record, ResponseCode, Type, pack_name
@@ -17,7 +17,7 @@ from edgekube.agent.network.services.endpoints import is_ready
 from edgekube.api.helpers.endpoint_slices import service_key
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
-from edgekube.lib.net.hosts import is_loopback
+from edgekube.lib.net.hosts import canonical_ip, is_loopback
 
 MAX_SRV = 1500
 """The maximum number of SRV records for one name.
@@ -276,14 +276,14 @@ class Zone:
         names: dict[str, list[Name]] = {}
         for name, addresses in self._nodes.items():
             for address in addresses:
-                names.setdefault(_canonical(address), []).append(name)
+                names.setdefault(canonical_ip(address), []).append(name)
         for key, service in self._services.items():
             base = self._service_name(key)
             for address in _cluster_ips(service):
-                names.setdefault(_canonical(address), []).append(base)
+                names.setdefault(canonical_ip(address), []).append(base)
             if service.spec.cluster_ip == "None":
                 for host, address in self._endpoints(key):
-                    names.setdefault(_canonical(address), []).append((host, *base))
+                    names.setdefault(canonical_ip(address), []).append((host, *base))
         return names
 
     def _service_name(self, key: Key) -> Name:
@@ -370,14 +370,6 @@ def _dashed(address: str) -> str:
     label = address.replace(".", "-").replace(":", "-")
     # A label must not end in a dash (RFC 1123), so "fd00::" becomes "fd00--0".
     return f"{label}0" if label.endswith("-") else label
-
-
-def _canonical(address: str) -> str:
-    """Return the canonical text form of an IP address (RFC 5952)."""
-    try:
-        return str(ip_address(address))
-    except ValueError:
-        return address
 
 
 def _unpack(data: bytes) -> Name:

@@ -6,6 +6,7 @@ from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, LINK_KIND
 from edgekube.api.edge.budgets import PARSERS
 from edgekube.api.edge.offline_policy import RUN, STOP, WHEN_OFFLINE
 from edgekube.api.field_errors import FieldErrors
+from edgekube.api.helpers.annotations import annotations_of
 from edgekube.lib.json_types import JsonObject
 
 
@@ -30,7 +31,7 @@ def offline_policy_update(tree: JsonObject, old: JsonObject, errors: FieldErrors
         tree: The updated Pod.
         old: The stored Pod, before the update.
     """
-    stops, stopped_before = (_annotations(each).get(WHEN_OFFLINE) == STOP for each in (tree, old))
+    stops, stopped_before = (annotations_of(each).get(WHEN_OFFLINE) == STOP for each in (tree, old))
     if stops != stopped_before:
         errors.forbidden(
             f"metadata.annotations[{WHEN_OFFLINE}]",
@@ -44,7 +45,7 @@ def offline_policy_update(tree: JsonObject, old: JsonObject, errors: FieldErrors
 
 def budgets(tree: JsonObject, errors: FieldErrors) -> None:
     """Validate the annotations that limit a Node's daily network traffic and flash writes."""
-    annotations = _annotations(tree)
+    annotations = annotations_of(tree)
     for name in sorted(PARSERS.keys() & annotations.keys()):
         try:
             PARSERS[name](annotations[name])
@@ -57,11 +58,7 @@ def connection_type(tree: JsonObject, errors: FieldErrors) -> None:
 
     Without this check, a misspelling of the value `metered` would be ignored, which could cause data charges.
     """
-    if (value := _annotations(tree).get(CONNECTION_ANNOTATION)) and value not in LINK_KINDS:
+    if (value := annotations_of(tree).get(CONNECTION_ANNOTATION)) and value not in LINK_KINDS:
         errors.invalid(
             f"metadata.annotations[{CONNECTION_ANNOTATION}]", value, f"must be {' or '.join(LINK_KINDS)}"
         )
-
-
-def _annotations(tree: JsonObject) -> Mapping[str, str]:
-    return tree.get("metadata", {}).get("annotations") or {}

@@ -18,6 +18,7 @@ from edgekube.api.cel import CelError
 from edgekube.api.errors import BY_REASON, BadRequest, InternalError, StatusError, from_tree
 from edgekube.api.kinds.admissionregistration_v1 import MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS
 from edgekube.api.kinds.core_v1 import NAMESPACES
+from edgekube.api.patch.tree import restore_field
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.schema import Normalized
 from edgekube.apiserver.admission.cel_authorizer import (
@@ -443,17 +444,11 @@ def _restore_protected_fields(attributes: Attributes, tree: JsonObject) -> None:
     if fields.get("namespace", "") != before.get("namespace", ""):
         raise wrong_namespace()
     for field in SERVER_METADATA if attributes.verb == "create" else SERVER_METADATA_ALWAYS:
-        if field in before:
-            fields[field] = before[field]
-        else:
-            fields.pop(field, None)
+        restore_field(fields, before, field)
     for field in ("kind", "apiVersion"):
         tree[field] = attributes.obj[field]
     if not attributes.subresource and "status" in attributes.target.resource.subresources:
-        if "status" in attributes.obj:
-            tree["status"] = attributes.obj["status"]
-        else:
-            tree.pop("status", None)
+        restore_field(tree, attributes.obj, "status")
 
 
 def _patch_of(response: JsonObject) -> object:

@@ -60,7 +60,7 @@ def conntrack_usage(settings: Path = SYSCTLS) -> ConntrackUsage:
     return ConntrackUsage(entries, limit)
 
 
-def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
+def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> None:
     """Delete the conntrack flows that lead to backends that a Service no longer has.
 
     `allowed` maps each Service address that must be checked to its current backends.
@@ -69,20 +69,15 @@ def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
     are listed once. IPv6 flows are always listed in full, because the kernel's filter compares IPv6 addresses
     incorrectly (even in Linux 6.18). Flows are compared as raw bytes, because pyroute2 takes 0.2 ms to decode
     one.
-
-    Returns:
-        The number of deleted flows.
     """
     by_family: dict[int, dict[Frontend, Collection[Backend]]] = {}
     for frontend, backends in allowed.items():
         by_family.setdefault(socket_family(frontend.address), {})[frontend] = backends
-    deleted = 0
     for family, frontends in by_family.items():
         is_filtered = family == socket.AF_INET and len(frontends) <= _MAX_FILTERED_FRONTENDS
         is_stale = _stale_predicate(family, frontends)
         for dump_filter in map(_destination_filter, frontends) if is_filtered else (b"",):
-            deleted += _delete_in_bulk(family, is_stale, dump_filter=dump_filter)
-    return deleted
+            _delete_in_bulk(family, is_stale, dump_filter=dump_filter)
 
 
 _MAX_FILTERED_FRONTENDS = 4

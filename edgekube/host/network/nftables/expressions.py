@@ -372,15 +372,14 @@ def _lookup_rest(into: int | None, *, inverted: bool) -> bytes:
     return number(2, FIRST) + answer + (number(5, 1) if inverted else b"")
 
 
-def numgen(modulus: int, *, random: bool, start: int = 0) -> bytes:
-    """Load a round-robin or random number (`numgen inc mod modulus offset start`).
+def numgen(modulus: int, *, random: bool) -> bytes:
+    """Load a round-robin or random number (`numgen inc mod modulus`).
 
     Args:
         modulus: The number of possible values.
         random: Whether to use `numgen random` instead of a counter.
-        start: The smallest value.
     """
-    return numgen_without_offset(modulus, random=random) + start.to_bytes(4, "big")
+    return numgen_without_offset(modulus, random=random) + bytes(4)
 
 
 @cached

@@ -290,14 +290,6 @@ class Transaction:
         """Delete elements from an nftables set or map."""
         self._elements(_DELELEMENT, 0, name, [_element(key) for key in keys])
 
-    def encode(self, first: int = 0) -> bytes:
-        """Encode this nftables transaction as a netlink batch.
-
-        The sequence numbers start at `first`. Only the last change requests an acknowledgment from the
-        kernel.
-        """
-        return encode([self], first)
-
     def commit(self, netlink: NetfilterSocket) -> int:
         """Commit this nftables transaction atomically, and return the number of bytes sent."""
         return commit(netlink, [self])

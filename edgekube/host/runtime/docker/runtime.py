@@ -5,7 +5,6 @@ from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 from edgekube.host.runtime.base import RuntimeInfo
-from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.host.runtime.docker.connection import DockerSocket
 from edgekube.host.runtime.docker.containers import DockerContainers
 from edgekube.host.runtime.docker.images import DockerImages
@@ -39,7 +38,7 @@ class DockerRuntime:
     async def info(self) -> RuntimeInfo:
         """Return Docker's version."""
         await self._docker.ping()
-        return RuntimeInfo("docker", (await self._docker.settings())["ServerVersion"], Cgroups().version)
+        return RuntimeInfo("docker", (await self._docker.settings())["ServerVersion"])
 
     async def close(self) -> None:
         """Stop copying container logs. The next DockerRuntime resumes where this one stopped."""

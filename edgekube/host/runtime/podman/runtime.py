@@ -105,7 +105,7 @@ class PodmanRuntime:
         if not (self._version and self._is_idle()):
             headers = await self._podman.call(lambda client: client.api.get("/_ping").headers)
             self._version = headers["Libpod-Api-Version"]
-        return RuntimeInfo("podman", self._version, self._cgroups.version)
+        return RuntimeInfo("podman", self._version)
 
     async def close(self) -> None:
         """Close the runtime's file descriptors and its connections to podman."""

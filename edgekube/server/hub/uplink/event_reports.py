@@ -76,13 +76,11 @@ class EventReportWriter:
     a node can choose a report that has the same Event name as the report of another node.
     """
 
-    def __init__(
-        self, clients: NodeClients, mark_written: MarkWritten, *, scheme: Scheme | None = None
-    ) -> None:
+    def __init__(self, clients: NodeClients, mark_written: MarkWritten) -> None:
         self._clients = clients
         self._mark_written = mark_written
         self._rejections = RejectionLog()
-        self._scheme = scheme or Scheme()
+        self._scheme = Scheme()
         self._pending: dict[tuple[str, Key], _PendingReport] = {}
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self._routine = RoutineEventLimit()

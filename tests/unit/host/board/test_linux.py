@@ -7,7 +7,9 @@ import psutil
 import pytest
 
 from edgekube.host.board.facts import architecture, count_cpus, label_value
+from edgekube.host.board.health import HealthSensors
 from edgekube.host.board.linux import LinuxBoard, ProcessTraits
+from edgekube.host.board.system_files import SystemFiles
 from tests.support.boards import file_trees
 from tests.support.boards.linux import NOW, board
 
@@ -30,8 +32,9 @@ def test_hardware_details_and_temperature_are_read_from_a_raspberry_pi_4(tmp_pat
         "edgekube.io/gpu": "v3d",
         "edgekube.io/rtc": "false",
     }
-    usage = board(tmp_path).stats()
-    assert (usage.temperature, usage.throttled, usage.undervoltage) == (48.312, True, True)
+    assert board(tmp_path).stats().temperature == 48.312
+    health = HealthSensors(SystemFiles(tmp_path), Path("/")).read()
+    assert (health.is_throttled, health.under_voltage.total) == (True, 1)
 
 
 def test_hardware_labels_and_temperature_are_read_from_a_raspberry_pi_5(tmp_path):
@@ -42,18 +45,17 @@ def test_hardware_labels_and_temperature_are_read_from_a_raspberry_pi_5(tmp_path
         "edgekube.io/gpu": "v3d",
         "edgekube.io/rtc": "true",
     }
-    usage = board(tmp_path).stats()
-    assert (usage.temperature, usage.throttled, usage.undervoltage) == (61.0, False, True)
+    assert board(tmp_path).stats().temperature == 61.0
+    health = HealthSensors(SystemFiles(tmp_path), Path("/")).read()
+    assert (health.is_throttled, health.under_voltage.total) == (False, 1)
 
 
-def test_board_stats_report_cpu_memory_network_and_load(tmp_path):
+def test_board_stats_report_cpu_memory_and_network(tmp_path):
     usage = board(file_trees.pi4(tmp_path)).stats()
-    assert usage.time == NOW
     assert usage.cpu_ns == (100 + 20 + 30 + 6 + 7 + 8) * 10_000_000
     assert usage.memory_used == 3_000_000 * 1024
     assert usage.memory_working_set == 1_000_000 * 1024
     assert (usage.received_bytes, usage.sent_bytes) == (1000, 500)
-    assert usage.load == (0.5, 0.4, 0.3)
 
 
 def test_node_stats_report_the_process_count_and_the_lowest_kernel_limit_on_processes(tmp_path):

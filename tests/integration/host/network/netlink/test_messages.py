@@ -12,7 +12,7 @@ from edgekube.host.network.netlink.messages import (
     NetlinkError,
 )
 from edgekube.host.network.nftables import expressions as nft
-from edgekube.host.network.nftables.transaction import ADDRESS, Transaction
+from edgekube.host.network.nftables.transaction import ADDRESS, Transaction, encode
 from edgekube.lib.process.namespaces import is_namespace
 
 
@@ -45,7 +45,7 @@ class TestTransaction:
         valid = Transaction("t")
         valid.add_table()
         valid.add_chain("a")
-        assert valid.commit(kernel) == len(valid.encode())
+        assert valid.commit(kernel) == len(encode([valid]))
 
     def test_large_nftables_element_list_is_split_across_messages(self, kernel):
         change = Transaction("t")
