@@ -11,8 +11,7 @@ from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.helpers.pod_resources import text
-from edgekube.api.quota.claims import claim_in_scope, claim_names, claim_usage
-from edgekube.api.quota.devices import device_names, device_usage
+from edgekube.api.quota.claims import claim_in_scope, claim_names, claim_usage, device_names, device_usage
 from edgekube.api.quota.pods import missing_in_pod, pod_in_scope, pod_names, pod_usage
 from edgekube.lib.json_types import JsonMapping
 

@@ -1,16 +1,20 @@
-"""Builds the audit events (audit.k8s.io/v1 Event) for requests and their responses."""
+"""Builds the audit events (audit.k8s.io/v1 Event) for requests and their responses.
+
+Kubernetes logs the contents of Secrets and tokens if the policy selects their bodies. edgekube never does,
+because audit logs are usually copied to systems that more people can read.
+"""
 
 import ipaddress
 import re
 import uuid
 from contextlib import suppress
+from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote, urlencode
 
 import msgspec
 
 from edgekube.api.errors import StatusError, Unauthorized
-from edgekube.apiserver.audit import redaction
 from edgekube.apiserver.audit.log_backend import LogBackend
 from edgekube.apiserver.audit.policy import Policy, Rule
 from edgekube.apiserver.base.authorization import AccessRequest
@@ -46,6 +50,12 @@ IN_PROCESS_ADDRESS = "127.0.0.1"
 """The source of requests from the server's own components, like kube-apiserver's loopback client."""
 IN_PROCESS_AGENT = "edgekube-server"
 
+CONFIDENTIAL_RESOURCES = frozenset({"secrets", "tokenreviews"})
+CONFIDENTIAL_SUBRESOURCES = frozenset({"token"})
+CREDENTIAL_PARAMETER = re.compile("token|passw|secret|key", re.IGNORECASE)
+"""Matches the names of query parameters in which applications behind the proxy may receive credentials."""
+REDACTED = "REDACTED"
+
 
 class AuditContext:
     """Writes the audit events of one request, one for each stage."""
@@ -54,7 +64,7 @@ class AuditContext:
         self._sink = sink
         self._rule = rule
         self._request = request
-        self._is_confidential = redaction.is_confidential(access)
+        self._is_confidential = is_confidential(access)
         self._event = _base_event(rule, request, access)
         # As in Kubernetes, a failed authentication has only the stage ResponseStarted, and RequestReceived
         # does not name the impersonated user.
@@ -98,7 +108,7 @@ class AuditContext:
         status: JsonObject = {"metadata": {}}
         if response.code >= 400 and isinstance(tree := _decode(response.body, response.content_type), dict):
             names = ["status", "reason"]
-            if not (self._is_confidential and self._request.body and redaction.may_quote_body(response.code)):
+            if not (self._is_confidential and self._request.body and may_quote_body(response.code)):
                 names += ("message", "details")
             status |= {name: tree[name] for name in names if name in tree}
             if _is_large_error(response):
@@ -132,7 +142,7 @@ def _base_event(rule: Rule, request: Request, access: AccessRequest) -> JsonObje
         "apiVersion": "audit.k8s.io/v1",
         "level": rule.level,
         "auditID": client_id if AUDIT_ID.fullmatch(client_id) else str(uuid.uuid4()),
-        "requestURI": redaction.redact_query(_shorten(target, MAX_URI_LENGTH)),
+        "requestURI": redact_query(_shorten(target, MAX_URI_LENGTH)),
         "verb": access.verb,
         "user": (request.impersonator or request.user).tree(),
         "sourceIPs": _source_addresses(request),
@@ -233,3 +243,31 @@ def _truncate_strings(value: Any) -> Any:
     if isinstance(value, list):
         return [_truncate_strings(item) for item in value]
     return value[:MAX_TEXT_LENGTH] if isinstance(value, str) else value
+
+
+def is_confidential(access: AccessRequest) -> bool:
+    """Return whether the body of a request or of its response may contain credentials.
+
+    This includes all non-resource paths, such as the routes for joining and for snapshots.
+    """
+    return (
+        not access.plural
+        or access.plural in CONFIDENTIAL_RESOURCES
+        or access.subresource in CONFIDENTIAL_SUBRESOURCES
+    )
+
+
+def may_quote_body(code: int) -> bool:
+    """Return whether an error with this HTTP status code may quote the request body in its message."""
+    return code not in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
+
+
+def redact_query(target: str) -> str:
+    """Replace the values of the query parameters whose names suggest a credential."""
+    path, mark, query = target.partition("?")
+    return path + mark + "&".join(map(_redact_parameter, query.split("&")))
+
+
+def _redact_parameter(parameter: str) -> str:
+    name = parameter.partition("=")[0]
+    return f"{name}={REDACTED}" if CREDENTIAL_PARAMETER.search(name) else parameter

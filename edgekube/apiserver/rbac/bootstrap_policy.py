@@ -1,6 +1,11 @@
 """Builds the default ClusterRoles, Roles and their bindings.
 
 See "Default roles and role bindings" in the Kubernetes documentation.
+
+The tables of roles use a short notation for PolicyRules. A resource rule lists verbs, API groups and
+resources, as in `get,list apps deployments,replicasets`. An optional fourth field lists resource names. The
+name `core` stands for the core API group, and `a+b` stands for two groups. A rule for URL paths has two
+fields, as in `get /metrics`.
 """
 
 from edgekube.api.kinds.rbac_v1 import GROUP
@@ -17,7 +22,6 @@ from edgekube.api.types.rbac_v1 import (
 )
 from edgekube.apiserver.rbac.component_roles import CLUSTER_ROLE_SUBJECTS, CLUSTER_ROLES, ROLE_SUBJECTS, ROLES
 from edgekube.apiserver.rbac.controller_roles import CONTROLLER_ROLES
-from edgekube.apiserver.rbac.rule_text import rules
 from edgekube.apiserver.rbac.user_facing_roles import ADMIN, EDIT, NODE_SSH, VIEW
 
 BOOTSTRAPPING_LABELS = {"kubernetes.io/bootstrapping": "rbac-defaults"}
@@ -28,6 +32,14 @@ CONTROLLER = "system:controller:"
 SYSTEM = "kube-system"
 
 SubjectRefs = tuple[tuple[str, str], ...]
+
+CORE = "core"
+VERB_SETS = {
+    "READ": "get,list,watch",
+    "WRITE": "create,delete,deletecollection,patch,update",
+    "ALL": "create,delete,deletecollection,get,list,patch,update,watch",
+    "EVENTS": "create,patch,update",
+}
 
 
 def _meta(name: str, labels: dict[str, str], namespace: str = "") -> meta_v1.ObjectMeta:
@@ -108,4 +120,20 @@ def role_bindings() -> tuple[RoleBinding, ...]:
             subjects=_subjects(subjects),
         )
         for (namespace, name, role), subjects in ROLE_SUBJECTS.items()
+    )
+
+
+def rules(*texts: str) -> tuple[PolicyRule, ...]:
+    """Parse each line of the given texts as one PolicyRule."""
+    return tuple(_rule(line.split()) for text in texts for line in text.strip().splitlines())
+
+
+def _rule(fields: list[str]) -> PolicyRule:
+    verbs = tuple(VERB_SETS.get(fields[0], fields[0]).split(","))
+    if len(fields) == 2:
+        return PolicyRule(verbs=verbs, non_resource_urls=tuple(fields[1].split(",")))
+    groups = tuple("" if group == CORE else group for group in fields[1].split("+"))
+    names = tuple(fields[3].split(",")) if len(fields) == 4 else ()
+    return PolicyRule(
+        verbs=verbs, api_groups=groups, resources=tuple(fields[2].split(",")), resource_names=names
     )

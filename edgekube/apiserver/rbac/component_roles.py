@@ -1,6 +1,6 @@
 """Defines the default RBAC roles of cluster components.
 
-The rules use the short notation that the module `rule_text` describes. They follow bootstrappolicy/policy.go
+The rules use the short notation that `bootstrap_policy` describes. They follow bootstrappolicy/policy.go
 in Kubernetes.
 """
 

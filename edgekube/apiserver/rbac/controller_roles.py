@@ -1,6 +1,6 @@
 """Defines the default RBAC roles of the controllers' ServiceAccounts.
 
-The rules use the short notation that the module `rule_text` describes. They follow
+The rules use the short notation that `bootstrap_policy` describes. They follow
 bootstrappolicy/controller_policy.go in Kubernetes.
 """
 

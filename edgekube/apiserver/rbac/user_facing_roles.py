@@ -1,6 +1,6 @@
 """Defines the user-facing RBAC roles `view`, `edit` and `admin`, and edgekube's own roles for users.
 
-The rules use the short notation that the module `rule_text` describes. They follow bootstrappolicy/policy.go
+The rules use the short notation that `bootstrap_policy` describes. They follow bootstrappolicy/policy.go
 in Kubernetes.
 """
 

@@ -1,4 +1,7 @@
-"""Stops containers, with preStop hooks, ordered stop signals, and grace periods that can be shortened."""
+"""Stops containers, with preStop hooks, ordered stop signals, and grace periods that can be shortened.
+
+`run_hook` runs exec, httpGet, tcpSocket and sleep hooks, like the kubelet's lifecycle handlers.
+"""
 
 import asyncio
 import contextlib
@@ -7,12 +10,11 @@ from collections.abc import Sequence
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
 from edgekube.agent.kubelet.common.pod_spec import container_named
 from edgekube.agent.kubelet.containers.cache import ContainerCache
-from edgekube.agent.kubelet.pod.hooks import run_hook
 from edgekube.agent.kubelet.pod.state import ContainerToStop, StopContainers, WorkerState
-from edgekube.agent.kubelet.probes.check import ProbeResult, ProbeTarget, needs_address
+from edgekube.agent.kubelet.probes.check import ProbeResult, ProbeTarget, needs_address, run_handler
 from edgekube.agent.kubelet.status.network_state import NetworkState, pod_address
 from edgekube.api.types import core_v1
-from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntime
+from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntime, SessionManager
 from edgekube.lib.aio import run_until_event
 from edgekube.lib.tasks import gather, time_limit, time_limit_at
 
@@ -139,3 +141,18 @@ class ContainerStopper:
             return ProbeResult(success=False, output="the pod has no IP address")
         target = ProbeTarget(container=container, id=container_id, address=address or "")
         return await run_hook(hook, target, self._runtime.sessions)
+
+
+async def run_hook(
+    hook: core_v1.LifecycleHandler, target: ProbeTarget, sessions: SessionManager
+) -> ProbeResult:
+    """Run a lifecycle hook to completion. The caller must apply a timeout.
+
+    Args:
+        target: The container to run the hook against, and its pod's IP address.
+        sessions: Runs the command of an exec hook.
+    """
+    if hook.sleep is not None:
+        await asyncio.sleep(float(hook.sleep.seconds))
+        return ProbeResult(success=True)
+    return await run_handler(hook, target, sessions)

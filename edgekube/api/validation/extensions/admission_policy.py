@@ -1,14 +1,19 @@
 """Validates admission policies and their bindings (pkg/apis/admissionregistration/validation)."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from edgekube.api import names
-from edgekube.api.cel.cel_types import RESERVED_WORDS
+from edgekube.api.cel.admission import SCOPE, variable, with_variables
+from edgekube.api.cel.cel_types import RESERVED_WORDS, CelType
+from edgekube.api.cel.program import compile_expression
+from edgekube.api.cel.type_checker import check as check_types
+from edgekube.api.cel.type_checker import type_error
+from edgekube.api.cel.values import CelError
 from edgekube.api.field_errors import FieldErrors, repeated
 from edgekube.api.validation.common import conditions
 from edgekube.api.validation.common.label_selector import label_selector
-from edgekube.api.validation.extensions import policy_expressions
 from edgekube.api.validation.extensions.webhooks import compiles, match_conditions, rule
 from edgekube.lib.json_types import JsonObject
 
@@ -21,6 +26,13 @@ _ACTIONS = ("Audit", "Deny", "Warn")
 _NOT_FOUND = ("Allow", "Deny")
 _REINVOCATIONS = ("IfNeeded", "Never")
 _PATCHES = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"}
+
+_LISTS = (
+    ("variables", "expression", ()),
+    ("validations", "expression", ("bool",)),
+    ("validations", "messageExpression", ("string",)),
+    ("auditAnnotations", "valueExpression", ("string", "null")),
+)
 
 
 def policy(tree: JsonObject, errors: FieldErrors) -> None:
@@ -62,9 +74,9 @@ def _common(spec: JsonObject, errors: FieldErrors) -> None:
     match_conditions(
         spec.get("matchConditions", ()), "spec.matchConditions", errors, has_params="paramKind" in spec
     )
-    for index, variable in enumerate(spec.get("variables", ())):
-        _variable(variable, f"spec.variables[{index}]", errors)
-    policy_expressions.check(spec, errors)
+    for index, definition in enumerate(spec.get("variables", ())):
+        _variable(definition, f"spec.variables[{index}]", errors)
+    check_expressions(spec, errors)
 
 
 def mutating_policy(tree: JsonObject, errors: FieldErrors) -> None:
@@ -218,3 +230,43 @@ def _annotations(annotations: list[JsonObject], policy_name: str, errors: FieldE
         errors.at_most_bytes(annotation, path, valueExpression=MAX_VALUE_EXPRESSION_BYTES)
         _expression(annotation, "valueExpression", path, errors)
         errors.not_repeated(f"{path}.key", key, seen=seen)
+
+
+def check_expressions(spec: JsonObject, errors: FieldErrors) -> None:
+    """Validate the CEL expressions of an admission policy.
+
+    An expression is invalid if it has the wrong result type or uses an undeclared variable. It may use
+    `params` only if the policy has a `paramKind`.
+    """
+    declared: dict[str, CelType] = {}
+    base_scope = {name: kind for name, kind in SCOPE.items() if name != "params" or "paramKind" in spec}
+    for path, text, result_types, name in _expressions(spec):
+        scope = with_variables(base_scope, declared)
+        if path.endswith(".messageExpression"):
+            scope = {key: kind for key, kind in scope.items() if key != "authorizer"}
+        if name:
+            declared[name] = variable(check_types(text, scope)[0])
+        try:
+            compile_expression(text)
+        except CelError:
+            continue  # `admission_policy` reports compilation errors.
+        if message := type_error(text, scope, *result_types):
+            errors.invalid(path, text, message)
+
+
+def _expressions(spec: Mapping[str, Any]) -> Iterator[tuple[str, str, tuple[str, ...], str]]:
+    """Yield a tuple for each CEL expression in an admission policy.
+
+    The tuple holds the field path, the source text, the allowed result types and the name of the variable
+    that the expression defines. The name is "" if the expression defines no variable.
+    """
+    for part, field, result_types in _LISTS:
+        for index, entry in enumerate(spec.get(part, ())):
+            if entry.get(field, "").strip():
+                name = entry.get("name", "") if part == "variables" else ""
+                yield f"spec.{part}[{index}].{field}", entry[field], result_types, name
+    for index, mutation in enumerate(spec.get("mutations", ())):
+        for field in ("applyConfiguration", "jsonPatch"):
+            text = mutation.get(field, {}).get("expression", "")
+            if text.strip():
+                yield f"spec.mutations[{index}].{field}.expression", text, (), ""

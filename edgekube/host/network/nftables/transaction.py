@@ -320,7 +320,7 @@ class Transaction:
 def encode(changes: Sequence[Transaction], first: int = 0) -> bytes:
     """Encode several nftables transactions as one netlink batch.
 
-    The sequence numbers start at `first`.
+    The sequence numbers start at `first`. Only the last change requests an acknowledgment from the kernel.
     """
     generation = max((change.generation for change in changes), default=0)
     parts = [_batch_marker(_BEGIN, first, _uncached_number(1, generation) if generation else b"")]

@@ -3,14 +3,18 @@
 A call cannot be canceled once it has started, and podman completes a request even if the client has
 disconnected. After RuntimeUnavailable, a timeout or a cancellation, the operation may therefore still have
 taken place. Callers must check the container's state before they decide what to do next.
+
+podman-py is imported without its optional dependencies or those of `requests`, which saves 5 MiB of memory.
 """
 
 import asyncio
 import socket
+import sys
 import threading
+import warnings
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,13 +23,18 @@ import msgspec
 
 from edgekube.host.runtime.base import RuntimeUnavailable
 from edgekube.host.runtime.engine.connection import EngineApiError
-from edgekube.host.runtime.podman.client_import import load_podman_client
 from edgekube.host.runtime.podman.connection import API_VERSION, PodmanSocket
 
 THREADS = 6
 """The maximum number of concurrent calls. Podman does not get faster with more."""
 Params = Mapping[str, str | int]
 T = TypeVar("T")
+
+UNUSED_MODULES = ("rich", "chardet", "charset_normalizer")
+"""Optional libraries for terminal progress bars and for guessing the encoding of responses.
+
+Without them UTF-8 is assumed, which is what podman uses.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,3 +201,28 @@ class _Stream:
     def close(self) -> None:
         if self._response is not None:
             self._response.close()
+
+
+def load_podman_client() -> Any:
+    """Import and return the PodmanClient class. The first call is slow, so make it in a thread."""
+    with warnings.catch_warnings(), _block_imports(UNUSED_MODULES):
+        # requests warns when it has no library for guessing encodings.
+        warnings.filterwarnings("ignore", message="Unable to find acceptable character detection")
+        from podman import PodmanClient  # noqa: PLC0415 - only nodes need it
+
+    return PodmanClient
+
+
+@contextmanager
+def _block_imports(names: tuple[str, ...]) -> Iterator[None]:
+    """Temporarily make importing these modules raise ImportError, unless they are already loaded.
+
+    Python does this for modules whose entry in `sys.modules` is None.
+    """
+    hidden = [name for name in names if name not in sys.modules]
+    sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]
+    try:
+        yield
+    finally:
+        for name in hidden:
+            del sys.modules[name]

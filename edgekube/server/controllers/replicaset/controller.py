@@ -1,7 +1,7 @@
 """Keeps the desired number of pods running for ReplicaSets and ReplicationControllers.
 
 It follows Kubernetes' pkg/controller/replicaset. A ReplicationController is a ReplicaSet whose selector is a
-plain map, so `ReplicaSetAdapter` converts it and the same code handles both.
+plain map, so `ReplicaSetAdapter` converts it (replication/conversion.go) and the same code handles both.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,7 +15,7 @@ from edgekube.api.helpers.selectors import is_empty
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, Object, Resource, key_of
-from edgekube.api.types import apps_v1, core_v1
+from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.client.control.index import Index
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
@@ -23,7 +23,6 @@ from edgekube.lib.tasks import TaskGroup
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.controller_refs import get_controller_of, is_controlled_by, owner_keys
 from edgekube.server.controllers.pod_creation import PodControl, create_in_batches
-from edgekube.server.controllers.replicaset import replication_controller
 from edgekube.server.controllers.replicaset.plan import (
     Plan,
     new_pod,
@@ -134,16 +133,40 @@ def _has_policy(deployment: apps_v1.Deployment) -> bool:
     return bool(policy_name(deployment))
 
 
+def as_replica_set(owner: core_v1.ReplicationController) -> apps_v1.ReplicaSet:
+    """Convert a ReplicationController to the equivalent ReplicaSet."""
+    spec = owner.spec
+    status = None
+    if owner.status is not None:
+        status = msgspec.convert(owner.status, apps_v1.ReplicaSetStatus, from_attributes=True)
+    return apps_v1.ReplicaSet(
+        api_version=owner.api_version,
+        kind=owner.kind,
+        metadata=owner.metadata,
+        spec=apps_v1.ReplicaSetSpec(
+            selector=meta_v1.LabelSelector(match_labels=spec.selector),
+            replicas=spec.replicas,
+            min_ready_seconds=spec.min_ready_seconds,
+            template=spec.template,
+        ),
+        status=status,
+    )
+
+
+def with_status(
+    owner: core_v1.ReplicationController, status: apps_v1.ReplicaSetStatus
+) -> core_v1.ReplicationController:
+    """Return a copy of a ReplicationController with its status converted from a ReplicaSet status."""
+    converted = msgspec.convert(status, core_v1.ReplicationControllerStatus, from_attributes=True)
+    return msgspec.structs.replace(owner, status=converted)
+
+
 def _set_status(owner: apps_v1.ReplicaSet, status: apps_v1.ReplicaSetStatus) -> apps_v1.ReplicaSet:
     return msgspec.structs.replace(owner, status=status)
 
 
 REPLICA_SETS = ReplicaSetAdapter(apps.REPLICA_SETS, lambda rs: rs, _set_status)
-REPLICATION_CONTROLLERS = ReplicaSetAdapter(
-    core.REPLICATION_CONTROLLERS,
-    replication_controller.as_replica_set,
-    replication_controller.with_status,
-)
+REPLICATION_CONTROLLERS = ReplicaSetAdapter(core.REPLICATION_CONTROLLERS, as_replica_set, with_status)
 
 
 def _build_controller(context: ControllerContext, adapter: ReplicaSetAdapter[T]) -> Controller[Key]:

@@ -41,7 +41,7 @@ import sys
 import edgekube.cli.main, edgekube.cli.machine.agent
 edgekube.cli.machine.agent.load_lean_pyroute2()
 import edgekube.agent.app.main
-from edgekube.host.runtime.podman.client_import import load_podman_client
+from edgekube.host.runtime.podman.client import load_podman_client
 load_podman_client()
 print([name for name in {UNNEEDED_MODULES} if name in sys.modules])
 from pyroute2 import IW

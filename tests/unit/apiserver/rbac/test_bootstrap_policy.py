@@ -4,7 +4,7 @@ import pytest
 
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.rbac import bootstrap_policy
-from edgekube.apiserver.rbac.rule_text import rules
+from edgekube.apiserver.rbac.bootstrap_policy import rules
 
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
 REVIEWS = "/apis/authorization.k8s.io/v1/subjectaccessreviews"

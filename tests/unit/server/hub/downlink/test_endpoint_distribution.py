@@ -22,11 +22,11 @@ from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.host.network.base import Frontend, Transport
 from edgekube.server.hub.downlink.endpoint_distribution import (
+    SAMPLE_ENDPOINTS,
     SETTLE_SECONDS,
     SHARED_CHANGES,
     EndpointDistribution,
 )
-from edgekube.server.hub.downlink.endpoint_plan import SAMPLE_ENDPOINTS
 from edgekube.server.hub.object_refs import SLICES
 from edgekube.testing.network import MemoryServiceRules
 from tests.support.hub.topics import TOPICS

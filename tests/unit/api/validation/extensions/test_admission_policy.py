@@ -3,7 +3,7 @@
 import pytest
 
 from edgekube.api.field_errors import FieldErrors
-from edgekube.api.validation.extensions.policy_expressions import check
+from edgekube.api.validation.extensions.admission_policy import check_expressions
 
 VARIABLES = [{"name": "a", "expression": "object.data"}, {"name": "b", "expression": "variables.a.x"}]
 
@@ -67,6 +67,6 @@ VARIABLES = [{"name": "a", "expression": "object.data"}, {"name": "b", "expressi
 )
 def test_admission_policy_expressions_are_checked_for_undefined_names_and_result_type(spec, field, message):
     errors = FieldErrors()
-    check({"variables": VARIABLES, **spec}, errors)
+    check_expressions({"variables": VARIABLES, **spec}, errors)
     assert [cause.field for cause in errors.causes] == ([f"spec.{field}"] if field else [])
     assert all(message in cause.message for cause in errors.causes)
