@@ -43,4 +43,10 @@ def without_programs(item: pytest.Item):
 # pytest calls these hooks only for the tests in this folder.
 pytest_runtest_setup = without_programs
 pytest_runtest_call = without_programs
-pytest_runtest_teardown = without_programs
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None):
+    if nextitem is None:  # The last teardown also stops the clusters that other tests have shared.
+        return (yield)
+    return (yield from without_programs(item))

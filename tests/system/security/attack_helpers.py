@@ -24,25 +24,24 @@ def server_memory(cluster):
     return max(int(line.split()[0]) for line in lines if "edgekube.cli.main server" in line) / 1024
 
 
-def assert_broker_refuses(cluster, credentials, *, alert):
+def assert_broker_refuses(cluster, credentials, *, alert, machine):
     """Check that the broker accepts node2's certificate but rejects these credentials.
 
     Args:
         cluster: The lab.
         credentials: The flags of mosquitto_sub that name a client certificate and its key, if any.
         alert: OpenSSL's text for the TLS alert that the broker must send.
+        machine: The machine that connects.
     """
     paths = AgentPaths(cluster.lab.options.directory / "node2" / "agent")
     command = ["mosquitto_sub", "-h", cluster.lab.address("server1"), "-p", "8883", "-V", "5", "-d"]
     command += ["-E", "-W", "20", "-t", "#", "--cafile", str(paths.broker_authority)]
     valid = ["--cert", str(paths.broker_certificate), "--key", str(paths.key)]
-    accepted = cluster.lab.run("client1", [*command, *valid])
+    accepted = cluster.lab.run(machine, [*command, *valid])
     assert "received CONNACK (0)" in accepted.stdout, accepted
-    refused = cluster.lab.run("client1", [*command, *credentials])
+    refused = cluster.lab.run(machine, [*command, *credentials])
     assert "received CONNACK" not in refused.stdout
     # mosquitto_sub often reports only a lost connection, so OpenSSL's client reads the alert.
     address = f"{cluster.lab.address('server1')}:8883"
-    handshake = cluster.lab.run(
-        "client1", ["openssl", "s_client", "-quiet", "-connect", address, *credentials]
-    )
+    handshake = cluster.lab.run(machine, ["openssl", "s_client", "-quiet", "-connect", address, *credentials])
     assert alert in handshake.stderr, handshake

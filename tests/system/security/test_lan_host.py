@@ -81,7 +81,7 @@ def test_anonymous_client_cannot_read_secrets_snapshots_or_metrics(cluster, vict
 
 
 def test_mqtt_broker_rejects_client_without_certificate(cluster):
-    assert_broker_refuses(cluster, [], alert="alert certificate required")
+    assert_broker_refuses(cluster, [], alert="alert certificate required", machine="client1")
 
 
 @pytest.mark.attack("LAN host", "exhausts connections with idle clients and slow uploads")

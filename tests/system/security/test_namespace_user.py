@@ -111,7 +111,8 @@ spec: {{request: {encoded}, signerName: kubernetes.io/kube-apiserver-client, usa
         certificate = tmp_path / "c.pem"
         certificate.write_bytes(base64.b64decode(signed))
         credentials = ["--cert", str(certificate), "--key", str(key)]
-        assert_broker_refuses(cluster, credentials, alert="alert unknown ca")
+        # After the flood of another test, client1 may still exceed the broker's limit on connections.
+        assert_broker_refuses(cluster, credentials, alert="alert unknown ca", machine="node1")
 
 
 @pytest.mark.attack("user", "hijacks the ports that the cluster itself uses")
