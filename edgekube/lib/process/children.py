@@ -19,7 +19,11 @@ from edgekube.lib.aio import race
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.libc import libc
 from edgekube.lib.process.helper_users import HelperUser, helper_environment
-from edgekube.lib.process.liveness import STOPPED, Probe, children_of, thread_states, wait_until_hung
+from edgekube.lib.process.liveness import (
+    Probe,
+    kill_with_workers,
+    wait_until_hung,
+)
 from edgekube.lib.tasks import time_limit
 
 T = TypeVar("T")
@@ -113,12 +117,7 @@ class Child:
 
     async def _kill_if_hung(self, probe: Probe | None) -> NoReturn:
         await wait_until_hung(self.pid, probe)
-        # A stopped worker would not notice the exit of its parent, and would keep its ports.
-        workers = [each for each in children_of(self.pid) if STOPPED in thread_states(each)]
-        self.send_signal(signal.SIGKILL)
-        for worker in workers:
-            with suppress(ProcessLookupError):
-                os.kill(worker, signal.SIGKILL)
+        kill_with_workers(self.pid)
         raise ProgramHung("it hung and was killed")
 
     async def wait_until_ready(self, ready: Coroutine[Any, Any, T], *, seconds: float) -> T:

@@ -5,12 +5,16 @@ program's threads (see proc_pid_stat(5)). A slow program is running or waiting f
 """
 
 import asyncio
+import os
+import signal
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn, TypeVar
 
 from edgekube.lib.aio import race
+
+T = TypeVar("T")
 
 Probe = Callable[[], Coroutine[Any, Any, None]]
 """Returns when the program has responded. It must not cause disk writes or depend on another machine."""
@@ -24,6 +28,33 @@ MAX_INACTIVE_SAMPLES = 30
 """Samples are counted instead of seconds, so that a pause of the whole machine is not a hang."""
 MAX_RUNNING_SAMPLES = 600
 """A program that runs for this long without responding to one probe is in an endless loop."""
+
+
+class CommandHung(OSError):
+    """A short-lived program was killed because it hung."""
+
+
+async def unless_hung(pid: int, work: Coroutine[Any, Any, T], *, name: str) -> T:
+    """Return the result of `work`, which waits for a process. Raise CommandHung if that stays stopped."""
+
+    async def kill_if_hung() -> NoReturn:
+        await wait_until_hung(pid, None)
+        kill_with_workers(pid)
+        raise CommandHung(f"{name} hung and was killed")
+
+    return await race(work, kill_if_hung())
+
+
+def kill_with_workers(pid: int) -> None:
+    """Kill a hung process, and its children that are stopped or run the same program.
+
+    They might not notice the exit of their parent, and would keep its ports and pipes.
+    """
+    name = _name_of(pid)
+    workers = [each for each in children_of(pid) if _name_of(each) == name or STOPPED in thread_states(each)]
+    for each in (pid, *workers):
+        with suppress(ProcessLookupError):
+            os.kill(each, signal.SIGKILL)
 
 
 async def wait_until_hung(pid: int, probe: Probe | None) -> None:
@@ -57,6 +88,12 @@ def children_of(pid: int) -> list[int]:
     with suppress(OSError):
         return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split()]
     return []
+
+
+def _name_of(pid: int) -> bytes:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/comm").read_bytes()
+    return b""
 
 
 def _states_with_children(pid: int) -> set[str]:

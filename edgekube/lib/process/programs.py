@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import gather
 
 
@@ -36,7 +37,7 @@ async def run_program(
             Set it if untrusted data determines the size of the output.
 
     Raises:
-        OSError: The program could not be started.
+        OSError: The program could not be started, or hung.
     """
     process = await asyncio.create_subprocess_exec(
         *command,
@@ -47,18 +48,24 @@ async def run_program(
         env=env,
     )
     try:
-        if max_output_bytes is None:
-            stdout, stderr = await process.communicate()
-        else:
-            stdout, stderr = await gather(
-                _read_start(process.stdout, max_output_bytes), _read_start(process.stderr, max_output_bytes)
-            )
-            await process.wait()
+        stdout, stderr = await unless_hung(
+            process.pid, _output_of(process, max_output_bytes), name=command[0]
+        )
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
         exit_code = await process.wait()
     return ProgramResult(exit_code, stdout, stderr or b"")
+
+
+async def _output_of(process: asyncio.subprocess.Process, max_bytes: int | None) -> tuple[bytes, bytes]:
+    if max_bytes is None:
+        return await process.communicate()
+    stdout, stderr = await gather(
+        _read_start(process.stdout, max_bytes), _read_start(process.stderr, max_bytes)
+    )
+    await process.wait()
+    return stdout, stderr
 
 
 async def _read_start(stream: asyncio.StreamReader | None, size: int) -> bytes:

@@ -13,7 +13,7 @@ from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import opened_folder, private_folder
 from edgekube.lib.process.children import Child, Program, running
 from edgekube.lib.process.helper_users import INGRESS_USER, helper_environment, port_capabilities
-from edgekube.lib.process.liveness import children_of
+from edgekube.lib.process.liveness import children_of, probe_connection
 from edgekube.lib.process.programs import run_program
 from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.tasks import time_limit
@@ -84,7 +84,8 @@ class HaProxy:
             async with running(program) as child:
                 self._process = child
                 self._supervisor.mark_ready()
-                await child.raise_on_exit()  # It needs no probe, because it has a watchdog for its threads.
+                path = self._options.directory / ADMIN_SOCKET
+                await child.raise_on_exit(lambda: probe_connection(asyncio.open_unix_connection(path)))
 
     async def check(self, table: RoutingTable) -> str:
         """Validate a routing table with `haproxy -c`. Return the errors, or "" if there are none.

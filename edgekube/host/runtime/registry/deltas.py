@@ -27,6 +27,7 @@ from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.oci.manifests import Digest
 from edgekube.lib.process.helper_users import DELTA_USER, helper_environment
+from edgekube.lib.process.liveness import CommandHung, unless_hung
 
 MAX_BASE_IMAGES = 8
 """The maximum number of images that a node offers as bases."""
@@ -137,7 +138,9 @@ async def _run(
         env=helper_environment(),
     )
     try:
-        _, message = await process.communicate()
+        _, message = await unless_hung(process.pid, process.communicate(), name=PROGRAM)
+    except CommandHung as error:
+        raise DeltaError(str(error)) from error
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()

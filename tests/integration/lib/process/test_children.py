@@ -4,10 +4,12 @@ import asyncio
 import os
 import signal
 
+import psutil
 import pytest
 
 from edgekube.lib.process import children, liveness
 from edgekube.lib.process.children import Program, ProgramFailed, ProgramHung, running
+from edgekube.lib.process.programs import run_program
 from tests.support.waiting import until
 
 
@@ -87,3 +89,27 @@ async def test_stopped_program_or_worker_is_killed(monkeypatch, script):
             await child.raise_on_exit()
     assert child.exit_code == -signal.SIGKILL
     await until(lambda: liveness.thread_states(int(output[0])) <= {"Z"})
+
+
+async def test_sleeping_worker_is_killed_with_its_hung_program_but_other_children_are_not(monkeypatch):
+    monkeypatch.setattr(liveness, "SAMPLE_SECONDS", 0.001)
+    script = "exec 3<&0; (read line <&3) & cat <&3 & wait"
+    async with asyncio.timeout(10), running(shell(script, stdin=asyncio.subprocess.PIPE)) as child:
+        parent = psutil.Process(child.pid)
+        await until(lambda: sorted(each.name() for each in parent.children()) == ["cat", "sh"])
+        worker, other = liveness.children_of(child.pid)
+        keep_open = os.dup(child.stdin.get_extra_info("pipe").fileno())
+        with os.fdopen(keep_open, "wb"):
+            with pytest.raises(ProgramHung):
+                await child.raise_on_exit(asyncio.Event().wait)
+            await until(lambda: liveness.thread_states(worker) <= {"Z"})
+            assert liveness.thread_states(other) == {"S"}
+
+
+@pytest.mark.parametrize("script", ["kill -STOP $$", "sh -c 'kill -STOP $$' & wait"])
+async def test_stopped_command_is_killed(monkeypatch, script):
+    monkeypatch.setattr(liveness, "SAMPLE_SECONDS", 0.001)
+    async with asyncio.timeout(10):
+        assert (await run_program("sleep", "0.1")).exit_code == 0
+        with pytest.raises(OSError, match="sh hung and was killed"):
+            await run_program("sh", "-c", script)

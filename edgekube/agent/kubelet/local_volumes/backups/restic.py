@@ -14,6 +14,7 @@ from edgekube.agent.kubelet.local_volumes.backups.sandbox import Sandbox, open_s
 from edgekube.api.edge.backups import PACK_SIZE_MIB
 from edgekube.lib.aio import cancel_and_wait, open_in_thread, run_until_event
 from edgekube.lib.debian_packages import install_command
+from edgekube.lib.process.liveness import CommandHung, unless_hung
 from edgekube.lib.supervisor import Component, supervise
 
 SEARCH_PATH = "/usr/local/bin:/usr/bin:/bin"
@@ -61,7 +62,10 @@ class Restic:
             # When memory runs out, the kernel must kill restic instead of a pod.
             with contextlib.suppress(OSError):
                 Path(f"/proc/{process.pid}/oom_score_adj").write_text("1000")  # noqa: ASYNC240 - procfs
-            errors, _ = await run_until_event(self.relay.has_failed, _first_errors(process))
+            reading = run_until_event(self.relay.has_failed, _first_errors(process))
+            errors, _ = await unless_hung(process.pid, reading, name="restic")
+        except CommandHung as error:
+            raise BackupError(str(error)) from error
         finally:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()

@@ -22,6 +22,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
 )
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import TaskGroup
 
 PARTIAL_TRANSFER = 23
@@ -99,7 +100,7 @@ async def _run(channel: Channel, command: Sequence[str], *, directory: Path) -> 
     assert process.stdin is not None
     try:
         async with TaskGroup() as group:
-            errors = group.create_task(_read_errors(process))
+            errors = group.create_task(unless_hung(process.pid, _read_errors(process), name="rsync"))
             local = group.create_task(_relay_output(process, channel, errors=errors))
             remote = group.create_task(_relay_input(channel, process.stdin))
     except ExceptionGroup as failures:

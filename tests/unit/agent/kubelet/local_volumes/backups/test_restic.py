@@ -11,6 +11,7 @@ import pytest
 from edgekube.agent.kubelet.local_volumes.backups import restic
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
+from edgekube.lib.process import liveness
 from tests.support.loops import breakable_loops
 
 
@@ -38,6 +39,15 @@ async def test_failure_is_never_taken_for_a_backup(monkeypatch, code, errors, me
 @pytest.mark.parametrize(("code", "expected"), [(0, ""), (3, "x" * 500)], ids=["complete", "incomplete"])
 async def test_incomplete_snapshot_is_reported_with_a_short_message(monkeypatch, code, expected):
     assert await run(monkeypatch, code, b"x" * 9999) == expected
+
+
+@pytest.mark.looptime
+async def test_stopped_restic_ends_the_backup(monkeypatch):
+    monkeypatch.setattr(liveness, "_states_with_children", lambda _pid: {liveness.STOPPED})
+    monkeypatch.setattr(liveness, "kill_with_workers", Mock())
+    monkeypatch.setattr(restic, "_first_errors", lambda _process: asyncio.sleep(60))
+    with pytest.raises(BackupError, match="restic hung"):
+        await run(monkeypatch, 0)
 
 
 async def test_restic_is_confined_and_is_killed_before_a_pod(monkeypatch, tmp_path):
