@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import io
+import tarfile
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -44,6 +46,8 @@ async def test_backup_of_the_server_contains_its_key_and_is_readable_after_a_pow
     )
     assert disk.log[0] == "rebuild-index --read-all-packs"
     archive = disk.restic.call_args.kwargs["stdin"]
+    with tarfile.open(fileobj=io.BytesIO(archive)) as members:
+        assert {member.mode for member in members} == {0o600}
     await disk.add_backup(b"newer", "")
 
     for command, error, message in (
@@ -59,6 +63,7 @@ async def test_backup_of_the_server_contains_its_key_and_is_readable_after_a_pow
         record,
         {"cluster.snapshot": b"state", "snapshot.key": b"key"},
     )
+    assert disk.restic.call_args.kwargs["max_output_bytes"] is None, "a large backup would be truncated"
 
 
 @pytest.mark.looptime
@@ -75,3 +80,32 @@ async def test_outage_of_the_destination_fails_each_backup_but_is_no_problem_of_
                     async with connection.open():
                         pass
                 assert not problems.current
+
+
+async def test_each_backup_of_the_server_records_its_own_snapshot(monkeypatch):
+    disk = MemoryDestination(monkeypatch)
+    server = disk.repositories.server
+    names = server.names
+
+    async def sorted_names(folder):
+        return sorted(await names(folder))
+
+    # The order of a set is random. The earlier snapshot must come first in every run.
+    monkeypatch.setattr(server, "names", sorted_names)
+    monkeypatch.setattr(server, "repair_index", AsyncMock())
+    earlier = "0" * 64
+    disk.files[f"server/snapshots/{earlier}"] = b"earlier"
+    record = await disk.repositories.back_up_server(
+        Mock(take=AsyncMock(return_value=b"state"), export_key=lambda: b"key")
+    )
+    assert await server.names("snapshots") == [earlier, record.snapshot]
+
+
+async def test_recovery_reports_an_unmounted_disk_instead_of_missing_backups(monkeypatch):
+    disk = MemoryDestination(monkeypatch)
+    disk.files.clear()
+    monkeypatch.setattr(destination, "run_rclone", lambda _destination: contextlib.nullcontext(disk))
+    with pytest.raises(BackupError, match="its disk is mounted"):
+        await destination.list_server_backups(None, KEY)
+    with pytest.raises(BackupError, match="its disk is mounted"):
+        await destination.download_server_backup(None, KEY, backup="")

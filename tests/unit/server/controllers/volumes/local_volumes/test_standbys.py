@@ -1,7 +1,9 @@
 """Tests which nodes may receive a copy, and when a node may delete its data."""
 
 import pytest
+from msgspec.structs import replace
 
+from edgekube.api.types import core_v1
 from edgekube.server.controllers.volumes.local_volumes.plan import plan, planned_status
 from edgekube.server.controllers.volumes.local_volumes.standbys import plan_standbys, target_refusal
 from edgekube.server.controllers.volumes.local_volumes.state import Plan
@@ -94,3 +96,16 @@ def test_report_of_a_former_standby_is_not_kept_for_its_return():
 @pytest.mark.parametrize(("labels", "is_replaced"), [({}, False), ({"kubernetes.io/arch": "arm"}, True)])
 def test_standby_that_no_longer_suits_the_pod_is_replaced(labels, is_replaced):
     assert ("c" in roles_in(plan_standbys(state(pods=[pod()], b={"labels": labels})).spec)) is is_replaced
+
+
+def test_standby_with_a_complete_copy_stays_when_fewer_copies_are_required():
+    current = volume(roles={"c": "Standby"}, reports={"b": {"state": "Pending"}})
+    assert roles_in(plan_standbys(state(current)).spec) == {"a": "Primary", "b": "Retired", "c": "Standby"}
+
+
+@pytest.mark.parametrize(("status", "is_replaced"), [("True", False), ("Unknown", True)])
+def test_cordoned_standby_is_replaced_only_after_a_long_outage(status, is_replaced):
+    found = state(b={"unschedulable": True})
+    ready = core_v1.NodeCondition(type="Ready", status=status, last_transition_time="2025-01-01T00:00:00Z")
+    found.nodes["b"] = replace(found.nodes["b"], status=core_v1.NodeStatus(conditions=(ready,)))
+    assert ("c" in roles_in(plan_standbys(found).spec)) is is_replaced

@@ -113,3 +113,19 @@ def test_promotion_waits_for_the_only_good_data_until_the_owner_gives_up(request
 @pytest.mark.parametrize("error", ["", "failed"])
 def test_failing_step_is_checked_again_until_its_time_limit(error):
     assert depends_on_time(state(volume(transition=MOVE, copy={"error": error}))) is bool(error)
+
+
+@cases(
+    "target, is_suggested",
+    {
+        "written off": (WRITTEN_OFF, True),
+        "may return": (OFFLINE, False),
+    },
+)
+def test_older_data_is_suggested_only_if_the_target_will_not_return(target, is_suggested):
+    planned = step(SWITCHED | {"reports": {"b": {"state": "Pending"}}}, a=OFFLINE, b=target)
+    assert ("restore a backup" in planned.message) is is_suggested
+
+
+def test_move_does_not_count_as_a_restore_when_a_backup_is_selected():
+    assert step(SWITCHED | {"source": None}).spec.restored_at == ""

@@ -44,6 +44,7 @@ def target(planned):
         "pod cannot run there": ({}, {"pods": [pod("", nodeSelector={"usb": "yes"})]}, None),
         "one other volume is not there": ({}, {"siblings": [volume(), volume(roles={"b": "Retired"})]}, None),
         "newest copy": (TWO_STANDBYS | {"reports": NEWER_ON_C}, {}, "c"),
+        "data of a later epoch": (TWO_STANDBYS | {"reports": {"c": {"epoch": 6}}}, {}, "c"),
         "first standby is cordoned": (TWO_STANDBYS, {"b": CORDONED}, "c"),
         "other volume has failed over": (
             TWO_STANDBYS,
@@ -105,6 +106,7 @@ def test_standby_replaces_an_online_primary_only_after_a_loss_and_a_confirmed_st
     {
         "copy of an earlier epoch": ("Standby", {"state": "Pending", "hasCopy": True}, "", "b"),
         "no copy": ("Standby", {"state": "Pending"}, "", None),
+        "data of a later epoch": ("Retired", {"state": "Pending", "epoch": 6}, "", "b"),
         "no report": ("Standby", {"epoch": 4}, "b", None),
         "node is deleting its data": ("Deleted", {}, "b", None),
     },
