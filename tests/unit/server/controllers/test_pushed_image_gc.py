@@ -100,3 +100,10 @@ async def test_nothing_is_deleted_while_a_user_of_an_image_may_be_unknown(monkey
     writer.delete.assert_not_called()
     monkeypatch.setattr(pushed_image_gc, "Controller", Mock())
     pushed_image_gc.build(context).wait_for.assert_any_call(jobs)
+
+
+async def test_image_that_is_used_again_gets_a_new_retention_period(monkeypatch):
+    writer = record_writes(monkeypatch, pushed_image_gc)
+    pod = msgspec.convert({"metadata": {"name": "app", "namespace": "default"}, **TEMPLATE}, core.PODS.type)
+    await pushed_image_gc.PushedImageCollector(context_with({core.PODS: [pod]})).reconcile("default")
+    writer.update.assert_any_call(pushed("app:1", pushed_days=30), subresource="status")

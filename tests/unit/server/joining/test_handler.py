@@ -13,7 +13,7 @@ from edgekube.config.joining.messages import JoinPending, JoinRequest
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from edgekube.lib.filesystem.checked import write_checked_mirror
-from edgekube.server.joining.handler import JoinHandler
+from edgekube.server.joining.handler import NODE_ANNOTATION, TOKEN_ID_ANNOTATION, JoinHandler
 from tests.support.fixed_objects import DELETED, FixedObjects, changed
 from tests.support.join_objects import (
     ANNOTATION,
@@ -128,6 +128,7 @@ def broker_certificate(authority=FORMER, *, identity=FINGERPRINT[:32], issued_at
         ({"user": "system:node:pi", "node": {KEY: "newer"}}, "was removed"),
         ({"user": "system:node:pi", "node": DELETED}, "was removed"),
         ({"user": "system:node:other"}, STORED),
+        ({"needs_token": True}, STORED),
         ({"certificate": broker_certificate()}, SENT),
         ({"certificate": broker_certificate(identity="other")}, STORED),
         ({"certificate": broker_certificate(issued_at=LONG_AGO)}, STORED),
@@ -154,6 +155,7 @@ async def test_member_renews_without_approval_only_with_a_valid_certificate(join
         (ISSUED | {"spec.username": "ann"}, {}, STORED),
         (ISSUED | {KEY: "other"}, {}, "another public key"),
         ({"status.certificate": encode(pki.sign_request(FORMER, CSR, SUBJECT, NOW))}, {}, STORED),
+        ({"status.conditions": [{"type": "Failed", "status": "True"}]}, {}, STORED),
         ({"status.conditions": [{"type": "Denied", "status": "True"}]}, {}, "denied the join request"),
         ({f"{ANNOTATION}join-reason": "NameTaken"}, {}, "pending"),
     ],
@@ -168,6 +170,7 @@ async def test_stored_request_is_answered_only_while_it_is_current(join, stored,
     [
         ({}, {"token": BEARER}, STORED),
         ({}, {}, "too many"),
+        ({}, {"csr": forged_csr().decode()}, "too many"),
         (EXPIRED, {"token": BEARER}, "too many"),
         ({}, {"certificate": broker_certificate()}, "too many"),
     ],
@@ -203,3 +206,34 @@ async def test_request_is_not_stored_in_a_full_pool(tmp_path):
     handler = handler_of(Cluster(*waiting), tmp_path)
     assert "too many boards" in await send(handler)
     assert STORED in await send(handler, address="192.168.1.3")
+
+
+@pytest.mark.parametrize(("secret", "token"), [({}, {TOKEN_ID_ANNOTATION: "abcdef"}), (EXPIRED, {})])
+async def test_audit_log_names_the_node_and_only_a_usable_token(tmp_path, secret, token):
+    handler = handler_of(Cluster((SECRETS, token_secret(secret))), tmp_path)
+    body = msgspec.json.encode(JoinRequest(csr=CSR.decode(), token=BEARER))
+    annotations = {}
+    with pytest.raises(StatusError, match=STORED):
+        await handler.join(body, "192.168.1.2", user_name="", audit_annotations=annotations)
+    assert annotations == {NODE_ANNOTATION: "pi"} | token
+
+
+@pytest.mark.parametrize(("secret", "outcome"), [({}, STORED), (EXPIRED, "pending")])
+async def test_only_a_usable_token_replaces_a_pending_request(join, secret, outcome):
+    stored = {f"{ANNOTATION}join-reason": "NameTaken", "spec.extra": {"edgekube.io/join-token": ["ghijkl"]}}
+    assert outcome in await join(stored=stored, secret=secret, token=BEARER)
+
+
+@pytest.mark.parametrize("needs_pin", [False, True])
+async def test_request_records_that_its_approval_needs_the_pin(tmp_path, needs_pin):
+    cluster = Cluster((CERTIFICATE_SIGNING_REQUESTS, join_request({f"{ANNOTATION}join-reason": "NameTaken"})))
+    assert await send(handler_of(cluster, tmp_path), needs_pin=needs_pin) == "pending"
+    assert [each.split()[0] for each in cluster.written] == ["patch"] * needs_pin
+
+
+async def test_expired_certificate_of_a_stored_request_is_not_sent(tmp_path):
+    handler = handler_of(
+        Cluster((NODES, NODE), (CERTIFICATE_SIGNING_REQUESTS, join_request(ISSUED))), tmp_path
+    )
+    handler.clock = pki.not_after(CERTIFICATE).timestamp
+    assert STORED in await send(handler)

@@ -239,3 +239,11 @@ async def test_features_learn_about_a_handover_at_once(tmp_path):
     with node.handle.changes() as changed:
         node.worker.update(node.changed(handover="move"))
         assert changed.is_set()
+
+
+@pytest.mark.parametrize("role", ["Primary", "Standby"])
+async def test_only_the_primary_sends_copies(tmp_path, role):
+    node = Node(tmp_path, role)
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+        assert node.is_copying is (role == "Primary")

@@ -2,7 +2,7 @@
 
 import signal
 import socket
-from unittest.mock import Mock, call
+from unittest.mock import ANY, Mock, call
 
 import pytest
 
@@ -48,3 +48,18 @@ def test_keepalive_reaches_systemd(tmp_path, system, monkeypatch):
         systemd.bind("notify")
         fence_guard.feed_watchdog()
         assert systemd.recv(100, socket.MSG_DONTWAIT) == b"WATCHDOG=1"
+
+
+def test_guard_checks_for_a_new_lease_after_it_has_released_its_lock(tmp_path, monkeypatch):
+    fcntl = fence_guard.fcntl
+    fcntl.read_deadlines.side_effect = [{"db": 1}, {}, {}]
+    monkeypatch.setattr(fence_guard, "read_deadlines", fcntl.read_deadlines)
+    fence_guard.guard(tmp_path)
+    read = call.read_deadlines(tmp_path)
+    assert fcntl.mock_calls == [
+        read,
+        call.flock(ANY, fcntl.LOCK_SH),
+        read,
+        call.flock(ANY, fcntl.LOCK_UN),
+        read,
+    ]

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, PROVISIONED_BY
-from edgekube.api.types import meta_v1
-from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import new_local_volume
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import new_local_volume, on_primary
 from edgekube.server.controllers.volumes.local_volumes.plan import plan
 from tests.support.controllers.local_volumes import (
     CLAIM,
@@ -81,3 +81,9 @@ def test_volume_forgets_an_earlier_claim_and_the_handover_of_a_replaced_request(
     current = volume(claimNamespace="earlier", handover="first", request={"id": "second", "action": "Move"})
     spec = plan(state(current, persistent=existing())).spec
     assert (spec.claim_namespace, spec.handover) == ("shop", "")
+
+
+def test_host_path_follows_the_directory_of_the_primary():
+    spec = replace(existing().spec, local=None, host_path=core_v1.HostPathVolumeSource(path="/earlier"))
+    updated = on_primary(state(persistent=replace(existing(), spec=spec)))
+    assert updated.spec.host_path.path == "/ssd/pvc-1_shop_db"
