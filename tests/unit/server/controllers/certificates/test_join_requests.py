@@ -108,3 +108,12 @@ async def test_rejected_board_does_not_use_the_token_because_a_counted_use_is_ap
     assert not [write for write in writes if write.target.startswith("secrets")]
     signed, _ = await reconcile(token=token | {"data.used-by": encode(REQUEST_NAME[-12:].encode())})
     assert signed == ["pi"]
+
+
+async def test_request_of_a_user_is_not_presented_as_a_waiting_board():
+    assert await reconcile(request={"spec.username": "ann"}) == ([], [])
+
+
+async def test_approved_request_with_a_forged_signature_fails():
+    signed, [write] = await reconcile(request=APPROVED | {"spec.request": encode(forged_csr())})
+    assert (signed, write.body["status"]["conditions"][-1]["type"]) == ([], "Failed")
