@@ -1,4 +1,4 @@
-"""Tests that a client certificate stops working when it expires, although TLS has already accepted it."""
+"""Tests whom a client certificate names, and that it expires although TLS has already accepted it."""
 
 import asyncio
 import socket
@@ -10,11 +10,10 @@ from urllib.parse import urlsplit
 import aiohttp
 import pytest
 
+from edgekube.apiserver.authn.certificates import USER_UID, _user_of
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.lib import pki
 from tests.support.served_api import serving
-
-pytestmark = pytest.mark.attack("user", "keeps using an expired client certificate")
 
 
 def context_with_new_certificate(cluster):
@@ -29,6 +28,7 @@ def status_of_request(connection):
     return int(connection.recv(4096).split()[1])
 
 
+@pytest.mark.attack("user", "keeps using an expired client certificate")
 @pytest.mark.parametrize("days", [366, -2], ids=["expired", "clock set back"])
 async def test_certificate_outside_its_validity_is_refused_on_open_connections_and_resumed_sessions(
     schemas, tmp_path, monkeypatch, days
@@ -52,6 +52,7 @@ async def test_certificate_outside_its_validity_is_refused_on_open_connections_a
         assert await asyncio.to_thread(attack) == (401, 401)
 
 
+@pytest.mark.attack("user", "keeps using an expired client certificate")
 async def test_watch_is_closed_when_its_client_certificate_expires(schemas, tmp_path, monkeypatch):
     monkeypatch.setattr("edgekube.apiserver.serving.reauthorization.REVIEW_SECONDS", 3600)
     path = "/api/v1/namespaces?watch=1&fieldSelector=metadata.name=new"
@@ -71,3 +72,10 @@ async def test_watch_is_closed_when_its_client_certificate_expires(schemas, tmp_
             async with session.post("/api/v1/namespaces", json={"metadata": {"name": "new"}}) as created:
                 assert created.status == 201
             assert b"ADDED" in await valid.content.readline()
+
+
+def test_subject_needs_a_name_and_only_its_organizations_are_groups():
+    nameless = ((("organizationName", "a"), (USER_UID, "7"), ("organizationalUnitName", "system:masters")),)
+    assert _user_of(nameless, 100) is None
+    user = _user_of((*nameless, (("commonName", "ann"),)), 100)
+    assert (user.name, user.uid, user.groups) == ("ann", "7", ("a", "system:authenticated"))

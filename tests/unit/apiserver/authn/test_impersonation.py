@@ -105,6 +105,9 @@ MODES = {
         (ANN, "joe", "system:masters", set()),
         (ANN, "system:serviceaccount:ns:sa", "", {"serviceaccount"}),
         (ANN, "system:serviceaccount:ns:sa", "a", set()),
+        (ANN, "system:serviceaccount::sa", "", set()),
+        (ANN, "system:node:", "", set()),
+        (User("system:serviceaccount:ns:", extra=ON_PI), "system:node:pi", "", {"arbitrary-node"}),
         (AGENT, "system:node:pi", "", {"associated-node", "arbitrary-node"}),
         (AGENT, "system:node:pi", "a", set()),
         (AGENT, "system:node:other", "", {"arbitrary-node"}),
@@ -140,3 +143,10 @@ def test_constrained_impersonation_needs_the_permission_for_each_group_and_ends_
     assert impersonated_user(ann, ALL_HEADERS | {"impersonate-group": "a"}, chain, action=LIST).expires == 100
     with pytest.raises(Forbidden):
         impersonated_user(ann, ALL_HEADERS, chain, action=LIST)
+
+
+@pytest.mark.parametrize("name", ["joe", "system:serviceaccount:ns:sa"])
+def test_user_who_is_impersonated_as_unauthenticated_gets_no_implicit_groups(name):
+    headers = {"impersonate-user": name, "impersonate-group": "system:unauthenticated"}
+    user = impersonated_user(ANN, headers, AuthorizerChain([RecordingAuthorizer()]), action=LIST)
+    assert user.groups == ("system:unauthenticated",)

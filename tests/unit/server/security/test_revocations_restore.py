@@ -61,3 +61,11 @@ async def test_node_gets_its_latest_key_back(tmp_path, restored_key, patched):
     assert [
         write.body["metadata"]["annotations"]["edgekube.io/node-key"] for write in cluster.writes
     ] == patched
+
+
+async def test_later_restore_withdraws_the_pending_revocations(tmp_path):
+    removed_boards(tmp_path).revoke_at_next_start(["pi"])
+    removed_boards(tmp_path).revoke_at_next_start([])
+    restored = FixedObjects((NODES, NODE))
+    await removed_boards(tmp_path).delete_restored(restored.client)
+    assert not restored.written

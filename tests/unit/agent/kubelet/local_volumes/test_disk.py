@@ -35,3 +35,13 @@ def test_directory_with_the_longest_possible_name_is_adopted(tmp_path):
     disk.directory.mkdir()
     disk.adopt(1)
     assert disk.inspect().holds(1)
+
+
+def test_installation_whose_data_has_vanished_ends_without_claiming_the_data(tmp_path):
+    disk = VolumeDisk("pv1", tmp_path / "pv1_default_web")
+    scratch = disk.new_scratch()
+    disk.begin_install(scratch, 1)
+    scratch.rmdir()
+    disk.finish_install(disk.inspect().identity)
+    state = disk.inspect()
+    assert (state.identity.incoming, state.epoch, state.holds(1)) == ("", 1, False)

@@ -89,6 +89,11 @@ def test_primary_uses_only_the_data_that_its_epoch_names(wanted, found, expected
         "deleted": ("Deleted", disk(5, has_private_dir=False), Step.DELETE),
         "deleted copies": ("Deleted", disk(6, has_directory=False), Step.DELETE),
         "deleted and gone": ("Deleted", DiskState(), "Deleted"),
+        "deleted during an installation": (
+            "Deleted",
+            disk(5, incoming="x", can_cancel_install=True),
+            Step.CANCEL_INSTALL,
+        ),
         "deleted but newer": ("Deleted", disk(6), "Pending"),
         "deleted but unmounted": ("Deleted", DiskState(unmounted=SSD), "Pending"),
         "retired": ("Retired", disk(4), Step.SET_ASIDE),

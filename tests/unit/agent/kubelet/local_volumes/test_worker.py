@@ -247,3 +247,16 @@ async def test_only_the_primary_sends_copies(tmp_path, role):
     async with running(node.worker.run()):
         await asyncio.sleep(1)
         assert node.is_copying is (role == "Primary")
+
+
+async def test_data_is_not_adopted_for_an_epoch_that_ends_during_the_inspection(tmp_path, monkeypatch):
+    node = Node(tmp_path, epoch=3, source=VolumeSource(type="Existing", epoch=2))
+
+    async def inspect(handle):
+        node.worker.update(node.changed(epoch=4))
+        return handle.disk.inspect()
+
+    monkeypatch.setattr(NodeVolume, "inspect", inspect)
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    assert node.handle.disk.inspect().epoch == 2

@@ -463,3 +463,8 @@ def test_retry_does_not_undo_the_waves_that_are_open():
 )
 def test_node_is_shown_as_updated_only_while_its_new_pod_is_ready(pods, state):
     assert planned(pods, **DAEMONS).status.nodes[0].state == state
+
+
+def test_failed_node_returns_to_the_stable_revision_if_the_previous_one_is_gone():
+    status = stored("a", "Failed") | {"previous_revision": "deleted"}
+    assert planned([pod("a"), pod("b")], status=status, **TOLERANT).revisions["a"] == "old"

@@ -201,3 +201,17 @@ async def test_unauthenticated_connection_is_counted_and_has_a_time_limit():
     async with asyncio.timeout(20):
         await listener._admit("socket", "client", limit=(limit := Mock()))
     assert [name for name, *_ in limit.mock_calls] == ["add", "pop"]
+
+
+async def test_free_space_is_checked_for_as_long_as_a_pass_runs(standby, monkeypatch):
+    monkeypatch.setattr(receiver, "SPACE_CHECK_SECONDS", 0)
+    monkeypatch.setattr(
+        CopyStore, "require_space", Mock(side_effect=[None] * 3 + [receiver.DiskFull("too full")])
+    )
+
+    async def run_forever(_channel, _directory):
+        await asyncio.Event().wait()
+
+    standby.rsync.side_effect = run_forever
+    assert await standby.receive(PASS, Commit()) == 0
+    assert "too full" in standby.handle.message

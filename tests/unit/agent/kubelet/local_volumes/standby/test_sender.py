@@ -142,3 +142,12 @@ async def test_file_is_skipped_only_if_the_standby_certainly_has_it(primary, wri
         primary.write()
     result = await primary.copy((QUIET, 0), **standby)
     assert (primary.compared_files(), result.was_unchanged) == (compared, not compared)
+
+
+async def test_directory_that_a_failed_copy_has_written_to_is_compared_completely(primary):
+    await primary.copy((QUIET, 0), response=Directory("first", duplicate_id="second"))
+    primary.write()
+    with pytest.raises(CopyError, match="exit code 23"):
+        await primary.copy((QUIET, 23), newest="second", base="first")
+    await primary.copy((QUIET, 0), newest="second", base="first")
+    assert primary.compared_files() == [2]
