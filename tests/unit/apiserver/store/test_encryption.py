@@ -74,3 +74,17 @@ async def test_reencrypt_makes_all_secrets_readable_only_with_the_new_key(backen
     assert (await again.get(SECRET)).value == b'{"plain": 1}'
     with pytest.raises(StoreUnavailable, match="the encryption key 'new' is missing"):
         await encrypted_store(backend).get(SECRET)
+
+
+async def test_store_remembers_that_a_replaced_or_deleted_secret_may_still_be_on_the_disk(backend):
+    store = encrypted_store(backend)
+    assert store.outdated
+    await store.reencrypt()
+    record = await store.put(SECRET, b"1", expected=0)
+    assert not store.outdated
+    record = await store.put(SECRET, b"2", expected=record.revision)
+    await store.put(SECRET + "2", b"1", expected=0)
+    assert store.outdated
+    await store.reencrypt()
+    await store.delete(SECRET, expected=record.revision)
+    assert store.outdated

@@ -45,3 +45,15 @@ async def test_watch_of_a_partial_name_receives_only_its_changes():
     asyncio.get_running_loop().call_later(1, history.publish, changes, 3)
     asyncio.get_running_loop().call_later(2, history.close)
     assert [batch async for batch in history.watch("/a/t", after=1)] == [changes[1:]]
+
+
+@pytest.mark.looptime
+async def test_watch_continues_after_another_one_of_its_prefix_has_ended():
+    history = WatchHistory(1)
+    publish(history, 2)
+    ended, remaining = (history.watch("/a/", after=1) for _ in range(2))
+    assert await anext(ended) == await anext(remaining)
+    await ended.aclose()
+    publish(history, 3)
+    assert [event.record.revision for event in await asyncio.wait_for(anext(remaining), 5)] == [3]
+    await remaining.aclose()

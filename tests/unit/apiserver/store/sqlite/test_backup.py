@@ -10,6 +10,7 @@ import pytest
 from edgekube.api.resource import Durability
 from edgekube.apiserver.store.base import Record, StoreDamaged
 from edgekube.apiserver.store.sqlite import SqliteStore, backup, schema
+from tests.support.disk_operations import record_disk_operations
 
 
 def copy(path):
@@ -84,3 +85,26 @@ def test_database_with_other_tables_does_not_pass_verification(tmp_path):
         connection.execute("CREATE TABLE unexpected (value)")
     with pytest.raises(StoreDamaged, match="table definitions"):
         backup.verify(path)
+
+
+def test_store_that_is_set_aside_replaces_an_earlier_one_and_its_log(tmp_path, monkeypatch):
+    operations = record_disk_operations(monkeypatch)
+    for name in ("state.db", "kept", "kept-wal"):
+        (tmp_path / name).write_text(name)
+    backup.set_aside(tmp_path / "state.db", tmp_path / "kept")
+    assert {file.name: file.read_text() for file in tmp_path.iterdir()} == {"kept": "state.db"}
+    assert operations == [f"fsync {tmp_path.name}"]
+
+
+def test_resumed_restore_keeps_the_saved_log_and_syncs_the_folder_before_the_rename(tmp_path, monkeypatch):
+    operations = record_disk_operations(monkeypatch)
+    snapshot, target, kept = (tmp_path / name for name in ("snapshot", "state.db", "old/kept"))
+    backup.write_new(snapshot, [], 2)
+    target.write_bytes(b"damaged")
+    kept.parent.mkdir()
+    kept.hardlink_to(target)
+    kept.with_name("kept-wal").write_bytes(b"log")
+    backup.bump(snapshot, target, keep=kept)
+    assert kept.with_name("kept-wal").read_bytes() == b"log"
+    after_keeping = operations[operations.index("fsync old") + 1 :]
+    assert after_keeping[:2] == [f"fsync {tmp_path.name}", "fsync state.db.restoring"]
