@@ -34,7 +34,7 @@ def expand(folder: str, patterns: list[str]) -> list[Path]:
     return paths
 
 
-def count_survivors(runner: Runner, switches: Switches, *, path: Path, options) -> int | None:
+def count_survivors(runner: Runner, switches: Switches, *, path: Path, seconds: float, options) -> int | None:
     """Print a module's survivors and return their number. Return None if the time ran out."""
     skipped = set(options.resume.read_text().splitlines()) if options.resume.exists() else set()
     survivors = 0
@@ -46,7 +46,7 @@ def count_survivors(runner: Runner, switches: Switches, *, path: Path, options) 
             continue
         if time.monotonic() > options.deadline:
             return None
-        if runner.kills(number, options.quick):
+        if runner.kills(number, seconds):
             with options.resume.open("a") as killed:
                 print(key, file=killed)
         else:
@@ -55,7 +55,7 @@ def count_survivors(runner: Runner, switches: Switches, *, path: Path, options) 
     return survivors
 
 
-def run_area(paths: list[Path], tests: list[Path], *, options) -> None:
+def run_area(paths: list[Path], tests: list[Path], *, seconds: float, options) -> None:
     """Test the mutants of some modules, and exit. This process must not have imported the modules yet."""
     switches = Switches()
     sys.meta_path.insert(0, MutatingImporter(paths, switches))
@@ -64,7 +64,7 @@ def run_area(paths: list[Path], tests: list[Path], *, options) -> None:
     def judge(runner: Runner) -> None:
         print()
         for path in paths:
-            survivors = count_survivors(runner, switches, path=path, options=options)
+            survivors = count_survivors(runner, switches, path=path, seconds=seconds, options=options)
             if survivors is None:
                 print(f"NOT REACHED {path}")
                 continue
@@ -125,7 +125,8 @@ def main() -> None:
     for name, area in areas.items():
         paths = [path for path in expand("edgekube", area["modules"]) if re.search(options.files, str(path))]
         if paths:
-            run = partial(run_area, paths, expand("tests", area["tests"]), options=options)
+            seconds = min(options.quick, area.get("seconds_per_mutant", math.inf))
+            run = partial(run_area, paths, expand("tests", area["tests"]), seconds=seconds, options=options)
             process = multiprocessing.get_context("fork").Process(target=run)
             process.start()
             process.join()
