@@ -190,3 +190,9 @@ async def test_name_of_a_role_or_binding_must_fit_into_a_url(api, plural, fields
     for name in ("é" * 513, "a" * 300_000):
         refusal = await api.post(path, {"metadata": {"name": name}, **fields}, 422)
         assert "must be no more than 1024 " in refusal["details"]["causes"][0]["message"]
+
+
+async def test_user_with_a_long_rule_can_grant_a_part_of_it(api):
+    await grant(api, EDIT_ROLES, rule("get", resources=[f"r{number}" for number in range(1000)]))
+    body = {"metadata": {"name": "part"}, "rules": [rule("get", resources=("r1",))]}
+    await api.post(f"{RBAC}/clusterroles", body, 201, user=JOE)

@@ -88,3 +88,21 @@ async def test_store_remembers_that_a_replaced_or_deleted_secret_may_still_be_on
     await store.reencrypt()
     await store.delete(SECRET, expected=record.revision)
     assert store.outdated
+
+
+async def test_key_stays_usable_if_a_later_value_cannot_be_decrypted(backend):
+    store = encrypted_store(backend)
+    await store.put(SECRET, b"value", expected=0)
+    await backend.put(SECRET + "2", (await backend.get(SECRET)).value, expected=0)
+    assert await store.find_unusable_keys() == []
+
+
+@pytest.mark.parametrize("prefix", ["/registry/", "/registry/core/secrets/a/"])
+async def test_watch_decrypts_both_values_under_one_of_several_encrypted_prefixes(backend, prefix):
+    store = EncryptedStore(backend, ValueCipher(OLD), ("/registry/core/secrets/", "/other/"))
+    first = await store.put(SECRET, b"1", expected=0)
+    await store.put(SECRET, b"2", expected=first.revision)
+    watch = store.watch(prefix, after=first.revision)
+    [event] = await anext(watch)
+    await watch.aclose()
+    assert (event.previous.value, event.record.value) == (b"1", b"2")

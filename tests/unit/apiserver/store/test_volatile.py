@@ -1,6 +1,7 @@
 """Tests that only the current leader changes the keys in memory, and that a new leader finds them."""
 
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -96,3 +97,25 @@ async def test_renewal_overwrites_a_write_whose_response_was_lost():
     del etcd.after_write
     await leader.write(b"holder")
     assert (await etcd.get(KEY)).value == b"holder"
+
+
+async def test_follower_receives_existing_records_and_then_writes_and_deletions():
+    leader = await Leader.elected(Etcd())
+    await leader.write(b"1")
+    follower = MemoryStore()
+    connection = SimpleNamespace(notify=lambda method, argument: getattr(follower, method)(argument))
+    await leader.primary.add_follower(connection, "server2")
+    assert (await follower.get(KEY)).value == b"1"
+    await leader.write(b"2")
+    assert (await follower.get(KEY)).value == b"2"
+    await leader.write(None)
+    assert await follower.get(KEY) is None
+
+
+async def test_new_leader_keeps_only_the_inherited_keys_in_its_memory():
+    memory = MemoryStore()
+    for key in (KEY, "/events/a"):
+        await memory.put(key, b"old", expected=0)
+    primary = VolatilePrimary(memory, Etcd(), term=Term(TOKEN, lambda: True))
+    await primary.begin(VolatileKeys(prefixes=("/leases/", "/events/"), inherited=("/events/",)))
+    assert [record.key for record in (await memory.list("")).records] == ["/events/a"]

@@ -57,3 +57,11 @@ async def test_watch_continues_after_another_one_of_its_prefix_has_ended():
     publish(history, 3)
     assert [event.record.revision for event in await asyncio.wait_for(anext(remaining), 5)] == [3]
     await remaining.aclose()
+
+
+def test_changes_from_before_a_restart_never_lower_the_compacted_revision():
+    history = WatchHistory(1, changes=2)
+    publish(history, 2, 3)
+    history.restart(9)
+    publish(history, 10)
+    assert history.compacted_revision == 9

@@ -17,6 +17,7 @@ from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
 from edgekube.config.paths import ServerPaths
 from edgekube.server.snapshots import restore
+from edgekube.server.snapshots.archive import SnapshotContent, seal_snapshot
 
 
 async def fill(store, uid, value):
@@ -196,3 +197,40 @@ def test_snapshot_save_rejects_a_missing_folder_or_a_folder_as_the_target(tmp_pa
         with pytest.raises(UsageError, match=wrong):
             run(["snapshot", "save", str(file)])
     assert list(tmp_path.iterdir()) == []
+
+
+def test_snapshot_is_decrypted_into_a_private_folder(tmp_path):
+    paths = ServerPaths(tmp_path / "server")
+    key = b"k" * 32
+    (tmp_path / "key").write_text(key.hex())
+    (tmp_path / "saved").write_bytes(seal_snapshot(SnapshotContent({}, b"state"), key))
+    with restore.decrypt_snapshot(paths, tmp_path / "saved", key_file=tmp_path / "key"):
+        assert paths.root.stat().st_mode & 0o777 == 0o700
+
+
+def test_empty_snapshot_has_an_encryption_key_only_if_the_server_has_none(tmp_path):
+    paths = ServerPaths(tmp_path / "server")
+    with restore.empty_snapshot(paths) as empty:
+        assert empty.keys
+        restore.restore_snapshot(paths, empty, revoked=restore.Admitted())
+    with restore.empty_snapshot(paths) as empty:
+        assert not empty.keys
+
+
+def test_folder_is_synced_before_and_after_the_journal_is_renamed(tmp_path, monkeypatch):
+    paths = ServerPaths(tmp_path)
+    synced = []
+    monkeypatch.setattr(restore, "sync_folder", lambda folder: synced.append(set(folder.glob("restore.*"))))
+    with restore.empty_snapshot(paths) as empty:
+        restore.restore_snapshot(paths, empty, revoked=restore.Admitted())
+    assert synced[:2] == [{tmp_path / "restore.planned"}, {tmp_path / "restore.started"}]
+
+
+def test_restore_removes_the_leftovers_of_an_earlier_one(tmp_path):
+    paths = ServerPaths(tmp_path)
+    leftovers = [tmp_path / ".restore.planned.1", tmp_path / f"{restore.pre_restore_file(paths).name}-wal"]
+    with restore.empty_snapshot(paths) as empty:
+        for file in leftovers:
+            file.write_bytes(b"secret")
+        restore.restore_snapshot(paths, empty, revoked=restore.Admitted())
+    assert not any(file.exists() for file in leftovers)

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from edgekube.api.resource import Durability
-from edgekube.apiserver.store.base import Record, StoreDamaged
+from edgekube.apiserver.store.base import Record, StoreDamaged, StoreUnavailable
 from edgekube.apiserver.store.sqlite import SqliteStore, backup, schema
+from edgekube.apiserver.store.sqlite.revision_file import RevisionFile
 from tests.support.disk_operations import record_disk_operations
 
 
@@ -108,3 +109,47 @@ def test_resumed_restore_keeps_the_saved_log_and_syncs_the_folder_before_the_ren
     assert kept.with_name("kept-wal").read_bytes() == b"log"
     after_keeping = operations[operations.index("fsync old") + 1 :]
     assert after_keeping[:2] == [f"fsync {tmp_path.name}", "fsync state.db.restoring"]
+
+
+def test_read_returns_only_the_value_of_the_requested_key(tmp_path):
+    path = tmp_path / "state.db"
+    backup.write_new(path, [Record("/a/b", b"1", 2, 2), Record("/a/c", b"2", 3, 3)], 3)
+    assert [backup.read(path, key) for key in ("/a/b", "/a/c", "/a/d")] == [b"1", b"2", None]
+
+
+def test_new_file_replaces_the_leftovers_of_an_interrupted_attempt(tmp_path):
+    path = tmp_path / "state.db"
+    for suffix in ("", "-wal", "-shm"):
+        (tmp_path / f"state.db.partial{suffix}").write_bytes(b"incomplete")
+    backup.write_new(path, [Record("/a/b", b"precious", 2, 2)], 2)
+    assert list(tmp_path.iterdir()) == [path]
+    assert backup.read(path, "/a/b") == b"precious"
+
+
+def test_rebuild_that_fails_before_its_rename_keeps_the_writes_from_the_log(tmp_path, monkeypatch):
+    running, path = (tmp_path / name for name in ("running.db", "state.db"))
+    backup.write_new(running, [], 2)
+    backup.write_new(path, [Record("/a/b", b"precious", 2, 2)], 2)
+    with closing(sqlite3.connect(path)) as source, closing(sqlite3.connect(running)) as connection:
+        connection.execute("PRAGMA journal_mode = WAL")
+        source.backup(connection)
+        for suffix in ("", "-wal"):
+            Path(f"{path}{suffix}").write_bytes(Path(f"{running}{suffix}").read_bytes())
+    assert b"precious" not in path.read_bytes()
+
+    def fsync(descriptor):
+        if Path(f"/proc/self/fd/{descriptor}").readlink().suffix == ".restoring":
+            raise OSError("disk failure")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    with pytest.raises(StoreUnavailable, match="disk failure"):
+        backup.rebuild(path)
+    assert backup.read(path, "/a/b") == b"precious"
+
+
+def test_restore_syncs_the_revision_file(tmp_path, monkeypatch):
+    operations = record_disk_operations(monkeypatch)
+    monkeypatch.setattr(os, "fdatasync", os.fsync)
+    backup.write_new(tmp_path / "snapshot", [], 2)
+    backup.bump(tmp_path / "snapshot", tmp_path / "state.db")
+    assert f"fsync {RevisionFile(tmp_path / 'state.db').path.name}" in operations

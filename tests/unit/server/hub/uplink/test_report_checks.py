@@ -141,3 +141,19 @@ async def test_each_kind_of_waiting_report_is_limited_for_each_node():
             writer.enqueue("pi", number, report(str(number)))
         writer.enqueue("other", 1, report("0"))
         assert len(writer._pending) == limit + 1, writer
+
+
+async def test_drain_does_not_wait_for_a_pod_without_volumes():
+    pod = (PODS, changed(POD, DELETED | {"spec.volumes": []}))
+    node = (NODES, changed(NODE, {"spec.unschedulable": True}))
+    assert await report_pod(wire.PodTerminated("a", "web", "uid-web"), pod, node) == ["delete pods/web"]
+
+
+async def test_written_pod_report_is_forgotten():
+    cluster = FixedObjects((PODS, POD))
+    mark_written = Mock()
+    writer = PodReportWriter({"pi": cluster.client}.get, cluster.informers(), mark_written)
+    writer.enqueue("pi", 1, wire.PodStatusReport("a", "web", "uid-web", b'{"phase": "Running"}'))
+    for _ in range(2):
+        await writer.reconcile(PodKey("pi", "a", "web", "uid-web"))
+    mark_written.assert_called_once_with("pi", (1,))
