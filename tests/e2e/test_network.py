@@ -190,7 +190,7 @@ def test_service_distributes_sctp_associations_evenly(web_lab):
         for node, pod in web_lab.pods.items():
             stack.enter_context(pod.serving("serve_associations", "3868", node))
         for source in (web_lab.pods["node1"], web_lab.nodes["node2"]):
-            counts = source.ask("associate", web_lab.services["sctp"]["clusterIP"], 3868, 18)
+            counts = source.ask("associate", web_lab.services["sctp"]["clusterIP"], 3868, 18, 20000)
             assert_even(counts, web_lab.lab.names)
 
 
@@ -218,10 +218,10 @@ def test_network_policy_distinguishes_sctp_from_tcp(web_lab):
         try:
             let_in("SCTP", 3868)
             eventually(lambda: source.ask("knock", 0.5, url) == [None], "TCP is blocked")
-            assert source.ask("associate", target.address, 3868, 2) == {"node1": 2}
+            assert source.ask("associate", target.address, 3868, 2, 21000) == {"node1": 2}
             let_in("TCP", 8080)
             eventually(lambda: source.ask("knock", 0.5, url) == ["node1"], "TCP is allowed")
-            assert source.ask("associate", target.address, 3868, 1) == {"no chunk [2]": 1}
+            assert source.ask("associate", target.address, 3868, 1, 22000) == {"no chunk [2]": 1}
         finally:
             web_lab.cluster.kubectl("delete", "networkpolicy", "associations")
 

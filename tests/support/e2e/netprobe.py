@@ -167,16 +167,17 @@ COOKIE = b"a cookie"
 FIRST_TSN = 7
 
 
-def associate(host, port, count):
+def associate(host, port, count, first_source_port):
     """Open `count` SCTP associations, and print how often each response occurred.
 
-    The packets are built by hand, because the kernel may not support SCTP sockets.
+    The packets are built by hand, because the kernel may not support SCTP sockets. The associations stay
+    open, so each call needs its own source ports. Otherwise, its packets count as an established connection.
     """
     answers = Counter()
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_SCTP) as sock:
         sock.connect((host, 0))
         for number in range(int(count)):
-            answers[exchange_sctp_message(sock, 20000 + os.getpid() % 10000 + number, int(port))] += 1
+            answers[exchange_sctp_message(sock, int(first_source_port) + number, int(port))] += 1
     print_json(answers)
 
 
