@@ -136,7 +136,7 @@ DEB_PACKAGES   := debian-archive-keyring git $(foreach arch,$(ARCHS),$(PACKAGES_
 FORMAT         ?= deb
 
 ## Build Debian packages in dist/. ARCHS=arm64 builds only one.
-## FORMAT=bundle also builds dist/bundle for boards without Internet access. FLAGS are passed to `edgekube bundle`.
+## FORMAT=bundle also builds dist/bundle for boards without Internet access. FLAGS are passed to `edgekube admin bundle`.
 ## FORMAT=wheel builds a wheel and a source archive instead.
 ## FORMAT=image builds a container image of the server instead. BASE names another Debian base image.
 dist: $(BUILD_VENV)/stamp

@@ -16,7 +16,7 @@ k3s_cluster:
     # sudo on Raspberry Pi OS asks for this user's password, so run the playbooks with --ask-become-pass.
     ansible_user: pi
     ansible_pipelining: true
-    # The output directory of `edgekube bundle`.
+    # The output directory of `edgekube admin bundle`.
     airgap_dir: "{{ inventory_dir }}/bundle"
     # Uncomment this to restrict pods and write an audit log. Read docs/how-to/harden.md first.
     # edgekube_profile: hardened

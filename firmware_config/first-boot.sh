@@ -1,5 +1,5 @@
 #!/bin/sh
-# Set up a board on its first boot from an SD card that `edgekube board prepare` wrote.
+# Set up a board on its first boot from an SD card that `edgekube node prepare` wrote.
 # The settings are in first-boot.env, next to this script.
 #   first-boot.sh        Enable a service that runs the setup. cloud-init or systemd.run= calls this.
 #   first-boot.sh run    Run the setup. The service retries until it succeeds, even after a power cut.
@@ -108,7 +108,7 @@ install_edgekube() {
     # This reloads systemd, which does not reset the watchdog timer during a reload.
     # Services are therefore started afterward, even if this step fails.
     status=0
-    edgekube board prepare ${SKIP:+--skip "$SKIP"} || status=$?
+    edgekube node prepare ${SKIP:+--skip "$SKIP"} || status=$?
     [ -z "$ROLE" ] || edgekube install
     return $status
 }

@@ -29,7 +29,7 @@ def test_required_cgroup_controllers_are_enabled(board, note):
     controllers = (unified or board.run("ls /sys/fs/cgroup")).split()
     note(f"version {2 if unified else 1}: {' '.join(controllers)}")
     assert {"cpu", "memory", "pids"} <= set(controllers), (
-        "resource limits cannot be enforced. Run `sudo edgekube board prepare` and reboot"
+        "resource limits cannot be enforced. Run `sudo edgekube node prepare` and reboot"
     )
 
 
@@ -69,7 +69,7 @@ def test_hardware_watchdog_is_active(board, note):
     """Watchdog is armed."""
     state = board.read(f"{WATCHDOG}/state") or pytest.skip("the kernel shows no watchdog")
     note(f"{board.read(f'{WATCHDOG}/identity')}, {state}, {board.read(f'{WATCHDOG}/timeout')} s")
-    assert state == "active", "the watchdog is not armed. Run: sudo edgekube board prepare"
+    assert state == "active", "the watchdog is not armed. Run: sudo edgekube node prepare"
 
 
 def test_board_transfers_data_over_ssh_in_both_directions(board, note):

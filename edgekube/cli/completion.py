@@ -11,16 +11,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from edgekube.cli import kubectl
-from edgekube.cli.commands import (
-    BY_NAME,
-    COMMANDS,
-    Command,
-    add_command_arguments,
-    belongs_to_kubectl,
-    is_supported,
-    subcommands_of,
-)
+from edgekube.cli.commands import BY_NAME, Command, add_command_arguments, is_supported, subcommands_of
+from edgekube.cli.habits import KUBECTL_COMMANDS
+from edgekube.cli.kubectl import program as kubectl
 from edgekube.cli.parsing import add_api_options, arguments_of, describe, split_command_name
 
 SHELLS = ("bash", "zsh", "fish", "powershell")
@@ -64,8 +57,9 @@ def print_completions() -> None:
     line = line[: int(os.environ.get("COMP_POINT", len(line)))]
     # The last word is still being typed. It is empty after a space.
     finished_words = re.split(r"\s+", line.lstrip())[1:-1]
-    name, rest = split_command_name(finished_words)
-    program = kubectl.find(name, os.environ) if belongs_to_kubectl(name, rest) else None
+    name, _ = split_command_name(finished_words)
+    is_own = kubectl.arguments_for(finished_words, os.environ) is None
+    program = None if is_own else kubectl.find(name, os.environ)
     parser = _kubectl_parser(program, name) if program else _own_parser(name)
     argcomplete.autocomplete(parser, always_complete_options="long")
 
@@ -77,10 +71,8 @@ def _kubectl_parser(program: Path, name: str) -> argparse.ArgumentParser:
     """
 
     def complete(prefix: str, parsed_args: argparse.Namespace, **_more: Any) -> dict[str, str]:
-        words = parsed_args.words or []
+        words = kubectl.arguments_for(parsed_args.words or [], os.environ) or []
         completions = kubectl.complete(program, [*words, prefix], command=name)
-        if words[-1:] == ["top"]:
-            completions["boards"] = subcommands_of(BY_NAME["top"])[0].help
         # kubectl completes only the value of `--flag=value`, but argcomplete expects the whole word.
         flag = "".join(prefix.partition("=")[:2]) if prefix.startswith("-") and "=" in prefix else ""
         return {flag + word: description for word, description in completions.items()}
@@ -96,12 +88,13 @@ def _own_parser(name: str) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="edgekube")
     add_api_options(parser)
     subparsers = parser.add_subparsers(dest="verb", metavar="COMMAND")
-    for command in COMMANDS:
-        subparser = subparsers.add_parser(command.name, help=command.help)
-        if command.name == name:
+    commands = {each.word: each for each in subcommands_of(BY_NAME["kubectl"])} | BY_NAME
+    for command in commands.values():
+        subparser = subparsers.add_parser(command.word, help=command.help)
+        if command.word == name:
             _add_arguments(command, subparser)
-    for other in kubectl.COMMANDS:
-        if other not in BY_NAME:
+    for other in KUBECTL_COMMANDS:
+        if other not in commands:
             subparsers.add_parser(other, help="requires kubectl")
     return parser
 
@@ -113,7 +106,7 @@ def _add_arguments(command: Command, parser: argparse.ArgumentParser) -> None:
     if subcommands := subcommands_of(command):
         subparsers = parser.add_subparsers(metavar="SUBCOMMAND")
         for each in subcommands:
-            _add_arguments(each, subparsers.add_parser(each.words[0], aliases=each.aliases, help=each.help))
+            _add_arguments(each, subparsers.add_parser(each.word, help=each.help))
     else:
         add_command_arguments(command, parser)
         _complete_names(parser)
@@ -141,12 +134,10 @@ def _names(
     typed = [word for word in getattr(parsed_args, action.dest, None) or () if word != prefix]
     with open_session(parsed_args) as session:
         if action.dest == "pod":
-            items = session.get(session.pods.path(session.namespace))["items"]
-            return [item["metadata"]["name"] for item in items]
+            return session.names(session.pods.path(session.namespace))
         if typed:
             (ref, *_) = session.refs(typed[:1])
-            items = session.get(session.path(ref))["items"]
-            return [item["metadata"]["name"] for item in items]
+            return session.names(session.path(ref))
         return [resource.plural for resource in session.discovery if "list" in resource.verbs]
 
 
@@ -154,4 +145,4 @@ def _namespaces(parsed_args: argparse.Namespace, **_more: Any) -> Iterable[str]:
     from edgekube.cli.session import open_session  # noqa: PLC0415
 
     with open_session(parsed_args) as session:
-        return [item["metadata"]["name"] for item in session.get("/api/v1/namespaces")["items"]]
+        return session.names("/api/v1/namespaces")

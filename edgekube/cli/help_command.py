@@ -2,7 +2,7 @@
 
 import argparse
 
-from edgekube.cli.commands import BY_NAME, build_parser, build_root_parser, resolve
+from edgekube.cli.commands import ROOT, build_parser, resolve
 from edgekube.cli.help_page import as_text, page_of
 from edgekube.cli.parsing import describe
 
@@ -13,7 +13,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The page describes every option, while `--help` only names the less common ones. The Debian package
-        installs the same pages as man pages, such as `man edgekube-token-create`.
+        installs the same pages as man pages, such as `man edgekube-token-add`.
         """,
         examples="""
         # List all commands
@@ -23,7 +23,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         edgekube help install
 
         # Describe a subcommand
-        edgekube help token create
+        edgekube help token add
         """,
     )
     parser.add_argument("topic", nargs="*", metavar="COMMAND", help="a command and an optional subcommand")
@@ -31,11 +31,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Print the help page of the selected command, or the list of commands."""
-    parser = build_root_parser()
-    if options.topic:
-        command, rest = resolve(BY_NAME[options.topic[0]], options.topic[1:])
-        parser = build_parser(command)
-        if rest and parser.listed_commands:
-            parser.parse(rest)  # This reports the unknown subcommand.
+    command, rest = resolve(ROOT, options.topic)
+    parser = build_parser(command)
+    if rest and parser.listed_commands:
+        parser.parse(rest)  # This reports the unknown subcommand.
     print(as_text(page_of(parser), is_full=True), end="")
     return 0

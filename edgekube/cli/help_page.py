@@ -75,7 +75,7 @@ class Example(NamedTuple):
 
 
 class Page(NamedTuple):
-    """The help of one command. `name` is the whole command, such as "edgekube token create"."""
+    """The help of one command. `name` is the whole command, such as "edgekube token add"."""
 
     name: str
     summary: str

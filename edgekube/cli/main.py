@@ -4,26 +4,17 @@ import os
 import sys
 from collections.abc import Sequence
 
-from edgekube.cli import kubectl
-from edgekube.cli.commands import (
-    BUILT_IN,
-    BY_NAME,
-    belongs_to_kubectl,
-    build_parser,
-    function_of,
-    resolve,
-)
-from edgekube.cli.parsing import (
-    NotSupported,
-    UsageError,
-    split_command_name,
-)
+from edgekube.cli import habits
+from edgekube.cli.commands import COMMAND_WORDS, ROOT, SERVICES, build_parser, function_of, resolve
+from edgekube.cli.kubectl import SUBCOMMANDS as BUILT_IN
+from edgekube.cli.kubectl import program as kubectl
+from edgekube.cli.parsing import NotSupported, UsageError, split_command_name
 from edgekube.cli.terminal import escape_controls
-from edgekube.lib.errors import EdgekubeError, leaf_exceptions, suggestion
+from edgekube.lib.errors import EdgekubeError, leaf_exceptions
 
 LOCAL_SERVER = "The connection to the server 127.0.0.1:"
 LOCAL_DATA = "/var/lib/edgekube/server"
-SERVICE_COMMANDS = frozenset({"agent", "server", "ingress", "service"})
+SERVICE_COMMANDS = frozenset(each.name for each in SERVICES)
 
 
 def run(words: Sequence[str]) -> int:
@@ -33,19 +24,15 @@ def run(words: Sequence[str]) -> int:
         EdgekubeError, OSError, or an ExceptionGroup of them: The command failed.
     """
     name, rest = split_command_name(words)
-    if name == "help":
-        topic, arguments = split_command_name(rest)
-        is_kubectl = belongs_to_kubectl(topic, [*arguments, "--help"]) and kubectl.find(topic, os.environ)
-        if is_kubectl or (topic and topic not in BY_NAME):
-            return run([*rest, "--help"])
     if not name:
         return _run_without_command(rest)
-    if belongs_to_kubectl(name, rest) or (name not in BY_NAME and kubectl.is_plugin(name, os.environ)):
-        return _run_kubectl_command(words)
-    if name not in BY_NAME:
-        hint = suggestion(name, sorted({*BY_NAME, *kubectl.COMMANDS}))
-        raise UsageError(f"unknown command \"{name}\"{hint}\nSee 'edgekube --help' for usage.")
-    return _run_own_command(name, rest)
+    if name == "help" and (topic := kubectl.arguments_for(rest, os.environ)):
+        if kubectl.find(split_command_name(topic)[0], os.environ):
+            return _run_kubectl_command([*topic, "--help"])
+        return _run_own_command(["help", "kubectl", *topic])
+    if (arguments := kubectl.arguments_for(words, os.environ)) is not None:
+        return _run_kubectl_command(arguments)
+    return _run_own_command(words)
 
 
 def _run_kubectl_command(words: Sequence[str]) -> int:
@@ -57,13 +44,13 @@ def _run_kubectl_command(words: Sequence[str]) -> int:
         ):
             _print_own_version()
         return kubectl.run(program, words, command=name)
-    if name not in BY_NAME or BY_NAME[name].group != BUILT_IN:
-        exception = ' Only "top boards" works without it.' if name == "top" else ""
+    if name and name not in {each.name for each in BUILT_IN}:
         raise UsageError(
-            f'"{name}" requires kubectl, which was not found on PATH.{exception}\n{kubectl.INSTALL_HINT}'
+            f'"{name}" requires kubectl, which was not found on PATH.{habits.advice(["kubectl", *words])}\n'
+            f"{kubectl.INSTALL_HINT}"
         )
     try:
-        return _run_own_command(name, rest)
+        return _run_own_command(["kubectl", *(words or ["--help"])])
     except NotSupported as error:
         raise NotSupported(
             f'{error}\nkubectl was not found on PATH, and the built-in "{name}" supports only some of its '
@@ -71,14 +58,14 @@ def _run_kubectl_command(words: Sequence[str]) -> int:
         ) from error
 
 
-def _run_own_command(name: str, arguments: Sequence[str]) -> int:
-    command, arguments = resolve(BY_NAME[name], arguments)
+def _run_own_command(words: Sequence[str]) -> int:
+    command, arguments = resolve(ROOT, words)
     options = build_parser(command).parse(arguments)
     return int(function_of(command, "run")(options))
 
 
 def _print_own_version() -> None:
-    from edgekube.cli.kube.version import print_own_version  # noqa: PLC0415 - commands are imported on use
+    from edgekube.cli.kubectl.version import print_own_version  # noqa: PLC0415 - commands are imported on use
 
     print_own_version()
 
@@ -89,7 +76,7 @@ def _run_without_command(words: Sequence[str]) -> int:
         _print_own_version()
         return 0
     unknown = [word for word in words if word not in {"-h", "--help"}]
-    _run_own_command("help", ())
+    _run_own_command(["help"])
     return 1 if unknown else 0
 
 
@@ -145,9 +132,9 @@ def _with_hints(message: str) -> str:
     elif "failed to verify certificate" in message and os.path.exists(LOCAL_DATA):  # noqa: PTH110
         message += (
             "\nWas the cluster on this machine recreated? Update your credentials: sudo edgekube "
-            "kubeconfig --merge"
+            "user kubeconfig --merge"
         )
-    return hints.pasteable(message, tuple(BY_NAME))
+    return hints.pasteable(message, COMMAND_WORDS)
 
 
 def format_error(error: BaseException) -> str:

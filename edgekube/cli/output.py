@@ -1,9 +1,10 @@
 """Format command output as tables, JSON or YAML."""
 
+import argparse
 import json
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from edgekube.cli.terminal import escape_controls
@@ -21,6 +22,49 @@ def as_json(tree: Any) -> str:
 def as_yaml(tree: Any) -> str:
     """Format a value as YAML, with kubectl's quoting and multi-line strings as blocks."""
     return yaml.dump(tree)
+
+
+def add_output(parser: argparse.ArgumentParser, *more_formats: str) -> None:
+    """Add the option `--output`, which every listing has."""
+    parser.add_argument(
+        "-o", "--output", choices=("json", "yaml", *more_formats), help="the output format (default: a table)"
+    )
+
+
+def print_data(options: argparse.Namespace, tree: Any) -> bool:
+    """Print a value and return True if `--output` selects JSON or YAML. Otherwise, return False."""
+    if formatter := {"json": as_json, "yaml": as_yaml}.get(options.output):
+        sys.stdout.write(formatter(tree))
+    return formatter is not None
+
+
+def print_listing(
+    options: argparse.Namespace,
+    items: Sequence[Any],
+    header: Sequence[str],
+    rows: Sequence[Sequence[str]],
+    *,
+    empty: str,
+) -> None:
+    """Print `items` as JSON or YAML, or print the table. Without rows, print `empty` to standard error."""
+    if print_data(options, {"items": list(items)}):
+        return
+    if rows:
+        print_table(header, rows)
+    else:
+        print(empty, file=sys.stderr)
+
+
+def print_records(options: argparse.Namespace, items: Sequence[Mapping[str, Any]], *, empty: str) -> None:
+    """Print a listing whose table has one column for each key of the items."""
+    header = [key.upper() for item in items[:1] for key in item]
+    rows = [[format_cell(value) for value in item.values()] for item in items]
+    print_listing(options, items, header, rows, empty=empty)
+
+
+def format_cell(value: object) -> str:
+    """Format a value or a list of strings for a table."""
+    return (",".join(value) if isinstance(value, list) else str(value)) or "<none>"
 
 
 def table_rows(table: dict[str, Any], *, wide: bool, namespace: bool) -> tuple[list[str], list[list[str]]]:

@@ -20,6 +20,7 @@ LOCAL = Path("/var/lib/edgekube/server/admin.kubeconfig")
 """The admin kubeconfig of a server on this machine. It is used if the user has no other kubeconfig."""
 BOARD = Path("/run/edgekube-node/kubeconfig")
 """The kubeconfig for the agent's local API, used on a node that is not a server."""
+METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json"
 MAX_TIMEOUT_SECONDS = 86400.0
 """The upper limit for a request timeout. Sockets reject timeouts above 24 days."""
 
@@ -62,7 +63,7 @@ def missing_kubeconfig_message(paths: Sequence[Path | str]) -> str:
     """Return the error message for the case that none of the kubeconfig files exists."""
     return (
         f"no kubeconfig at {', '.join(map(str, paths))}\n"
-        "If this machine is a server, create one: sudo edgekube kubeconfig --merge\n"
+        "If this machine is a server, create one: sudo edgekube user kubeconfig --merge\n"
         "If it is only a node, run the command with sudo to see the node's own pods.\n"
         "On a laptop, follow 'Connect from your laptop' in docs/how-to/install.md.\n"
         "For another cluster, copy its kubeconfig to that path or pass --kubeconfig."
@@ -110,6 +111,10 @@ class Session:
             **query: The query parameters.
         """
         return self.client.get(path, query, accept=accept)
+
+    def names(self, path: str) -> list[str]:
+        """Return the names of the objects in the collection at a URL path."""
+        return [item["metadata"]["name"] for item in self.get(path, METADATA_LIST)["items"] or ()]
 
     def refs(self, words: Sequence[str]) -> list[ResourceRef]:
         """Resolve arguments such as `pod/a pod/b`, `pod a b`, `pods,services` or `all`.

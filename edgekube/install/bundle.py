@@ -128,7 +128,8 @@ def verify(folder: Path, keyring: Path | None = None) -> None:
         signatures.verify(folder / CHECKSUMS, keyring)
     elif INSTALLER not in sums:
         raise ProvisionError(
-            f"{folder} is not a bundle: {CHECKSUMS} is missing or incomplete. See `edgekube bundle --help`."
+            f"{folder} is not a bundle: {CHECKSUMS} is missing or incomplete. "
+            "See `edgekube admin bundle --help`."
         )
     problems = [
         f"{name} is {'damaged' if name in present else 'missing'}"

@@ -27,7 +27,7 @@ fi
 architecture=$(dpkg --print-architecture)
 release=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
 package=$(grep -o "edgekube_.*_$architecture\.deb$" "$bundle/SHA256SUMS") ||
-    fail "the bundle has no package for $architecture. To add one, run: edgekube bundle --package FILE"
+    fail "the bundle has no package for $architecture. To add one, run: edgekube admin bundle --package FILE"
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

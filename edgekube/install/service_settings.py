@@ -16,7 +16,7 @@ K3S_SETTING_HINTS = {
     "flannel-iface": "use --node-interface",
     "https-listen-port": "use --port",
     "kubelet-arg": "pass the kubelet flag directly, such as --max-pods 20",
-    "write-kubeconfig-mode": "to get a kubeconfig for your user, run: sudo edgekube kubeconfig --merge",
+    "write-kubeconfig-mode": "to get a kubeconfig for your user, run: sudo edgekube user kubeconfig --merge",
 }
 """Advice for k3s settings for which suggesting a similar name would be misleading."""
 

@@ -131,7 +131,7 @@ start() {
     architecture=$(dpkg --print-architecture)
     package=$source
     if [ -d "$source" ]; then
-        [ -e "$source/install.sh" ] || fail "$source is not a bundle. Pass a package file or the output of edgekube bundle"
+        [ -e "$source/install.sh" ] || fail "$source is not a bundle. Pass a package file or the output of edgekube admin bundle"
         package=$source/$(grep -o "edgekube_.*_$architecture\.deb$" "$source/SHA256SUMS") ||
             fail "the bundle has no package for $architecture"
     fi

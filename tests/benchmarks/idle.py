@@ -86,7 +86,7 @@ def finish_setup(options):
     The server would otherwise do this work an hour after it starts and after a node joins.
     """
     access = f"--kubeconfig={options.data_dir}/server/admin.kubeconfig"
-    for args in (("delete", "csr", "--all"), ("secrets-encrypt", "rotate-keys")):
+    for args in (("delete", "csr", "--all"), ("admin", "secrets-encrypt", "rotate-keys")):
         subprocess.run([*method.EDGEKUBE, *args, access], check=True, stdout=subprocess.DEVNULL)
 
 

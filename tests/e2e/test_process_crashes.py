@@ -184,8 +184,11 @@ def test_snapshot_restore_recovers_deleted_objects_after_key_rotation(crash_clus
     crash_cluster.kubectl("create", "secret", "generic", "kept", "--from-literal=a=secret")
     assert "saved" in crash_cluster.edgekube("snapshot", "save", str(tmp_path / "backup")).stdout
     crash_cluster.kubectl("delete", "configmap/kept", "secret/kept")
-    assert "are encrypted with a new key" in crash_cluster.edgekube("secrets-encrypt", "rotate-keys").stdout
-    assert "AES-GCM" in crash_cluster.edgekube("secrets-encrypt", "status").stdout
+    assert (
+        "are encrypted with a new key"
+        in crash_cluster.edgekube("admin", "secrets-encrypt", "rotate-keys").stdout
+    )
+    assert "AES-GCM" in crash_cluster.edgekube("admin", "secrets-encrypt", "status").stdout
     down(options, print)
     folder = str(options.data_dir / "server")
     result = crash_cluster.edgekube("snapshot", "restore", str(tmp_path / "backup"), "--data-dir", folder)

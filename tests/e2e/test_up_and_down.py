@@ -292,9 +292,9 @@ def test_edgekube_cli_manages_workloads_and_tokens_without_kubectl(cluster, name
         1,
         'error: the server doesn\'t have a resource type "gizmos"\n',
     )
-    assert cluster.edgekube("kubeconfig", "--data-dir", str(cluster.options.data_dir)).stdout.startswith(
-        "apiVersion: v1"
-    )
-    token = cluster.edgekube("token", "create").stdout.strip()
+    assert cluster.edgekube(
+        "user", "kubeconfig", "--data-dir", str(cluster.options.data_dir)
+    ).stdout.startswith("apiVersion: v1")
+    token = cluster.edgekube("token", "add").stdout.strip()
     assert token.startswith("edge1::")
     assert token.split("::")[2].split(".")[0] in cluster.edgekube("token", "list").stdout

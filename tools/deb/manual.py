@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 import argcomplete
 
-from edgekube.cli.commands import COMMANDS, SUBCOMMANDS, build_parser, build_root_parser
+from edgekube.cli.commands import build_parser, walk
 from edgekube.cli.help_page import Page, page_of
 
 COMPLETIONS = {
@@ -26,7 +26,7 @@ def generate(date: int) -> dict[str, bytes]:
         path: argcomplete.shellcode(["edgekube"], shell=shell).encode() for shell, path in COMPLETIONS.items()
     }
     day = datetime.fromtimestamp(date, UTC).date().isoformat()
-    for parser in (build_root_parser(), *map(build_parser, (*COMMANDS, *SUBCOMMANDS))):
+    for parser in map(build_parser, walk()):
         page = page_of(parser)
         text = "\n".join(_lines(page, day)) + "\n"
         files[f"usr/share/man/man1/{page.name.replace(' ', '-')}.1.gz"] = gzip.compress(

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from edgekube.cli.commands import COMMANDS, build_parser, build_root_parser, subcommands_of
+from edgekube.cli.commands import ROOT, SERVICES, SUBCOMMANDS, build_parser, walk
 from edgekube.cli.help_page import VALUE_SYNTAX, Page, Section, page_of
 from edgekube.cli.parsing import CONNECTION_OPTIONS, Parser, add_api_options
 
@@ -19,13 +19,10 @@ FIXED_SETTINGS_NOTE = (
 )
 GUIDES = {
     "agent": ("Configuration file", "../configuration.md"),
-    "board": ("Add a board", "../../how-to/add-a-board.md"),
-    "bundle": ("Install edgekube", "../../how-to/install.md"),
-    "certificate": ("Rotate certificates", "../../how-to/rotate-certificates.md"),
+    "node": ("Add a board", "../../how-to/add-a-board.md"),
     "dashboard": ("Use the web dashboard", "../../how-to/web-dashboard.md"),
     "doctor": ("Troubleshooting", "../../troubleshooting/README.md"),
     "down": ("Run a local cluster", "../../how-to/local-cluster.md"),
-    "etcd": ("Run three servers", "../../how-to/three-servers.md"),
     "image": ("Push an image to the cluster", "../../how-to/push-an-image.md"),
     "install": ("Install edgekube", "../../how-to/install.md"),
     "lab": ("Test failures in a lab", "../../how-to/lab.md"),
@@ -34,7 +31,6 @@ GUIDES = {
     "service": ("Services", "../services.md"),
     "snapshot": ("Back up and restore", "../../how-to/back-up-and-restore.md"),
     "status": ("Check the status", "../../how-to/check-status.md"),
-    "store": ("Run three servers", "../../how-to/three-servers.md"),
     "token": ("Add a board", "../../how-to/add-a-board.md"),
     "uninstall": ("Uninstall edgekube", "../../how-to/uninstall.md"),
     "up": ("Run a local cluster", "../../how-to/local-cluster.md"),
@@ -47,7 +43,7 @@ GUIDES = {
 def generate() -> dict[str, bytes]:
     """Return the index and one page for each command, keyed by their paths in the repository."""
     pages = {"README": list(_index())}
-    for command in COMMANDS:
+    for command in SUBCOMMANDS:
         blocks = list(_blocks(page_of(build_parser(command)), level=1))
         if command.name in GUIDES:
             title, path = GUIDES[command.name]
@@ -55,7 +51,7 @@ def generate() -> dict[str, bytes]:
         if command.name == "install":
             blocks.insert(blocks.index("## Usage"), FIXED_SETTINGS_NOTE)
             blocks.insert(blocks.index("## Usage"), _section_list(blocks))
-        for subcommand in subcommands_of(command):
+        for subcommand in list(walk(command))[1:]:
             blocks += _blocks(page_of(build_parser(subcommand)), level=2)
         pages[command.name] = blocks
     return {
@@ -74,7 +70,12 @@ def _section_list(blocks: list[str]) -> str:
 
 
 def _index() -> Iterator[str]:
-    page = page_of(build_root_parser())
+    root = build_parser(ROOT)
+    root.listed_commands = [
+        *root.listed_commands,
+        ("Services", [(each.name, each.help) for each in SERVICES]),
+    ]
+    page = page_of(root)
     yield "# Commands"
     yield (
         "This reference describes every command and option of `edgekube`. To read it in a terminal, run "
@@ -160,7 +161,10 @@ def _escape(text: str) -> str:
 
 
 if __name__ == "__main__":
-    for name, content in generate().items():
+    pages = generate()
+    for file in (Path(__file__).parents[2] / FOLDER).iterdir():
+        file.unlink()
+    for name, content in pages.items():
         file = Path(__file__).parents[2] / name
         file.parent.mkdir(exist_ok=True)
         file.write_bytes(content)

@@ -15,7 +15,7 @@ description:
   - Fails if the bundle has no package, or no dependencies, for the host.
 author: The edgekube authors
 options:
-  _terms: {description: The output directory of C(edgekube bundle) or C(make dist)., required: true}
+  _terms: {description: The output directory of C(edgekube admin bundle) or C(make dist)., required: true}
   architecture: {description: The dpkg architecture of the host., type: str, required: true}
   release: {description: Code name of the distribution., type: str, required: true}
   version: {description: The version to select if the directory contains several., type: str, default: ""}

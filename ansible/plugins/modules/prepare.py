@@ -1,4 +1,4 @@
-"""A module that runs `edgekube board prepare`."""
+"""A module that runs `edgekube node prepare`."""
 
 from ansible.module_utils.basic import AnsibleModule
 
@@ -8,7 +8,7 @@ DOCUMENTATION = """
 module: prepare
 short_description: Prepare the firmware settings and the system of a board for edgekube
 description:
-  - Runs C(edgekube board prepare) on the running board. It never reboots.
+  - Runs C(edgekube node prepare) on the running board. It never reboots.
 author: The edgekube authors
 extends_documentation_fragment: edgekube.fleet.program
 options:
@@ -18,7 +18,7 @@ options:
     choices: [present, absent]
     default: present
   skip:
-    description: The parts to skip. C(edgekube board prepare --help) lists them.
+    description: The parts to skip. C(edgekube node prepare --help) lists them.
     type: list
     elements: str
     default: []
@@ -46,7 +46,7 @@ def main():
     module = AnsibleModule(ARGUMENTS, supports_check_mode=True)
     undo = ["--undo"] if module.params["state"] == "absent" else []
     skip = ["--skip", ",".join(module.params["skip"])] if module.params["skip"] else []
-    converge(module, ["board", "prepare", *undo, *skip])
+    converge(module, ["node", "prepare", *undo, *skip])
 
 
 if __name__ == "__main__":

@@ -46,7 +46,7 @@ def conditions(params):
     """Yield (description, arguments) for each condition. The command succeeds when the condition is met."""
     yield "the API is ready", [*GET, "/readyz"]
     if params["etcd"]:
-        yield "all members of etcd are healthy", ["etcd", "member-list", "--wait=1", "--timeout=10s"]
+        yield "all members of etcd are healthy", ["admin", "etcd", "list", "--wait=1", "--timeout=10s"]
     if node := params["node"]:
         # A node stays Ready for a while after its agent has stopped. Only a running agent can list its logs.
         yield AGENT_RESPONDS.format(node=node), [*GET, f"/api/v1/nodes/{node}/proxy/logs/"]

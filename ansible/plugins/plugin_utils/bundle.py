@@ -1,4 +1,4 @@
-"""Select the files that a host needs from a bundle, the output of `edgekube bundle` or `make dist`."""
+"""Select the files that a host needs from a bundle, the output of `edgekube admin bundle` or `make dist`."""
 
 import io
 import re
@@ -28,13 +28,13 @@ def select(folder, architecture, *, release, version=""):
         raise ValueError(
             f"{folder}: expected one edgekube_{version or '*'}_{architecture}.deb, "
             f"found the versions {sorted(packages)}. "
-            "Set airgap_dir to the output of `edgekube bundle`. "
+            "Set airgap_dir to the output of `edgekube admin bundle`. "
             "If it has several versions, set edgekube_version."
         )
     repository = f"debs/{release}-{architecture}" if (folder / "install.sh").exists() else ""
     if repository and not any(name.startswith(f"{repository}/") for name in checksums(folder)):
         raise ValueError(
-            f"{folder} has no {repository}. Create it with `edgekube bundle --release {release}`"
+            f"{folder} has no {repository}. Create it with `edgekube admin bundle --release {release}`"
         )
     images = {
         value: str(folder / name) for name, value in checksums(folder).items() if name.startswith("images/")

@@ -82,7 +82,7 @@ def plan_problem(lost: Collection[Path], *, approval: str, kubeconfig: Path | No
 
     Args:
         lost: The lost files.
-        approval: The arguments of `edgekube board approve` for the node's join request, or "" if no request
+        approval: The arguments of `edgekube node approve` for the node's join request, or "" if no request
             is waiting for approval.
         kubeconfig: The administrator's kubeconfig if a server runs on this machine, or else None.
     """
@@ -92,14 +92,14 @@ def plan_problem(lost: Collection[Path], *, approval: str, kubeconfig: Path | No
         return Problem(reason=LOST, message=message, remedy=remedy)
     if kubeconfig is None:
         remedy = (
-            f"Approve the node's request for new credentials on the server: edgekube board approve {approval}"
+            f"Approve the node's request for new credentials on the server: edgekube node approve {approval}"
         )
         return Problem(reason=LOST, message=message, remedy=remedy)
     return Problem(
         reason=LOST,
         message=message,
         remedy="Approve the node's request for new credentials:",
-        command=f"sudo edgekube --kubeconfig {shlex.quote(str(kubeconfig))} board approve {approval}",
+        command=f"sudo edgekube --kubeconfig {shlex.quote(str(kubeconfig))} node approve {approval}",
     )
 
 

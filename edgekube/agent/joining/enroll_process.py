@@ -174,7 +174,7 @@ def leave_if_copied(options: AgentOptions, paths: AgentPaths) -> None:
         raise NotJoined(
             "another board is using this node's key, so this SD card is a copy of that board's "
             "card. The pods on this machine were stopped. At its next start, the agent requests "
-            "to join with a new key (see `edgekube board list`)"
+            "to join with a new key (see `edgekube node list`)"
         )
 
 

@@ -273,7 +273,7 @@ def _approval_lines(code: str, pin_flag: str, *, existing_node: str) -> list[str
 
     If a Node already has this machine's name or serial number, only the user knows whether to replace it.
     """
-    command = f"edgekube board approve {code}{pin_flag}"
+    command = f"edgekube node approve {code}{pin_flag}"
     if not existing_node:
         return [f"  code {code}; to approve it: {command}"]
     return [

@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 DESIRED_STATE_LOST = "DesiredStateLost"
 DUPLICATE_AGENT_MESSAGE = (
-    "A second board connected with a copy of this node's key and was refused. See: edgekube board list"
+    "A second board connected with a copy of this node's key and was refused. See: edgekube node list"
 )
 ACKNOWLEDGED_KINDS = (MessageKind.OBJECTS, MessageKind.SNAPSHOT_END)
 

@@ -6,7 +6,22 @@ deletes backups, and `restore` selects the backup for each claim.
 
 import argparse
 
+from edgekube.cli.commands import LINUX, Command
 from edgekube.cli.parsing import describe
+
+SUBCOMMANDS = (
+    Command(
+        "configure", "set the destination, the schedule and the retention of backups", "backup.configure"
+    ),
+    Command("key", "print the key that encrypts the backups", "backup.configure"),
+    Command("disable", "stop taking backups", "backup.configure"),
+    Command("list", "list the backups", "backup.manage"),
+    Command("run", "take backups now", "backup.manage"),
+    Command("verify", "check that the backups are intact", "backup.manage"),
+    Command("remove", "delete the backups of a deleted volume", "backup.manage"),
+    Command("restore", "replace the data of volumes with their backups", "backup.restore"),
+    Command("restore-server", "restore the server on a new machine", "backup.restore_server", needs=LINUX),
+)
 
 
 def add(parser: argparse.ArgumentParser) -> None:

@@ -98,8 +98,8 @@ def add_verify(parser: argparse.ArgumentParser) -> None:
     _add_scope(parser)
 
 
-def add_delete(parser: argparse.ArgumentParser) -> None:
-    """Describe `edgekube backup delete` and add its arguments."""
+def add_remove(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube backup remove` and add its arguments."""
     describe(
         parser,
         """
@@ -108,7 +108,7 @@ def add_delete(parser: argparse.ArgumentParser) -> None:
         """,
         examples="""
         # Delete the backups of a volume that `edgekube backup list` shows
-        edgekube backup delete pvc-0b6f3c1e-52a7-4d0c-9a41-7c2e8f5d1b93
+        edgekube backup remove pvc-0b6f3c1e-52a7-4d0c-9a41-7c2e8f5d1b93
         """,
     )
     parser.add_argument("volume", metavar="VOLUME", help="the name of the deleted volume")
@@ -243,7 +243,7 @@ def _verify(session: Session, volume: str, *, name: str) -> str:
     return msgspec.convert(result, Verification).error
 
 
-def run_delete(options: argparse.Namespace) -> int:
+def run_remove(options: argparse.Namespace) -> int:
     """Delete the backups of a deleted volume."""
     with open_server_session(allow_long_requests(options)) as session:
         backups = [each for each in list_backups(session) if each.volume and each.volume == options.volume]

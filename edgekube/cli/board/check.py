@@ -1,4 +1,4 @@
-"""Implement `edgekube board check`, which checks whether this board can run as a node.
+"""Implement `edgekube node check`, which checks whether this board can run as a node.
 
 The checks inspect the running kernel, not the boot configuration files.
 """
@@ -19,7 +19,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         """,
         examples="""
         # Check this board
-        sudo edgekube board check
+        sudo edgekube node check
         """,
     )
     apply_steps.add_output(parser)

@@ -17,7 +17,7 @@ from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds.edgekube_v1 import SERVER_NOT_RESPONDING, ServerProblem
 from edgekube.api.types import meta_v1
-from edgekube.cli.cluster import etcd
+from edgekube.cli.admin import etcd
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session, open_server_session, open_session
 from edgekube.host.board.base import PreflightFailure
@@ -119,7 +119,7 @@ def _member_problems(session: Session) -> list[ServerProblem]:
             summary="has a problem",
             message=each["problem"],
             remedy="Run `sudo edgekube status` on that server. List the states of all servers:",
-            command="edgekube etcd member-list",
+            command="edgekube admin etcd list",
         )
         for each in members
         if each["problem"]

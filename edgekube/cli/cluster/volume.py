@@ -15,12 +15,20 @@ from edgekube.cli.cluster.volume_requests import (
     send_request,
     wait_for_result,
 )
+from edgekube.cli.commands import Command
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.output import TABLE, as_json, print_table, table_rows
 from edgekube.cli.parsing import add_namespace, argument_type, describe, duration
 from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.terminal import escape_controls
 from edgekube.config.values import node_name
+
+SUBCOMMANDS = (
+    Command("list", "list the local volumes with their copies and backups"),
+    Command("move", "move a volume and its pods to another node"),
+    Command("use-standby", "replace a volume's lost data with its standby copy"),
+    Command("start-empty", "replace a volume's lost data with an empty directory"),
+)
 
 
 def add(parser: argparse.ArgumentParser) -> None:

@@ -4,7 +4,7 @@ import argparse
 from ipaddress import ip_network
 from pathlib import Path
 
-from edgekube.cli.parsing import UsageError, argument_type, describe
+from edgekube.cli.parsing import UsageError, add_kubeconfig_options, argument_type, describe
 from edgekube.cli.session import load_client_config
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.config.values import cidr_list
@@ -76,6 +76,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="the proxies in front of this one, whose X-Forwarded-* headers are accepted (default: none)",
     )
     parser.add_argument("-v", "--verbose", action="store_true", help="log debug messages")
+    add_kubeconfig_options(parser)
 
 
 def run(options: argparse.Namespace) -> int:

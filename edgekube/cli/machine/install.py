@@ -39,7 +39,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         # Install the first board as a server that also runs pods
         sudo edgekube install both --wait 2m
 
-        # Add a board, with a token from `edgekube token create`
+        # Add a board, with a token from `edgekube token add`
         sudo edgekube install agent --server https://192.168.1.10:6443 --token-file token
 
         # Add a server to a cluster that was started with --cluster-init
@@ -212,9 +212,7 @@ def _check_token_usage(
         if is_new:
             raise UsageError(TOKEN_WITHOUT_SERVER)
     elif not (token or is_member):
-        raise UsageError(
-            "--server needs --token-file with the output of `edgekube token create --role server`"
-        )
+        raise UsageError("--server needs --token-file with the output of `edgekube token add --role server`")
 
 
 def _check_cluster(new_settings: Settings, token: JoinToken | None, *, root: Path) -> list[PreflightFailure]:

@@ -40,7 +40,7 @@ _HELP = {
         "join token, and a server joins no other server)"
     ),
     "token-file": (
-        "a file with the join token, as printed by `edgekube token create`. A joining server needs a token "
+        "a file with the join token, as printed by `edgekube token add`. A joining server needs a token "
         "that was created with `--role server`. The token is copied "
         "during installation (default: the stored token)"
     ),

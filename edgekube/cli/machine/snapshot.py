@@ -8,14 +8,25 @@ import os
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from edgekube.cli.commands import LINUX, Command
 from edgekube.cli.hints import sudo_command_line
-from edgekube.cli.machine.lab import LABS
+from edgekube.cli.lab import LABS
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import kubeconfig_files, local_kubeconfig, open_server_session
 from edgekube.config.paths import RUN, SCHEDULED_SNAPSHOTS_PATH, SNAPSHOT_KEY_PATH, SNAPSHOT_PATH, ServerPaths
 from edgekube.lib.errors import EdgekubeError
+
+SUBCOMMANDS = (
+    Command("save", "save the cluster's state while the server runs"),
+    Command("restore", "replace the cluster's state with a snapshot", needs=LINUX),
+    Command("undo", "return to the state from before the last restore", needs=LINUX),
+    Command("list", "list the snapshots on the server"),
+    Command("prune", "delete old and damaged snapshots from the server"),
+    Command("key", "print the key that encrypts snapshots"),
+    Command("new-key", "replace a lost snapshot key", needs=LINUX),
+)
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -145,8 +156,8 @@ def add_undo(parser: argparse.ArgumentParser) -> None:
     _add_server_selection(parser)
 
 
-def add_ls(parser: argparse.ArgumentParser) -> None:
-    """Describe `edgekube snapshot ls`."""
+def add_list(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube snapshot list`."""
     describe(
         parser,
         """
@@ -155,7 +166,7 @@ def add_ls(parser: argparse.ArgumentParser) -> None:
         """,
         examples="""
         # List the snapshots with their locations and sizes
-        edgekube snapshot ls
+        edgekube snapshot list
         """,
     )
 
@@ -254,7 +265,7 @@ def run_prune(options: argparse.Namespace) -> int:
     return 0
 
 
-def run_ls(options: argparse.Namespace) -> int:
+def run_list(options: argparse.Namespace) -> int:
     """List the server's snapshots."""
     with open_server_session(options) as session:
         found = session.get(SCHEDULED_SNAPSHOTS_PATH)["snapshots"]
@@ -371,7 +382,7 @@ def restore_file(
     if tokens:
         print(
             "The snapshot's join tokens are revoked, because this machine cannot know which of "
-            "them were used up. To create a new one, run: edgekube token create"
+            "them were used up. To create a new one, run: edgekube token add"
         )
     if is_new and (boards := [name for name in admitted.boards if name not in options.remove_node]):
         print(f"The snapshot allows these boards to connect: {', '.join(boards)}")

@@ -6,8 +6,9 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from edgekube.cli import lab
 from edgekube.cli.confirmation import confirm
-from edgekube.cli.machine import apply_steps, lab
+from edgekube.cli.machine import apply_steps
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import describe
 from edgekube.install import settings
@@ -22,7 +23,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The command deletes the cluster's keys, state and volumes on this machine, and all labs. It prompts
-        for confirmation first. A node stays listed in its cluster until you run `edgekube board remove`.
+        for confirmation first. A node stays listed in its cluster until you run `edgekube node remove`.
         To keep the data of a volume, first run `edgekube volume move` or `edgekube backup run`.
         """,
         examples="""
@@ -65,7 +66,7 @@ def run(options: argparse.Namespace) -> int:
         if member is not None and current.role == settings.AGENT:
             print(
                 "If the cluster still lists this node, run this on a server: edgekube "
-                f"board remove {member.node_name}"
+                f"node remove {member.node_name}"
             )
         if installation.package_version():
             print("To remove the program as well, run: sudo apt-get purge --autoremove edgekube")

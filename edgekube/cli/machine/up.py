@@ -140,7 +140,7 @@ def connect_kubectl(data_dir: Path, *, automatically: bool) -> bool:
     """
     from edgekube.install.local import user_kubeconfig  # noqa: PLC0415 - imported on use
 
-    merge = ("kubeconfig", "--merge", "--data-dir", str(data_dir))
+    merge = ("user", "kubeconfig", "--merge", "--data-dir", str(data_dir))
     if not automatically:
         print(f"To add this cluster to your kubeconfig, run: {sudo_command_line(*merge)}")
         return False

@@ -59,7 +59,7 @@ def add_ssh(parser: argparse.ArgumentParser) -> None:
     parser.usage = "edgekube node ssh [USER@]NAME [options] [-- SSH_ARGUMENT...]"
 
 
-def add_config(parser: argparse.ArgumentParser) -> None:
+def add_ssh_config(parser: argparse.ArgumentParser) -> None:
     """Describe `edgekube node ssh-config` and add its arguments."""
     describe(
         parser,
@@ -99,7 +99,7 @@ def run_ssh(options: argparse.Namespace) -> int:
     return os.execv(program, command)  # noqa: S606 - the user's own arguments
 
 
-def run_config(options: argparse.Namespace) -> int:
+def run_ssh_config(options: argparse.Namespace) -> int:
     """Print a `Host` block for OpenSSH's configuration file."""
     if not re.fullmatch(r"\.[-a-z0-9.]+", options.suffix):
         raise UsageError("--suffix must be a dot followed by lowercase letters, digits, '-' or '.'")

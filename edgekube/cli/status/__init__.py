@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from edgekube.api.errors import StatusError
-from edgekube.cli.commands import BY_NAME
+from edgekube.cli.commands import COMMAND_WORDS
 from edgekube.cli.hints import pasteable
 from edgekube.cli.parsing import UsageError, add_api_options, add_namespace, describe
 from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
@@ -27,7 +27,7 @@ from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.rest import RestClient
 
 REQUEST_SECONDS = 15.0
-OWN_COMMANDS = tuple(BY_NAME)
+OWN_COMMANDS = COMMAND_WORDS
 
 
 def add(parser: argparse.ArgumentParser) -> None:

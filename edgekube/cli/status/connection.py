@@ -104,12 +104,12 @@ def _refused(server: str) -> Problem:
 def _renewal(server: str) -> tuple[str, str]:
     """Return instructions and a shell command for replacing an outdated kubeconfig."""
     if is_loopback(server):
-        return "Update your kubeconfig:", "sudo edgekube kubeconfig --merge"
+        return "Update your kubeconfig:", "sudo edgekube user kubeconfig --merge"
     fix = (
         f"Write a new kubeconfig on {_host(server)} with the command below. Then copy the file "
-        "to this computer and run `edgekube kubeconfig --merge --from cluster.yaml` here."
+        "to this computer and run `edgekube user kubeconfig --merge --from cluster.yaml` here."
     )
-    return fix, f"sudo edgekube kubeconfig --server {shlex.quote(server)} --into cluster.yaml"
+    return fix, f"sudo edgekube user kubeconfig --server {shlex.quote(server)} --into cluster.yaml"
 
 
 def _untrusted(error: ssl.SSLCertVerificationError, server: str) -> Problem:

@@ -179,13 +179,13 @@ def _add_cluster(report: StatusReport, installed: Settings) -> None:
                 "NotAdmitted",
                 join_problem,
                 fix=(
-                    "on the server, run: edgekube board list. If the node was removed, run this "
+                    "on the server, run: edgekube node list. If the node was removed, run this "
                     f"here to join again: {rejoin_command}"
                 ),
             )
         elif member is None:
             fix = (
-                "approve the node on the server (see: edgekube board list), or join with a token: "
+                "approve the node on the server (see: edgekube node list), or join with a token: "
                 f"{INSTALL_COMMAND} --server https://HOST:6443 --token-file FILE"
             )
             report.fail("NotJoined", join_problem or "the node has not joined a cluster", fix=fix)

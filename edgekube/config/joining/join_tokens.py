@@ -72,7 +72,7 @@ class JoinToken:
         if match is None:
             raise InvalidToken(
                 "a join token looks like edge1::<64 hex digits>::<6 characters>.<16 characters>. "
-                "Use the whole line that `edgekube token create` prints"
+                "Use the whole line that `edgekube token add` prints"
             )
         return cls(*match.groups(""))
 

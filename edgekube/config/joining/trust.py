@@ -32,7 +32,7 @@ MAX_DAMAGED_DIGITS = 4
 """A token whose CA hash differs in at most this many of its 64 digits is damaged, not of another cluster."""
 TOKEN_REQUIRED = (
     "a node needs a join token to verify its server. "  # noqa: S105 - This is a message, not a secret.
-    "Create one on the server with `sudo edgekube token create`, and pass it with --token-file FILE. "
+    "Create one on the server with `sudo edgekube token add`, and pass it with --token-file FILE. "
     "To trust whichever server answers instead, which gives that server root on this machine, "
     "pass --insecure-join"
 )
@@ -74,7 +74,7 @@ def required_authority(paths: AgentPaths) -> str:
                 "and their copies are damaged or missing"
             ),
             remedy=(
-                "Create a join token on the server with `sudo edgekube token create`, and pass it to "
+                "Create a join token on the server with `sudo edgekube token add`, and pass it to "
                 "`edgekube install` or `edgekube agent` with --token-file FILE."
             ),
         )

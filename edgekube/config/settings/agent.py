@@ -58,7 +58,7 @@ _GROUPS = {
             "token-file",
             FILE,
             help=(
-                "a file with the join token that `edgekube token create` prints. The output of `edgekube "
+                "a file with the join token that `edgekube token add` prints. The output of `edgekube "
                 "token ca-hash` also works, but an administrator must then approve the node"
             ),
         ),

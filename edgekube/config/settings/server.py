@@ -230,7 +230,7 @@ _GROUPS = {
         Setting(
             "token-file",
             FILE,
-            help="a file with the join token, as printed by `edgekube token create --role server`",
+            help="a file with the join token, as printed by `edgekube token add --role server`",
         ),
         Setting(
             "node-name",

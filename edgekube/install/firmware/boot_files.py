@@ -17,7 +17,7 @@ from edgekube.install.firmware.boot_config_edits import (
 )
 from edgekube.install.steps import FileChange, ProvisionError, Step, UndoLog, content_of, plan_file
 
-OWNER = "edgekube board prepare"
+OWNER = "edgekube node prepare"
 FEATURES = "# features:"
 COUNTRY = "cfg80211.ieee80211_regdom"
 FIRST_BOOT_WORDS = (

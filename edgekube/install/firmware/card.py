@@ -26,7 +26,7 @@ IMAGER_HOOK = 'sh "$(dirname "$0")/edgekube/first-boot.sh"\n'
 class CardSettings:
     """The settings that are written to an SD card and that the board applies at first boot.
 
-    The fields correspond to the options of `edgekube board prepare`.
+    The fields correspond to the options of `edgekube node prepare`.
     """
 
     name: str = ""
@@ -44,7 +44,7 @@ class CardSettings:
 
 
 def name_on(boot: Path) -> str:
-    """Return the host name that `edgekube board prepare` wrote to an SD card.
+    """Return the host name that `edgekube node prepare` wrote to an SD card.
 
     Return "" if the SD card has no such name or has already booted.
     """
@@ -226,6 +226,6 @@ def _notes(boot: Path, layout: catalog.Layout, *, settings: CardSettings) -> lis
         "no --token-file: the board will not join a cluster "
         "until you run `sudo edgekube install` on it": not settings.role,
         "--insecure-join: the board will trust whichever server approves it; "
-        "see edgekube board list": settings.insecure_join and not settings.token,
+        "see edgekube node list": settings.insecure_join and not settings.token,
     }
     return [note for note, applies in notes.items() if applies]

@@ -105,9 +105,7 @@ def layout_of(boot: Path) -> Layout:
             )
         advice = "specify the SD card's small FAT partition, which contains config.txt"
         if loader := describe_loader(boot):
-            advice = (
-                f"{loader}. Install the package on the running machine, then: sudo edgekube board prepare"
-            )
+            advice = f"{loader}. Install the package on the running machine, then: sudo edgekube node prepare"
         raise ProvisionError(f"{boot} is not the boot partition of a Raspberry Pi: {advice}")
     config = (boot / "config.txt").read_text("latin-1")
     return next(

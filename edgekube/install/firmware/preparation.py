@@ -1,4 +1,4 @@
-"""The result of planning `edgekube board prepare`: steps to apply and notes for the user."""
+"""The result of planning `edgekube node prepare`: steps to apply and notes for the user."""
 
 import contextlib
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,4 @@
-"""Compute the steps of `edgekube board prepare` for a running board.
+"""Compute the steps of `edgekube node prepare` for a running board.
 
 The steps update the boot partition and install the files of firmware_config/system/ into /etc.
 """
@@ -96,7 +96,7 @@ def plan_board(
 
 
 def plan_board_undo(root: Path) -> Preparation:
-    """Return the steps that restore all files that `edgekube board prepare` changed.
+    """Return the steps that restore all files that `edgekube node prepare` changed.
 
     Kernel settings return to their original values at the next boot.
     """

@@ -23,7 +23,7 @@ from edgekube.install.firmware.boot_files import plan_edit, text_of
 from edgekube.install.firmware.copying import plan_folder
 from edgekube.install.steps import FileChange, ProvisionError, Step, content_of, plan_file
 
-OWNER = "edgekube board try"
+OWNER = "edgekube node try-boot"
 SLOTS = ("slot-a", "slot-b")
 TRYBOOT = "tryboot.txt"
 PARAMETER = "edgekube.trial"

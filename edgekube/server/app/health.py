@@ -53,7 +53,7 @@ class ServerHealthMonitor:
                 reason=NOT_WRITABLE,
                 message=NOT_WRITABLE_MESSAGE,
                 remedy="Most servers must be running, and their disks must be writable. List their states:",
-                command="sudo edgekube etcd member-list",
+                command="sudo edgekube admin etcd list",
             )
 
     async def server_problems(self) -> Sequence[ServerProblem]:

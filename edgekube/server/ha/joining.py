@@ -229,7 +229,7 @@ async def _join_with_certificate(
 def _join_with_token(options: ServerOptions, request: ServerJoinRequest) -> ServerJoinAnswer:
     if options.token_file is None:
         raise MembershipError(
-            "--server requires --token-file, with a token from `edgekube token create --role server`"
+            "--server requires --token-file, with a token from `edgekube token add --role server`"
         )
     token = JoinToken.read(options.token_file)
     attempt = _attempt(ServerPaths(options.data_dir))

@@ -102,7 +102,7 @@ class Roster:
             leaving = [each for each in all_members if each.name == name or each.address in addresses]
             if not servers and not leaving:
                 raise NotFound(
-                    f"there is no server {name!r}. To list the servers, run: edgekube etcd member-list"
+                    f"there is no server {name!r}. To list the servers, run: edgekube admin etcd list"
                 )
             if self._election.identity in servers:
                 raise Conflict(f"{name} is the only server that is running, so it cannot be removed")
@@ -116,7 +116,7 @@ class Roster:
         log.info("server %s was removed", name)
 
     async def describe(self) -> list[dict[str, Any]]:
-        """Return the status of each etcd member for `edgekube etcd member-list`. No quorum is needed."""
+        """Return the status of each etcd member for `edgekube admin etcd list`. No quorum is needed."""
         all_members = sorted(await members.list_members(self._client), key=lambda member: member.name)
         return list(await gather(*map(self._describe, all_members)))
 
@@ -218,7 +218,7 @@ class Roster:
         except StoreUnavailable as error:
             hint = (
                 "servers join one at a time, and only while all other servers are running. To "
-                "remove an offline server, run: edgekube etcd leave NAME"
+                "remove an offline server, run: edgekube admin etcd remove NAME"
             )
             raise ServiceUnavailable(f"{error} ({hint})") from error
         return ",".join(

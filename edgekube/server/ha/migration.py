@@ -132,7 +132,7 @@ def to_sqlite(paths: ServerPaths) -> list[str]:
     if state.peers and state.phase is not Phase.FOUNDING:
         raise MembershipError(
             "cannot move the cluster state from etcd to SQLite, because the cluster has more "
-            f"servers ({', '.join(state.peers)}). Remove them first with `edgekube etcd leave "
+            f"servers ({', '.join(state.peers)}). Remove them first with `edgekube admin etcd remove "
             "NAME`. If they are permanently lost, run `edgekube server --cluster-reset`"
         )
     _export(paths, state)

@@ -41,7 +41,7 @@ HMAC_FIELD = "server-token-hmac"
 SERVERS_FIELD = "servers"
 """The names and addresses of the servers that have used a token, separated by commas."""
 SIGNED_FIELDS = ("created", "expiration", USES, USED_BY, SERVERS_FIELD)
-HINT = "Create a new token on a server: edgekube token create --role server"
+HINT = "Create a new token on a server: edgekube token add --role server"
 CLOCK_SLACK_SECONDS = 300
 """The time by which a server's clock may be behind the clock of the server that created a token."""
 MAX_USES = 10

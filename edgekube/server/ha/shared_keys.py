@@ -64,8 +64,8 @@ class SharedSecretsEncryption(SecretsEncryption):
             if offline := [each.name for each in servers if each not in self._election.alive]:
                 raise StoreUnavailable(
                     "all servers must be running to rotate the encryption key. Start "
-                    f"{', '.join(offline)}, or remove each offline server with: edgekube etcd "
-                    "leave NAME"
+                    f"{', '.join(offline)}, or remove each offline server with: edgekube admin etcd "
+                    "remove NAME"
                 )
             await self._distribute_keys(servers, old | new, term=leader)
             await self._distribute_keys(servers, new | old, term=leader)

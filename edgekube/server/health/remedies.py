@@ -193,7 +193,7 @@ CONDITIONS: Mapping[str, Remedy] = {
             "Without a watchdog, the board is not reset if it hangs. Run this command on the node "
             "to enable it:"
         ),
-        "sudo edgekube board prepare",
+        "sudo edgekube node prepare",
     ),
     "OverBudget": Remedy(
         "Warning",
@@ -205,7 +205,7 @@ CONDITIONS: Mapping[str, Remedy] = {
             "Wait until midnight, or raise the node's daily budget for network traffic or disk "
             "writes. Show today's usage:"
         ),
-        "edgekube top boards {name}",
+        "edgekube node list {name}",
     ),
     "WeakWifi": Remedy(
         "Warning",

@@ -316,7 +316,7 @@ class JoinHandler:
             )
         raise Unauthorized(
             f"join token {match[1]} is unknown: it was deleted or mistyped. Create a new one "
-            "with `edgekube token create`"
+            "with `edgekube token add`"
         )
 
     async def _find(self, client: Client, attempt: _ValidatedRequest) -> Request | None:
@@ -376,14 +376,14 @@ class JoinHandler:
         needs_token = self.needs_token or ipaddress.ip_address(attempt.address).is_global
         if token is None:
             if needs_token:
-                raise Forbidden("this server requires a join token. Create one with `edgekube token create`")
+                raise Forbidden("this server requires a join token. Create one with `edgekube token add`")
             return NO_TOKEN
         objection = token.rejection_reason(attempt.name, attempt.csr_info.serial, now=self.clock())
         # A node may have used up its token without receiving its certificates, for example in a power cut.
         if objection and needs_token and not await _is_member(client, attempt.name, attempt.csr_info.key):
             raise Forbidden(
                 f"{objection[1]}, and this server requires a valid join token. Create one with "
-                "`edgekube token create`"
+                "`edgekube token add`"
             )
         return token.id if objection or token.uses is not None else ""
 

@@ -87,7 +87,7 @@ class JoinQuota:
         ):
             raise TooManyRequests(
                 "too many boards are waiting for approval. Approve or deny some of them (see "
-                "`edgekube board list`), or give this board a new join token"
+                "`edgekube node list`), or give this board a new join token"
             )
         with contextlib.suppress(NotFound, Conflict):
             version = oldest.metadata.resource_version

@@ -246,7 +246,7 @@ class ReplacedKeys:
             return await client.patch(NODES, key_of(node), patch)
         except StatusError as error:
             # As with a deletion, an admission webhook must not keep the server from starting.
-            log.warning("could not replace the key (%s). Run `edgekube board remove %s`", error, name)
+            log.warning("could not replace the key (%s). Run `edgekube node remove %s`", error, name)
             return node
 
 

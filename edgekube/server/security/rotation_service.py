@@ -1,4 +1,4 @@
-"""Serve the requests of `edgekube certificate`, and move this server through the phases of a CA rotation.
+"""Serve `edgekube admin certificate`, and move this server through the phases of a CA rotation.
 
 No server coordinates a rotation, because every server restarts during it. Instead, each server polls the
 others and calls `plan`, which lets them enter each phase one at a time in the order of their names. The new
@@ -197,7 +197,7 @@ class RotationService:
 
     @property
     def routes(self) -> Sequence[Route]:
-        """The API routes for `edgekube certificate`."""
+        """The API routes for `edgekube admin certificate`."""
         handlers: dict[tuple[str, str], Callable[[Request], Awaitable[Response]]] = {
             ("GET", ""): self._handle_check,
             ("POST", "/rotate"): self._handle_reissue,
@@ -322,7 +322,7 @@ class RotationService:
         if offline := [each.name for each in servers if not each.is_ready]:
             raise ServiceUnavailable(
                 f"all servers must be ready to rotate certificates. Start {', '.join(offline)} and try "
-                "again. Remove a lost or stolen server with: edgekube etcd leave NAME"
+                "again. Remove a lost or stolen server with: edgekube admin etcd remove NAME"
             )
         return servers
 
@@ -353,7 +353,7 @@ class RotationService:
         if any(each.phase is not Phase.COMPLETE for each in await self._ready_servers()):
             raise Conflict(
                 "a CA rotation is already in progress. To complete it now, run: "
-                "sudo edgekube certificate rotate-ca --finish. After a theft, use --overlap 0 instead, "
+                "sudo edgekube admin certificate rotate-ca --finish. After a theft, use --overlap 0 instead, "
                 "which also replaces the keys of that rotation"
             )
         now = datetime.now(UTC)
@@ -389,8 +389,8 @@ def _stalled_problem(obstacle: str) -> Problem:
         reason=STALLED,
         message=f"The CA rotation cannot continue, so old credentials may still be valid: {obstacle}",
         remedy=(
-            "Start all servers, or remove each lost server with `edgekube etcd leave NAME`. The rotation "
+            "Start all servers, or remove lost servers with `edgekube admin etcd remove NAME`. The rotation "
             "then continues by itself. To show its state, run:"
         ),
-        command="sudo edgekube certificate check",
+        command="sudo edgekube admin certificate check",
     )

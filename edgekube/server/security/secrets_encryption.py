@@ -3,8 +3,8 @@
 The keys are stored in the server's directory, in an EncryptionConfiguration that only root can read.
 
 Old values of updated or deleted Secrets can stay on a disk for a long time. They become unreadable once the
-key is rotated and the old key is overwritten. The key is rotated by `edgekube secrets-encrypt rotate-keys`,
-and automatically within an hour after a Secret is updated or deleted.
+key is rotated and the old key is overwritten. The key is rotated by `edgekube admin secrets-encrypt
+rotate-keys`, and automatically within an hour after a Secret is updated or deleted.
 """
 
 import asyncio

@@ -25,7 +25,7 @@ EMPTY_RESTORE_REMEDY = (
 REPLACEABLE_FILES = {
     "admin-token": "It was replaced by a new token",
     "node-token": "It was replaced by a new token",
-    server_files.ROTATION: "If a CA rotation was in progress, check it with `edgekube certificate check`",
+    server_files.ROTATION: "If a CA rotation was in progress, run `edgekube admin certificate check`",
     **dict.fromkeys(
         server_files.HISTORY_FILES, "Nodes that missed a CA rotation must now join again with a token"
     ),

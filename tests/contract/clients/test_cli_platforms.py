@@ -105,7 +105,7 @@ async def test_edgekube_cli_client_commands_work_on_simulated_macos_and_windows(
         platform,
         ["apply", "-f", str(manifest)],
         ["get", "deploy", "web", "-o", "yaml"],
-        ["token", "create"],
+        ["token", "add"],
         ["token", "list"],
         ["version"],
         ["delete", "-f", str(manifest), "--wait=false"],
@@ -116,7 +116,7 @@ async def test_edgekube_cli_client_commands_work_on_simulated_macos_and_windows(
         "deployment.apps/web created\nconfigmap/settings created\n",
         "kind: Deployment",
         "edge1::",
-        "made by edgekube token create",
+        "made by edgekube token add",
         "Server Version:",
         'configmap "settings" deleted',
     )

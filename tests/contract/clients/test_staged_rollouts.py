@@ -1,4 +1,4 @@
-"""Tests `edgekube staged-rollout` and kubectl against the controllers.
+"""Tests `edgekube rollout` and kubectl against the controllers.
 
 The fake node declares no features, so a rollout stays blocked until a command changes it.
 """
@@ -71,10 +71,10 @@ async def test_kubectl_rollout_undo_keeps_the_policy_of_a_deployment(cluster):
 
 
 async def test_command_shows_and_controls_a_rollout(cluster, capsys, monkeypatch):
-    monkeypatch.setattr("edgekube.cli.cluster.staged_rollout.POLL_SECONDS", 0.02)
+    monkeypatch.setattr("edgekube.cli.rollout.staged.POLL_SECONDS", 0.02)
 
     async def command(line, code=0):
-        arguments = ["staged-rollout", *line.split(), "--kubeconfig", str(cluster.config)]
+        arguments = ["rollout", *line.split(), "--kubeconfig", str(cluster.config)]
         assert await asyncio.to_thread(run, arguments) == code
         return " ".join(capsys.readouterr().out.split())
 

@@ -89,7 +89,7 @@ def test_shell_completion_completes_command_names(typed, command, tmp_path):
 def test_get_command_does_not_import_slow_libraries():
     """Importing these libraries would take half of the command's run time."""
     code = (
-        "import edgekube.cli.main, edgekube.cli.kube.get, sys; print([m for m in ('msgspec', 'asyncio', "
+        "import edgekube.cli.main, edgekube.cli.kubectl.get, sys; print([m for m in ('msgspec', 'asyncio', "
         "'dataclasses') if m in sys.modules])"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

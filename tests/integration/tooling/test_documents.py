@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from edgekube.cli.commands import BY_NAME, belongs_to_kubectl, build_parser, resolve
+from edgekube.cli.commands import BY_NAME, build_parser, resolve
+from edgekube.cli.kubectl.program import arguments_for
 from edgekube.cli.parsing import split_command_name
 from tests.support.paths import REPO_ROOT
 
@@ -64,7 +65,7 @@ def test_commands_in_the_documentation_are_valid(name):
         elif program == "edgekube" and len(words) > 1 and "…" not in words:
             command, rest = split_command_name(words[1 : words.index(">") if ">" in words else None])
             # A sentence may name a command without its required arguments.
-            if command and not belongs_to_kubectl(command, rest) and resolve(BY_NAME[command], rest)[1]:
+            if command and arguments_for([command], {}) is None and resolve(BY_NAME[command], rest)[1]:
                 build_parser(BY_NAME[command]).parse(rest)
             checked += 1
         elif program == "pytest":
@@ -82,7 +83,7 @@ def test_edgekube_commands_in_the_code_blocks_of_every_page_are_valid():
     parser_of = functools.cache(lambda command: build_parser(BY_NAME[command]))
     for line in set(lines):
         command, rest = split_command_name(line.split())
-        if not belongs_to_kubectl(command, rest):
+        if arguments_for([command], {}) is None:
             parser_of(command).parse(rest)
 
 

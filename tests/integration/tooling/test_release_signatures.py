@@ -93,4 +93,4 @@ def test_install_bundle_is_not_built_from_a_tampered_release(tmp_path, keys):
     bundle.verify_released_package(folder / PACKAGE, keyring)
     replace_package(folder)
     with pytest.raises(ProvisionError, match="does not match the signed"):
-        run(["bundle", f"--package={folder / PACKAGE}", f"--keyring={keyring}"])
+        run(["admin", "bundle", f"--package={folder / PACKAGE}", f"--keyring={keyring}"])

@@ -41,12 +41,12 @@ class Laptop:
 
     def prepare(self, boot: Path, name: str, *more: object) -> None:
         token = self.lan.directory / "token"
-        token.write_text(self.lan.run([BIN / "edgekube", "token", "create", "--kubeconfig", self.kubeconfig]))
+        token.write_text(self.lan.run([BIN / "edgekube", "token", "add", "--kubeconfig", self.kubeconfig]))
         joining = ["--name", name, "--server", f"https://{LAPTOP}:6443", "--token-file", token]
         self.lan.run(
             [
                 BIN / "edgekube",
-                "board",
+                "node",
                 "prepare",
                 boot,
                 *joining,

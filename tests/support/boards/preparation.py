@@ -1,4 +1,4 @@
-"""Runs `edgekube board prepare` with typical flags."""
+"""Runs `edgekube node prepare` with typical flags."""
 
 import json
 
@@ -17,7 +17,7 @@ WIFI_KEY = "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
 @pytest.fixture
 def prepare(capsys):
     def call(*args):
-        assert run(["board", "prepare", *map(str, args), "-o", "json"]) == 0
+        assert run(["node", "prepare", *map(str, args), "-o", "json"]) == 0
         return json.loads(capsys.readouterr().out)
 
     return call

@@ -86,7 +86,7 @@ def bundle_of(package: Path, folder: Path, *, included: tuple[str, ...] = ()) ->
                 *(f"--image={each}" for each in Path(images).iterdir()),
                 *(f"--include={each}" for each in included),
             ]
-            run(BIN / "edgekube", "bundle", "--package", package, "--output", output, *more)
+            run(BIN / "edgekube", "admin", "bundle", "--package", package, "--output", output, *more)
 
     run(
         "cp",

@@ -38,7 +38,7 @@ def laptop(tmp_path_factory):
         url = f"https://{SERVER.address}:6443"
         audit = "--audit-log-path /var/log/audit.log"
         SERVER.run(f"edgekube install both --tls-san fleet.example.com {audit} --wait 5m")
-        token = SERVER.run("edgekube token create")
+        token = SERVER.run("edgekube token add")
         join = (
             f"cat >token && edgekube install agent --server {url} --token-file token --max-pods 30 --wait 5m"
         )
@@ -57,8 +57,8 @@ def laptop(tmp_path_factory):
             "board_prepare": False,
         }
         (home / "group_vars/all.yml").write_text(yaml.safe_dump(variables))
-        admin = SERVER.run(f"edgekube kubeconfig --server {url}")
-        control_node.run("edgekube", "kubeconfig", "--from=-", "--name=shed", "--merge", stdin=admin)
+        admin = SERVER.run(f"edgekube user kubeconfig --server {url}")
+        control_node.run("edgekube", "user", "kubeconfig", "--from=-", "--name=shed", "--merge", stdin=admin)
         control_node.kubectl("wait", "--for=condition=Ready", "node", "--all", "--timeout=300s")
         yield control_node
 

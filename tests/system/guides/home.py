@@ -116,9 +116,10 @@ class Home:
             self._install_cluster()
             self.has_cluster = True
         # The previous page may have replaced the certificate authorities.
-        kubeconfig = self.machines["pi1"].run(f"edgekube kubeconfig --server {SERVER_URL}")
+        kubeconfig = self.machines["pi1"].run(f"edgekube user kubeconfig --server {SERVER_URL}")
         self._laptop.run(
-            f"rsync -a --delete /srv/home/ {HOME}/ && sudo -iu {USER} edgekube kubeconfig --merge --from -",
+            f"rsync -a --delete /srv/home/ {HOME}/ && "
+            f"sudo -iu {USER} edgekube user kubeconfig --merge --from -",
             stdin=kubeconfig,
         )
         self._laptop.wait_until(f"sudo -iu {USER} kubectl wait --for=condition=Ready nodes --all")
@@ -134,12 +135,12 @@ class Home:
         spare = self.machines[SPARE]
         self._uninstall(spare)
         self._install_package(spare)
-        self.machines["pi1"].attempt(f"edgekube board remove {SPARE} --ignore-not-found")
+        self.machines["pi1"].attempt(f"edgekube node remove {SPARE} --ignore-not-found")
 
     def _install_cluster(self) -> None:
         server = self.machines["pi1"]
         server.run("edgekube install both --wait 5m")
-        token = server.run("edgekube token create")
+        token = server.run("edgekube token add")
         join = f"cat > token && edgekube install agent --server {SERVER_URL} --token-file token --wait 5m"
         self._on_each(("pi2", "pi3"), lambda machine: machine.run(join, stdin=token))
         self.machines["pi1"].wait_until("edgekube get node pi1 pi2 pi3")

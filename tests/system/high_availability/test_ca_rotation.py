@@ -59,7 +59,7 @@ def outcomes(servers, disk, token):
 
 
 def certificate(servers, name, *arguments):
-    done = servers.edgekube(name, "certificate", *arguments)
+    done = servers.edgekube(name, "admin", "certificate", *arguments)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -79,7 +79,9 @@ def test_interrupted_rotation_completes_and_every_server_refuses_the_stolen_cred
     eventually(lambda: ca_rotation.load(root).phase is ca_rotation.Phase.OVERLAP, seconds=180, interval=0.02)
     lab.cut_power("server2")
     lab.start(["server2"])
-    eventually(lambda: servers.edgekube("server1", "certificate", "check").returncode == 0, interval=1)
+    eventually(
+        lambda: servers.edgekube("server1", "admin", "certificate", "check").returncode == 0, interval=1
+    )
     print(certificate(servers, "server1", "rotate-ca", "--finish"))
 
     assert not any(outcomes(servers, disk, token).values())

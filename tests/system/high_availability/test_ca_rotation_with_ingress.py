@@ -32,7 +32,7 @@ def test_no_request_to_an_ingress_fails_during_a_ca_rotation(tmp_path):
         command = sandbox.enter(handle, ("sh", "-c", loop))
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as client:
             try:
-                done = cluster.edgekube("certificate", "rotate-ca", "--overlap=0")
+                done = cluster.edgekube("admin", "certificate", "rotate-ca", "--overlap=0")
                 assert done.returncode == 0, done.stderr
                 publish("after.example.com")
             finally:

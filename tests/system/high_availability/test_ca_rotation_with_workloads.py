@@ -26,7 +26,7 @@ pytestmark = [
     pytest.mark.attack("stolen server", "uses the server's credentials after a CA rotation"),
 ]
 ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
-ROTATE = (str(BIN / "edgekube"), "certificate", "rotate-ca", "--overlap", "0", "--data-dir")
+ROTATE = (str(BIN / "edgekube"), "admin", "certificate", "rotate-ca", "--overlap", "0", "--data-dir")
 EXPECTED = {
     "API": {"admin", "admin-token", "node-token", "forged-with-client-ca"},
     "peer port": {"peer", "forged-with-peer-ca"},
@@ -70,7 +70,7 @@ def ready_condition(node):
 
 
 def waiting_nodes(tools):
-    done = tools.edgekube("certificate", "check", "-o", "json")
+    done = tools.edgekube("admin", "certificate", "check", "-o", "json")
     return json.loads(done.stdout)["waitingNodes"] if done.stdout else None
 
 

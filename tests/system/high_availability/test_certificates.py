@@ -87,7 +87,7 @@ def test_node_with_expired_certificates_rejoins_with_same_key_after_approval(con
     assert has_expired(paths.broker_certificate.read_bytes())
     control_plane.lab.power("node2", "on")
     eventually(paths.join_status.exists, "the node requests to join", 180)
-    control_plane.edgekube("server3", "board", "approve", "node2").check_returncode()
+    control_plane.edgekube("server3", "node", "approve", "node2").check_returncode()
     control_plane.wait_logs()
     assert paths.key.read_bytes() == key
 

@@ -72,7 +72,7 @@ def test_two_servers_share_external_etcd_and_fail_over(lab, tmp_path):
         lambda: control_plane.attempt("server1", CONFIG_MAPS, "POST", {"metadata": {"name": "early"}}),
         "the first server responds",
     )
-    assert "--cluster-init" in control_plane.edgekube("server1", "etcd", "member-list").stderr
+    assert "--cluster-init" in control_plane.edgekube("server1", "admin", "etcd", "list").stderr
     lab.power("server1", "off")
     start_server(lab, "server1", store)
     eventually(
@@ -84,9 +84,7 @@ def test_two_servers_share_external_etcd_and_fail_over(lab, tmp_path):
         "a second server cannot initialize the same etcd",
     )
     lab.power("server2", "off")
-    (tmp_path / "token").write_text(
-        control_plane.edgekube("server1", "token", "create", "--role=server").stdout
-    )
+    (tmp_path / "token").write_text(control_plane.edgekube("server1", "token", "add", "--role=server").stdout)
     start_server(
         lab,
         "server2",
@@ -104,4 +102,4 @@ def test_two_servers_share_external_etcd_and_fail_over(lab, tmp_path):
     eventually(
         lambda: "is now the leader" in control_plane.log("server2"), "the second server becomes the leader"
     )
-    assert control_plane.edgekube("server2", "etcd", "leave", "server1").returncode == 0
+    assert control_plane.edgekube("server2", "admin", "etcd", "remove", "server1").returncode == 0

@@ -137,7 +137,7 @@ def test_each_of_three_servers_serves_pod_exec_and_node_metrics_and_events(contr
         assert control_plane.call(name, f"{CORE}/events")["items"]
     printed = checked_stdout(
         control_plane.tools.edgekube(
-            "kubeconfig", "--data-dir", str(control_plane.lab.paths_of("server3").root.parent)
+            "user", "kubeconfig", "--data-dir", str(control_plane.lab.paths_of("server3").root.parent)
         )
     )
     url = f"https://{control_plane.virtual_ip}:6443"
@@ -149,7 +149,7 @@ def test_each_of_three_servers_serves_pod_exec_and_node_metrics_and_events(contr
 def test_secrets_encryption_key_is_rotated_on_all_servers(control_plane):
     paths = [control_plane.lab.paths_of(name) for name in control_plane.names]
     before = paths[0].encryption_config.read_text()
-    checked_stdout(control_plane.edgekube("server3", "secrets-encrypt", "rotate-keys"))
+    checked_stdout(control_plane.edgekube("server3", "admin", "secrets-encrypt", "rotate-keys"))
     (after,) = {each.encryption_config.read_text() for each in paths}
     assert after != before and after.count("aesgcmkey") == 1
     disk = b"".join(file.read_bytes() for file in paths[1].etcd.rglob("*.wal"))
@@ -160,7 +160,7 @@ def test_secrets_encryption_key_is_rotated_on_all_servers(control_plane):
 def test_joining_server_is_refused_for_wrong_token_role_or_duplicate_name_or_different_settings(
     control_plane,
 ):
-    token = checked_stdout(control_plane.edgekube("server2", "token", "create", "--role", "server")).strip()
+    token = checked_stdout(control_plane.edgekube("server2", "token", "add", "--role", "server")).strip()
     request = {"name": "new", "address": "10.50.0.77", "settings": {}, "isExternal": False, "token": token}
     for change, expected_message in (
         ({"token": control_plane.tools.paths.node_token.read_text()}, "--role server"),
@@ -182,7 +182,7 @@ def test_joining_server_is_refused_for_wrong_token_role_or_duplicate_name_or_dif
         "the use of the token is recorded as an event",
     )
     create(control_plane, "server2", "beside-a-learner")
-    checked_stdout(control_plane.edgekube("server1", "etcd", "leave", "new"))
+    checked_stdout(control_plane.edgekube("server1", "admin", "etcd", "remove", "new"))
     control_plane.wait_healthy()
 
 
@@ -197,15 +197,17 @@ def test_server_whose_data_was_deleted_rejoins_the_cluster_with_a_new_token(cont
         "the kubernetes Service lists only the running servers",
     )
     assert "server server2: its etcd" in control_plane.edgekube("server1", "doctor", "--fleet").stdout
-    assert "Start server2" in control_plane.edgekube("server1", "secrets-encrypt", "rotate-keys").stderr
-    assert "no majority" in control_plane.edgekube("server1", "etcd", "leave", "server3").stderr
+    assert (
+        "Start server2" in control_plane.edgekube("server1", "admin", "secrets-encrypt", "rotate-keys").stderr
+    )
+    assert "no majority" in control_plane.edgekube("server1", "admin", "etcd", "remove", "server3").stderr
     shutil.rmtree(control_plane.lab.paths_of("server2").root)
     control_plane.lab.power("server2", "on")
     assert (
         len(
             json.loads(
                 checked_stdout(
-                    control_plane.edgekube("server2", "etcd", "member-list", "--wait", "3", "-o", "json")
+                    control_plane.edgekube("server2", "admin", "etcd", "list", "--wait", "3", "-o", "json")
                 )
             )["members"]
         )
@@ -244,7 +246,7 @@ def test_cluster_reset_flag_recovers_from_losing_two_of_three_servers_and_both_c
     with pytest.raises(Refused, match="503"):
         create(control_plane, "server3", "refused")
     assert control_plane.call("server3", f"{CORE}/pods?resourceVersion=0")["items"]
-    assert control_plane.edgekube("server3", "etcd", "member-list").stdout.count("does not answer") == 2
+    assert control_plane.edgekube("server3", "admin", "etcd", "list").stdout.count("does not answer") == 2
     assert control_plane.ask_service()
     control_plane.lab.power("server3", "off")
     control_plane.offline("server3", "server", "--cluster-reset")
@@ -304,7 +306,7 @@ def test_servers_that_each_restore_same_snapshot_form_one_cluster(control_plane)
 def test_removed_servers_refuse_to_start_instead_of_creating_new_cluster(control_plane):
     control_plane.lab.power("server3", "off")
     eventually(
-        lambda: control_plane.edgekube("server2", "etcd", "leave", "server3").returncode == 0,
+        lambda: control_plane.edgekube("server2", "admin", "etcd", "remove", "server3").returncode == 0,
         "server3 is removed from etcd",
     )
     control_plane.lab.power("server3", "on")
@@ -314,14 +316,14 @@ def test_removed_servers_refuse_to_start_instead_of_creating_new_cluster(control
     )
     control_plane.lab.power("server3", "off")
     # The first server, which has --cluster-init in its command line, removes itself.
-    checked_stdout(control_plane.edgekube("server1", "etcd", "leave", "server1"))
+    checked_stdout(control_plane.edgekube("server1", "admin", "etcd", "remove", "server1"))
     eventually(
         lambda: control_plane.log("server1").count("was removed from its cluster") > 1,
         "the removed server refuses to start",
     )
     control_plane.lab.power("server1", "off")
     assert_cluster_intact(control_plane, "server2")
-    assert "only server" in control_plane.edgekube("server2", "etcd", "leave", "server2").stderr
+    assert "only server" in control_plane.edgekube("server2", "admin", "etcd", "remove", "server2").stderr
 
 
 def test_migration_from_etcd_to_sqlite_and_back_keeps_data_and_containers(control_plane):
@@ -331,7 +333,11 @@ def test_migration_from_etcd_to_sqlite_and_back_keeps_data_and_containers(contro
         revision_of(control_plane.call("server2", LEASES, "POST", {"metadata": {"name": "on-etcd"}}))
     ]
     lab.power("server2", "off")
-    flags = control_plane.offline("server2", "store", "migrate", "--to", "sqlite").rpartition(": ")[2].split()
+    flags = (
+        control_plane.offline("server2", "admin", "store", "migrate", "--to", "sqlite")
+        .rpartition(": ")[2]
+        .split()
+    )
     argv = (
         str(BIN / "edgekube"),
         "server",
@@ -356,5 +362,5 @@ def test_migration_from_etcd_to_sqlite_and_back_keeps_data_and_containers(contro
         checked_stdout(control_plane.edgekube("server2", "snapshot", "prune", "--snapshot-retention", "0"))
         assert "snapshot-" in control_plane.edgekube("server2", "snapshot", "ls").stdout
         lab.power("server2", "off")
-        control_plane.offline("server2", "store", "migrate", "--to", "etcd")
+        control_plane.offline("server2", "admin", "store", "migrate", "--to", "etcd")
     assert revisions == sorted(set(revisions))

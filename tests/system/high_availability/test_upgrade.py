@@ -48,7 +48,7 @@ CLI_COMMANDS = (
     "get all -o yaml",
     "get boards",
     "logs node2 --tail=1",
-    "etcd member-list",
+    "admin etcd list",
     "token list",
 )
 

@@ -107,11 +107,11 @@ class Site(LabCluster):
 
     def token(self, *flags):
         file = self.lab.options.directory / f"token-{time.monotonic_ns()}"
-        file.write_text(self.run_cli("token", "create", *flags))
+        file.write_text(self.run_cli("token", "add", *flags))
         return file
 
     def waiting(self):
-        return json.loads(self.run_cli("board", "list", "--waiting", "-o", "json"))["waiting"]
+        return json.loads(self.run_cli("node", "list", "--waiting", "-o", "json"))["waiting"]
 
     def containers(self, machine):
         return self.lab.run(machine, ["pgrep", "-x", "conmon"]).stdout.split()

@@ -91,19 +91,19 @@ def test_node_with_insecure_join_flag_joins_after_approval_and_cannot_rejoin_aft
     site, record_property
 ):
     card = site.boot_agent("node3", "--insecure-join", serial="10000000c0ffee00")
-    line = wait_for_join_status(card, "board approve .*")
+    line = wait_for_join_status(card, "node approve .*")
     record_property("join status", join_status.read(card).splitlines()[1:])
     assert re.search(
-        rf"node3 +{line.split()[-1]} +10000000c0ffee00 .* 10.50.0.12 ", site.run_cli("board", "list")
+        rf"node3 +{line.split()[-1]} +10000000c0ffee00 .* 10.50.0.12 ", site.run_cli("node", "list")
     )
     site.run_cli(*line.split())
     site.ready("node3")
     eventually(
-        lambda: re.search("node3 +Ready +10000000c0ffee00", site.run_cli("board", "list")),
+        lambda: re.search("node3 +Ready +10000000c0ffee00", site.run_cli("node", "list")),
         "the node is listed as Ready",
     )
     assert join_status.read(card) == ""
-    site.run_cli("board", "remove", "node3")
+    site.run_cli("node", "remove", "node3")
     message = eventually(
         lambda: re.search("this board was removed.*", site.log("node3")),
         "the removed node has tried to join again",
@@ -111,7 +111,7 @@ def test_node_with_insecure_join_flag_joins_after_approval_and_cannot_rejoin_aft
     )
     wait_for_join_status(card, "this board was removed")
     record_property("message for the removed node", message[0])
-    assert "node3" not in site.run_cli("board", "list")
+    assert "node3" not in site.run_cli("node", "list")
 
 
 def test_node_joins_when_its_network_and_ip_address_come_up_late(site):
@@ -119,7 +119,7 @@ def test_node_joins_when_its_network_and_ip_address_come_up_late(site):
     card = site.enroll("client1", "late", "--server=auto")
     wait_for_join_status(card, "no server answers")
     site.lab.run("client1", ["ip", "link", "set", "eth0", "up"])
-    line = wait_for_join_status(card, "board approve .*")
+    line = wait_for_join_status(card, "node approve .*")
     assert site.waiting()[0]["address"].startswith("fe80:")
     site.run_cli(*line.split())
     site.lab.run("client1", ["ip", "address", "add", "10.50.0.250/24", "dev", "eth0"])
@@ -138,7 +138,7 @@ def test_join_token_is_rejected_when_expired_exhausted_or_deleted(site, record_p
     wait_until_joined(card)
     thief = site.enroll("client2", "thief", "--server", SERVER, "--token-file", str(once))
     record_property("message for the stolen token", wait_for_join_status(thief, "join token .* used up.*"))
-    site.run_cli("token", "delete", JoinToken.parse(once.read_text()).id)
+    site.run_cli("token", "remove", JoinToken.parse(once.read_text()).id)
     record_property("message for the deleted token", wait_for_join_status(thief, "join token .* unknown.*"))
     assert "thief" not in site.kubectl("get", "nodes")
 
@@ -162,7 +162,7 @@ def test_joining_node_with_a_duplicate_name_is_renamed_and_the_existing_node_kee
     record_property(
         "message for the taken name", wait_for_join_status(card, "the name node1 belongs to another board.*")
     )
-    site.run_cli("board", "approve", "node1")
+    site.run_cli("node", "approve", "node1")
     site.ready("node1-abcd1234")
     assert (site.containers("node1"), site.containers("node3")) == (before, [])
     assert before and site.log("server1", "server").count("node1 disconnected") == disconnects
@@ -190,7 +190,7 @@ def test_cloned_sd_card_cannot_take_over_original_node_or_its_pods(site, record_
     message = wait_for_join_status(copy, "this SD card was moved or copied.*")
     record_property(f"message for the clone, {time.monotonic() - started_at:.0f} s after its start", message)
     assert site.containers("node5") == []
-    site.run_cli(*wait_for_join_status(copy, r"board approve \S+").split(), "--name", "second")
+    site.run_cli(*wait_for_join_status(copy, r"node approve \S+").split(), "--name", "second")
     site.ready("second")
     site.ready("pi")
     eventually(lambda: reported() == status, "the pod's status is the one from the original node")
@@ -225,20 +225,20 @@ def test_nodes_join_only_their_own_cluster_despite_impostor_servers_and_packet_l
         assert all(wait_until_joined(card).server == server for server, card in cards)
         record_property("nodes with a token", "6 of 6 joined their own cluster")
         card = site.enroll("router", "blank", "--server=auto")
-        assert "approved" in impostor("board", "approve", "blank", "--wait=50s", "--pin=2222-2222-2222")
+        assert "approved" in impostor("node", "approve", "blank", "--wait=50s", "--pin=2222-2222-2222")
         record_property(
             "message for the impostor's approval",
             wait_for_join_status(card, "https://10.50.0.12:6443: approved without the board's PIN"),
         )
         pin = wait_for_join_status(card, "--pin .*")
         eventually(lambda: any(each["needsPin"] for each in site.waiting()), "the join request needs the PIN")
-        assert "--pin PIN" in site.edgekube("board", "approve", "blank").stderr
-        site.run_cli("board", "approve", "blank", *pin.split())
+        assert "--pin PIN" in site.edgekube("node", "approve", "blank").stderr
+        site.run_cli("node", "approve", "blank", *pin.split())
         assert wait_until_joined(card).server == SERVER
     assert "blank" not in neighbor("get", "nodes")
     captured = capture_file.read_text()
     assert token.secret not in captured and pin.split()[1] not in captured
-    site.run_cli("board", "remove", "blank")
+    site.run_cli("node", "remove", "blank")
     replayed = site.lab.run(
         "node5", ["curl", "-sk", "-d", captured.splitlines()[0], f"{SERVER}/edgekube/v1/join"]
     ).stdout
@@ -291,7 +291,7 @@ def test_node_with_expired_certificate_is_refused_until_approved_again(site, rec
     )
     assert not site.api.node_ready("node1")
     eventually(lambda: site.containers("node1"), "the node runs its pod while it waits")
-    site.run_cli("board", "approve", "node1")
+    site.run_cli("node", "approve", "node1")
     site.ready("node1")
     assert card.key.read_bytes() == key
 
@@ -306,7 +306,7 @@ def test_coap_discovery_is_only_answered_on_local_network(site):
 def test_flood_of_join_requests_does_not_block_legitimate_nodes(site, record_property, addresses):
     early = site.enroll("router", "early", "--server=auto")
     file = site.token()
-    line = wait_for_join_status(early, "board approve .*")
+    line = wait_for_join_status(early, "node approve .*")
     before = server_memory(site)
     with subprocess.Popen(
         site.lab.command("client1", [*ATTACKER, "flood", "10.50.0.2", "10000", str(addresses)])
@@ -319,7 +319,7 @@ def test_flood_of_join_requests_does_not_block_legitimate_nodes(site, record_pro
     started_at = time.monotonic()
     late = site.enroll("router", "late", "--server=auto")
     eventually(
-        lambda: "board approve" in join_status.read(late),
+        lambda: "node approve" in join_status.read(late),
         "a node that started after the flood is listed",
         200,
     )

@@ -175,7 +175,7 @@ def test_pod_does_not_start_on_a_blank_card_until_the_administrator_chooses(clus
     shutil.rmtree(cluster.lab.disk(NODE).folder / "agent")
     cluster.lab.start_node(NODE)
     app.wait(
-        lambda: cluster.edgekube("board", "approve", NODE, "--replace").returncode == 0,
+        lambda: cluster.edgekube("node", "approve", NODE, "--replace").returncode == 0,
         "the card is approved",
     )
     app.wait_for_event("edgekube volume start-empty database -n default")

@@ -268,6 +268,6 @@ def test_volume_fails_over_when_its_node_is_removed_but_not_when_its_pod_is_dele
     refused = cluster.edgekube("volume", "use-standby", "first-removed-0", "--yes")
     assert "may still be running" in refused.stderr
     assert {each["spec"].get("epoch", 1) for each in writer.volumes()} == {1}
-    removal = cluster.edgekube("board", "remove", writer.old, "--yes")
+    removal = cluster.edgekube("node", "remove", writer.old, "--yes")
     assert removal.returncode == 0, removal.stderr
     writer.assert_failover()

@@ -3,8 +3,8 @@
 import pytest
 
 from edgekube.api.kinds import core_v1
-from edgekube.cli.commands import COMMANDS, build_parser
-from edgekube.cli.kube.manifests import read_manifests
+from edgekube.cli.commands import ROOT, SUBCOMMANDS, build_parser
+from edgekube.cli.kubectl.manifests import read_manifests
 from edgekube.cli.output import plain_table, table_rows
 from edgekube.cli.parsing import UsageError
 from edgekube.client.discovery import Discovery
@@ -45,7 +45,7 @@ def test_invalid_manifest_error_names_the_problem(tmp_path):
     assert [m["metadata"]["name"] for m in read_manifests([str(tmp_path)], recursive=False)] == ["x"]
 
 
-@pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command.name)
+@pytest.mark.parametrize("command", SUBCOMMANDS, ids=lambda command: command.name)
 def test_every_cli_command_has_help(command, capsys):
     with pytest.raises(SystemExit) as end:
         build_parser(command).parse(["--help"])
@@ -53,10 +53,11 @@ def test_every_cli_command_has_help(command, capsys):
     assert command.help.lower() in " ".join(capsys.readouterr().out.lower().split())
 
 
-@pytest.mark.parametrize(("name", "args"), [("exec", ["pod", "-c", "web"]), ("lab", ["exec", "node1"])])
+@pytest.mark.parametrize(
+    ("name", "args"), [("kubectl", ["exec", "pod", "-c", "web"]), ("lab", ["exec", "node1"])]
+)
 def test_exec_keeps_double_dashes_inside_the_remote_command(name, args):
-    (command,) = [each for each in COMMANDS if each.name == name]
-    options = build_parser(command).parse([*args, "--", "run", "-a", "--", "-b"])
+    options = build_parser(ROOT).parse([name, *args, "--", "run", "-a", "--", "-b"])
     assert options.command == ["run", "-a", "--", "-b"]
 
 

@@ -9,22 +9,22 @@ import pytest
 
 from edgekube.cli.commands import (
     BY_NAME,
-    COMMANDS,
-    SUBCOMMANDS,
+    ROOT,
     build_parser,
-    build_root_parser,
     function_of,
     resolve,
     subcommands_of,
+    walk,
 )
+from edgekube.cli.habits import KUBECTL_COMMANDS
 from edgekube.cli.help_page import as_text, page_of
 from edgekube.cli.main import run
-from edgekube.cli.parsing import Parser, UsageError, arguments_of, describe, split_command_name
+from edgekube.cli.parsing import Parser, UsageError, arguments_of, describe
 from edgekube.install import service_settings
 from tests.support.paths import REPO_ROOT
 from tools.generate import commands as reference
 
-ALL = {command.name: command for command in (*COMMANDS, *SUBCOMMANDS)}
+ALL = {command.name: command for command in walk()}
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +34,7 @@ def _no_kubectl(monkeypatch):
 
 @functools.cache
 def parser_of(name):
-    return build_parser(ALL[name]) if name else build_root_parser()
+    return build_parser(ALL[name])
 
 
 def edgekube_calls(script):
@@ -46,9 +46,10 @@ def edgekube_calls(script):
 def problems_of(parser):
     """Yield everything that is missing from a command's help, and each example that does not parse."""
     page = page_of(parser)
-    if not page.summary or not any("built-in version. If" not in text for text in page.paragraphs):
+    if not page.summary or not page.paragraphs:
         yield "no description"
-    if not any(f"{page.name} " in f"{each.command} ".replace(")", " ") for each in page.examples):
+    short_name = page.name.replace(" kubectl ", " ")
+    if not any(f"{short_name} " in f"{each.command} ".replace(")", " ") for each in page.examples):
         yield "no example"
     for section in page.sections:
         for entry in section.entries:
@@ -62,17 +63,17 @@ def problems_of(parser):
         if not example.comment or not example.command or "#" in example.command:
             yield "an example needs one comment and a command"
         for words in edgekube_calls(example.command):
-            name, rest = split_command_name(words)
+            kubectl = ["kubectl"] if words[0] in KUBECTL_COMMANDS else []
             try:
                 if words != ["--version"]:
-                    command, rest = resolve(BY_NAME[name], rest)
+                    command, rest = resolve(ROOT, [*kubectl, *words])
                     parser_of(command.name).parse(rest)
             except (UsageError, KeyError):
                 yield f"invalid example: {shlex.join(words)}"
 
 
 def test_every_command_has_a_description_valid_examples_and_a_text_and_default_for_each_flag():
-    assert [f"{name}: {each}" for name in ("", *ALL) for each in problems_of(parser_of(name))] == []
+    assert [f"{name}: {each}" for name in ALL for each in problems_of(parser_of(name))] == []
 
 
 def test_check_of_help_pages_reports_each_kind_of_omission():
@@ -132,12 +133,12 @@ def help_text(line, capsys):
 
 
 def test_each_subcommand_has_its_own_page(capsys):
-    assert "--ttl=DURATION" in help_text("token create --help", capsys)
-    assert "token delete ID [options]" in help_text("token delete -h", capsys)
+    assert "--ttl=DURATION" in help_text("token add --help", capsys)
+    assert "token remove ID [options]" in help_text("token remove -h", capsys)
     assert "--ttl=" not in help_text("token list -h", capsys)
     assert re.search(r"^  ca-hash +Print", help_text("token --help", capsys), re.MULTILINE)
-    assert "edgekube token create [options]" in help_text("help token create", capsys)
-    assert "boards" in help_text("top --help", capsys) == help_text("help top", capsys)
+    assert "edgekube token add [options]" in help_text("help token add", capsys)
+    assert "edgekube admin etcd remove NAME" in help_text("help admin etcd rm", capsys)
 
 
 def test_install_help_names_every_setting_and_the_full_page_describes_them(capsys):
@@ -163,8 +164,8 @@ def test_choices_that_contain_commas_are_separated():
 @pytest.mark.parametrize(
     ("line", "name", "rest"),
     [
-        ("--ttl 1h create --uses 1", "token create", "--ttl 1h --uses 1"),
-        ("--context list delete create", "token delete", "--context list create"),
+        ("--ttl 1h create --uses 1", "token add", "--ttl 1h --uses 1"),
+        ("--context list delete create", "token remove", "--context list create"),
         ("--context list", "token", "--context list"),
     ],
 )
@@ -175,7 +176,7 @@ def test_options_may_precede_a_subcommand(line, name, rest):
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("token", "specify a subcommand: create, list"),
+        ("token", "specify a subcommand: add, list"),
         ("snapshot restor x", 'unknown subcommand "restor"; did you mean restore'),
         ("help token nope", 'unknown subcommand "nope"'),
         ("help nope", 'unknown command "nope"'),

@@ -44,7 +44,7 @@ def test_command_suggested_for_an_unreadable_kubeconfig_keeps_every_flag_that_th
     def deny(*_, **__):
         raise PermissionError
 
-    args = ["kubeconfig", "--merge", "--data-dir", str(tmp_path)]
+    args = ["user", "kubeconfig", "--merge", "--data-dir", str(tmp_path)]
     monkeypatch.setattr("sys.argv", ["edgekube", *args])
     monkeypatch.setenv("KUBECONFIG", "/home/ann/pis.yaml")
     monkeypatch.setattr(Path, "read_text", deny)

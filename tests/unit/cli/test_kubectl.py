@@ -3,7 +3,7 @@
 import pytest
 
 from edgekube import __version__
-from edgekube.cli import kubectl
+from edgekube.cli.kubectl import program as kubectl
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
 from tests.support.installed_kubectl import installed, script
@@ -11,13 +11,10 @@ from tests.support.installed_kubectl import installed, script
 __all__ = ["installed"]
 
 
-def test_cli_delegates_help_and_plugins_to_kubectl_but_runs_the_top_boards_command_itself(
-    installed, tmp_path
-):
+def test_cli_delegates_help_and_plugins_to_kubectl(installed, tmp_path):
     assert installed("help apply")[0] == "apply --help"
-    assert installed("top pods boards")[0] == "top pods boards"
-    with pytest.raises(UsageError, match="name cannot be provided"):
-        run(["top", "-l", "a=b", "boards", "pi"])
+    assert installed("top pods")[0] == installed("kubectl top pods")[0] == "top pods"
+    assert installed("-n a kubectl config view")[0] == "-n a config view"
     with pytest.raises(UsageError, match="unknown command"):
         run(["view-secret"])
     script(tmp_path / "bin/kubectl-view_secret", "")

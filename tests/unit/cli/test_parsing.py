@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.cli.commands import BY_NAME, build_parser
+from edgekube.cli import lab
+from edgekube.cli.commands import BY_NAME, build_parser, resolve
 from edgekube.cli.hints import pasteable
-from edgekube.cli.machine import lab
 from edgekube.cli.main import format_error, run
 from edgekube.cli.parsing import UsageError, split_command_name
 from edgekube.config.settings.table import InvalidSettings
@@ -38,7 +38,7 @@ def test_global_options_may_precede_the_command(line, command, rest):
 
 
 def test_options_may_appear_between_positional_arguments():
-    options = build_parser(BY_NAME["delete"]).parse(
+    options = build_parser(resolve(BY_NAME["kubectl"], ["delete"])[0]).parse(
         ["pod", "-n", "home", "a", "--wait=false", "b", "--force=true"]
     )
     assert (options.what, options.namespace, options.wait, options.force) == (
@@ -86,7 +86,12 @@ def test_help_lists_all_commands_and_version_flag_prints_the_version(capsys):
     assert run(["--help"]) == 0
     assert run(["help"]) == 0
     text = capsys.readouterr().out
-    assert all(f"  {name} " in text for name in BY_NAME)
+    assert {name for name in BY_NAME if f"\n  {name} " not in text} == {
+        "server",
+        "agent",
+        "ingress",
+        "service",
+    }
     assert run(["help", "get"]) == 0
     assert "--field-selector" in capsys.readouterr().out
     assert run(["--version"]) == 0

@@ -5,11 +5,11 @@ argument_specs:
     description: This role starts no service. It requires the facts that the playbook C(edgekube.fleet.preflight) gathers.
     options:
       board_prepare:
-        description: Run C(edgekube board prepare).
+        description: Run C(edgekube node prepare).
         type: bool
         default: true
       board_skip:
-        description: The parts of C(edgekube board prepare) to skip, such as V(journal) or V(zram).
+        description: The parts of C(edgekube node prepare) to skip, such as V(journal) or V(zram).
         type: list
         elements: str
         default: []

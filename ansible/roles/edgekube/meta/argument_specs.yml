@@ -5,7 +5,7 @@ argument_specs:
     description: This role changes nothing. Variables without the C(edgekube_) prefix have the same names as in k3s-ansible.
     options:
       airgap_dir:
-        description: The output of C(edgekube bundle) or C(make dist) on the control node. The default is C(bundle) next to the inventory.
+        description: The output of C(edgekube admin bundle) or C(make dist) on the control node. The default is C(bundle) next to the inventory.
         type: path
       edgekube_bundle:
         description: Overrides O(airgap_dir). Use it if the same inventory also installs k3s.

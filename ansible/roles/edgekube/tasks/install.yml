@@ -2,7 +2,7 @@
 # The caller sets edgekube_role_settings and edgekube_token_flags. The flags are empty if the host needs no token.
 - name: Create a join token
   edgekube.fleet.command:
-    argv: "{{ ['edgekube', 'token', 'create', '--ttl=1h', '--description=for ' ~ inventory_hostname] + edgekube_token_flags }}"
+    argv: "{{ ['edgekube', 'token', 'add', '--ttl=1h', '--description=for ' ~ inventory_hostname] + edgekube_token_flags }}"
   environment: "{{ edgekube_primary_environment }}"
   delegate_to: "{{ edgekube_primary }}"
   # Limit concurrency, because the server is a small board and sshd allows only ten sessions by default.

@@ -19,7 +19,7 @@
 
     - name: Approve the code that the board shows
       edgekube.fleet.command:
-        argv: [edgekube, board, approve, --replace, --name, "{{ edgekube_node_name }}", "{{ ansible_facts.edgekube.join_code }}"]
+        argv: [edgekube, node, approve, --replace, --name, "{{ edgekube_node_name }}", "{{ ansible_facts.edgekube.join_code }}"]
       environment: "{{ edgekube_primary_environment }}"
       delegate_to: "{{ edgekube_primary }}"
       throttle: 4

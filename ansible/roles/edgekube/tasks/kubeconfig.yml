@@ -8,7 +8,7 @@
 - name: Add the context to the kubeconfig of the control node
   edgekube.fleet.command:
     argv: >-
-      {{ [edgekube_program, 'kubeconfig', '--from=-', '--server', edgekube_url, '--name', edgekube_context]
+      {{ [edgekube_program, 'user', 'kubeconfig', '--from=-', '--server', edgekube_url, '--name', edgekube_context]
          + (['--into', kubeconfig | expanduser | realpath] if kubeconfig is defined else ['--merge'])
          + (['--dry-run'] if ansible_check_mode else []) }}
     stdin: "{{ edgekube_admin.content | b64decode }}"

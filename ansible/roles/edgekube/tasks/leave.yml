@@ -5,7 +5,7 @@
   block:
     - name: List the boards
       edgekube.fleet.command:
-        argv: [edgekube, board, list, --output=json]
+        argv: [edgekube, node, list, --output=json]
       register: edgekube_boards
       changed_when: false
       check_mode: false
@@ -23,7 +23,7 @@
           edgekube_node_name in edgekube_member_names
           or ansible_facts.edgekube.node_name | default('' if edgekube_is_server else none) in ['', edgekube_node_name]
         fail_msg: >-
-          No node is named {{ edgekube_node_name }}. Find this host's node with `edgekube board list`,
+          No node is named {{ edgekube_node_name }}. Find this host's node with `edgekube node list`,
           and set node-name in its edgekube_settings.
         quiet: true
 
@@ -52,12 +52,12 @@
   block:
     - name: Remove the board
       edgekube.fleet.command:
-        argv: "{{ ['edgekube', 'board', 'remove', edgekube_node_name] + (['--yes'] if edgekube_node_volumes else []) }}"
+        argv: "{{ ['edgekube', 'node', 'remove', edgekube_node_name] + (['--yes'] if edgekube_node_volumes else []) }}"
       when: edgekube_node_name in edgekube_member_names
       changed_when: true
 
     - name: Remove the server from etcd
       edgekube.fleet.command:
-        argv: [edgekube, etcd, leave, "{{ edgekube_node_name }}"]
+        argv: [edgekube, admin, etcd, remove, "{{ edgekube_node_name }}"]
       when: edgekube_is_server and ansible_facts.edgekube.server_of | default('unknown') != ''
       changed_when: true

@@ -38,8 +38,8 @@
       edgekube.fleet.command:
         argv: >-
           {{ [edgekube_program]
-             + (['bundle', '--verify', item, '--keyring', edgekube_key_file | expanduser] if edgekube_key_file
-                else ['bundle', '--verify', item] if (item ~ '/install.sh') is file else ['--version']) }}
+             + (['admin', 'bundle', '--verify', item, '--keyring', edgekube_key_file | expanduser] if edgekube_key_file
+                else ['admin', 'bundle', '--verify', item] if (item ~ '/install.sh') is file else ['--version']) }}
       loop: "{{ ansible_play_hosts | map('extract', hostvars, ['edgekube_files', 'folder']) | unique }}"
       delegate_to: localhost
       vars:
@@ -63,7 +63,7 @@
            if edgekube_clusters | select | unique | length > 1 else '' }}
       - >-
         {{ 'This host reports that it has joined as ' ~ ansible_facts.edgekube.node_name ~ ', but the inventory names it '
-           ~ edgekube_node_name ~ '. If `edgekube board list` confirms the report, rename the host or set node-name in its edgekube_settings.'
+           ~ edgekube_node_name ~ '. If `edgekube node list` confirms the report, rename the host or set node-name in its edgekube_settings.'
            if ansible_facts.edgekube.node_name not in ['', edgekube_node_name | string] else '' }}
       - >-
         {{ 'This host is a server, but it is not in the group "server". Move it there, or run edgekube.fleet.remove_node.'

@@ -30,7 +30,7 @@
 
 - name: Add a kubeconfig context for the login user
   edgekube.fleet.command:
-    argv: [edgekube, kubeconfig, --merge, --data-dir, "{{ ansible_facts.edgekube.data_dir }}"]
+    argv: [edgekube, user, kubeconfig, --merge, --data-dir, "{{ ansible_facts.edgekube.data_dir }}"]
   register: server_user_context
   changed_when: "' written to ' in server_user_context.stdout"
   when: user_kubectl | default(false) | bool

@@ -168,8 +168,8 @@ def watchdog(inputs: CheckInputs) -> Iterator[PreflightFailure]:
             "the hardware watchdog is off, so the board will not restart if it hangs. A "
             "Raspberry Pi accepts a watchdog timeout of at most 15 s"
         )
-        fix = "sudo edgekube board prepare && sudo systemctl daemon-reexec"
-        undo = "sudo edgekube board prepare --undo"
+        fix = "sudo edgekube node prepare && sudo systemctl daemon-reexec"
+        undo = "sudo edgekube node prepare --undo"
         yield PreflightFailure(problem, fix, reason="WatchdogInactive", undo=undo)
 
 

@@ -65,7 +65,7 @@ GENERATION_SECONDS = 5.0
 REMINDER_SECONDS = 60.0
 NO_QUORUM_ADVICE = (
     "This server cannot reach a majority of etcd's members. Pods keep running. See `edgekube "
-    "etcd member-list`, check this server's clock, and start the missing servers."
+    "admin etcd list`, check this server's clock, and start the missing servers."
 )
 RESET_ADVICE = (
     " If they are permanently lost, stop this server and run `edgekube server --cluster-reset` once."

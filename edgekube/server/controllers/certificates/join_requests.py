@@ -153,7 +153,7 @@ class BoardRequestReconciler:
         if secret is None:
             return (
                 "TokenDeleted",
-                f"join token {token} was deleted. Create a new one with `edgekube token create`",
+                f"join token {token} was deleted. Create a new one with `edgekube token add`",
             )
         terms = TokenTerms.parse(secret.data)
         use = request.metadata.uid[-12:]

@@ -195,7 +195,7 @@ def plan_decision(action: Decide, request: JsonObject, *, replaced_node: JsonObj
     if (spec["signerName"], spec.get("username")) != (board_annotations.SIGNER, board_annotations.JOIN_USER):
         raise BadRequest("the dashboard can approve and deny only the join requests of boards")
     annotations = dict(request["metadata"].get("annotations") or {})
-    # An interrupted `edgekube board approve --replace` leaves these behind, and the page does not show them.
+    # An interrupted `edgekube node approve --replace` leaves these behind, and the page does not show them.
     annotations.pop(board_annotations.CHOSEN_NAME_ANNOTATION, None)
     annotations.pop(board_annotations.REPLACES_ANNOTATION, None)
     if replaced_node is not None:

@@ -1,4 +1,4 @@
-"""Tests `edgekube board prepare` with real mounts, and runs the scripts that it writes."""
+"""Tests `edgekube node prepare` with real mounts, and runs the scripts that it writes."""
 
 import json
 import re
@@ -74,7 +74,7 @@ def test_board_prepare_writes_nothing_if_the_install_bundle_does_not_fit_on_the_
         sys.executable,
         "-m",
         "edgekube.cli.main",
-        "board",
+        "node",
         "prepare",
     ]
     result = subprocess.run(
@@ -103,7 +103,7 @@ def test_prepared_sd_card_starts_an_agent_at_first_boot_only_if_configured_to(
 
 def test_board_prepare_gives_each_inserted_sd_card_the_next_node_name_in_the_given_range(tmp_path):
     slot = flash(tmp_path / "bootfs", "pi-os-12")
-    command = [sys.executable, "-m", "edgekube.cli.main", "board", "prepare", slot, "--name", "pi-{09..10}"]
+    command = [sys.executable, "-m", "edgekube.cli.main", "node", "prepare", slot, "--name", "pi-{09..10}"]
     with subprocess.Popen(
         ["timeout", "100", *command], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
     ) as process:
@@ -118,6 +118,6 @@ def test_board_prepare_works_on_simulated_windows(tmp_path, flags):
     boot = flash(tmp_path / "boot", "pi-os-13")
     blocked_modules = "fcntl,pwd,grp,termios,resource,psutil,cryptography,aiohttp,pyroute2"
     command = [sys.executable, REPO_ROOT / "tests/support/simulated_platform.py", "win32", blocked_modules]
-    lines = json.dumps([["board", "prepare", str(boot), *flags]])
+    lines = json.dumps([["node", "prepare", str(boot), *flags]])
     assert json.loads(subprocess.check_output(command, input=lines, text=True))[0][0] == 0
     assert firmware.load(boot).has_memory_cgroup

@@ -1,4 +1,4 @@
-"""Tests `edgekube certificate` against a real server."""
+"""Tests `edgekube admin certificate` against a real server."""
 
 import asyncio
 import base64
@@ -30,7 +30,7 @@ SECRETS = "/api/v1/namespaces/default/secrets"
 
 
 def certificate(paths, *arguments):
-    command = (sys.executable, "-m", "edgekube.cli.main", "certificate", *arguments)
+    command = (sys.executable, "-m", "edgekube.cli.main", "admin", "certificate", *arguments)
     done = subprocess.run(
         (*command, f"--kubeconfig={paths.kubeconfig}"), check=False, capture_output=True, text=True
     )

@@ -58,7 +58,7 @@ def test_cached_facts_do_not_approve_a_takeover(laptop):
 
 def test_requested_replacement_uses_the_name_in_the_inventory(laptop):
     assert laptop.play("site", waiting_host("vault"), "--limit=shed", "-e", "edgekube_replace=true")
-    assert laptop.server_commands("board") == [f"edgekube board approve --replace --name shed {CODE}"]
+    assert laptop.server_commands("board") == [f"edgekube node approve --replace --name shed {CODE}"]
     (token,) = laptop.server_commands("token")
     assert "--node-name=shed" in token.split()
 
@@ -87,7 +87,7 @@ def test_forged_facts_do_not_choose_programs_or_files_on_the_control_node(laptop
 def test_host_cannot_make_a_playbook_remove_another_node(laptop):
     host = {"facts": facts("shed", node_name="vault"), "forged": {"edgekube_drain_flags": ["vault"]}}
     assert laptop.play("remove_node", host, "-e", "node=shed")
-    assert laptop.server_commands("board", "remove") == ["edgekube board remove shed"]
+    assert laptop.server_commands("node", "remove") == ["edgekube node remove shed"]
     assert "vault" not in "".join(laptop.server_commands())
 
 

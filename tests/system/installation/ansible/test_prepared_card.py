@@ -69,7 +69,7 @@ def assert_joined(laptop, machine, name):
     laptop.await_ready(name, 300)
     assert machine.run("hostname; ls /boot/firmware/edgekube").split() == [name, "first-boot.sh", "undo.json"]
     machine.run("grep cgroup_enable=memory /proc/cmdline && grep ssh-ed25519 ~pi/.ssh/authorized_keys")
-    assert "nothing to change" in machine.run("edgekube board prepare")
+    assert "nothing to change" in machine.run("edgekube node prepare")
 
 
 def test_node_with_pi_os_13_joins_through_cloud_init_despite_power_cut_during_install(laptop, prepared):

@@ -42,7 +42,7 @@ def laptop(tmp_path_factory):
 
 
 def voters(laptop):
-    members = json.loads(laptop.run("edgekube", "etcd", "member-list", "-o", "json"))["members"]
+    members = json.loads(laptop.run("edgekube", "admin", "etcd", "list", "-o", "json"))["members"]
     return sorted(member["name"] for member in members if member["voter"] and member["healthy"])
 
 
@@ -95,5 +95,5 @@ def test_ansible_adds_the_first_server_back_to_the_cluster_after_its_os_is_reins
 def test_remove_node_playbook_removes_powered_off_server(laptop):
     THIRD.power_off()
     laptop.play("remove_node", node=THIRD.address, allow_ungraceful_removal=True)
-    assert "s3" not in laptop.run("edgekube", "etcd", "member-list")
+    assert "s3" not in laptop.run("edgekube", "admin", "etcd", "list")
     assert laptop.nodes().keys() == {"s1", "s2"}

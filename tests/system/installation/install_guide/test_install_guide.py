@@ -152,7 +152,7 @@ def test_install_guide_installs_cluster_and_uninstall_guide_removes_it(home):
 
     # The guides suite runs the other steps of uninstall.md, but it must keep the package installed.
     for machine in reversed(home.pis):
-        machine.run("edgekube board prepare --undo && edgekube uninstall --yes")
+        machine.run("edgekube node prepare --undo && edgekube uninstall --yes")
     for step in steps("uninstall.md"):
         home.follow(step)
     for machine in home.pis:

@@ -42,7 +42,7 @@ def bundle(tmp_path_factory):
     ).strip()
     demo.place_image(work)
     args = ("--package", package, "--image", work / "edgekube-demo.tar", "--output", work / "bundle")
-    run(sys.executable, "-m", "edgekube.cli.main", "bundle", *args)
+    run(sys.executable, "-m", "edgekube.cli.main", "admin", "bundle", *args)
     return work / "bundle"
 
 
@@ -351,13 +351,13 @@ def test_node_with_only_the_ca_hash_shows_an_approval_code_and_joins_once_admin_
     server.run("edgekube install server --wait 120s")
     board.run("edgekube install agent --token-file /dev/stdin", stdin=server.run("edgekube token ca-hash"))
     line = board.wait_until(
-        "grep -o 'edgekube board approve [-A-Z0-9]*' /boot/firmware/edgekube-join.txt"
+        "grep -o 'edgekube node approve [-A-Z0-9]*' /boot/firmware/edgekube-join.txt"
     ).strip()
-    print(server.run("edgekube board list"))
+    print(server.run("edgekube node list"))
     assert line in board.attempt("edgekube status").stdout
     screen = board.run(SHOW_LOGIN_SCREEN)
     server.run(line)
-    server.wait_until("edgekube board list | grep 'm12 *Ready'")
+    server.wait_until("edgekube node list | grep 'm12 *Ready'")
     assert not (tmp_path / "edgekube-join.txt").exists()
     assert line in screen and line not in board.run(SHOW_LOGIN_SCREEN)
 
@@ -367,7 +367,7 @@ class TestForeignServer:
 
     APPROVE_EVERYONE = """
         while sleep 1; do
-            edgekube board list --waiting | grep -oE '[A-Z2-9]{4}-[A-Z2-9]{4}' | xargs -rn1 edgekube board approve
+            edgekube node list --waiting | grep -oE '[A-Z2-9]{4}-[A-Z2-9]{4}' | xargs -rn1 edgekube node approve
         done
     """  # noqa: E501
     EDGEKUBE_ACTIVITY = "pgrep -a 'edgekube|python'; systemctl list-unit-files --no-legend 'edgekube*'"
@@ -408,15 +408,15 @@ class TestForeignServer:
             assert (refused.returncode, "needs a join token" in refused.stderr) == (1, True), command
         # The positive control: the foreign server does take over a machine that opts in.
         careless.run("edgekube install agent --insecure-join --wait 120s")
-        foreign.wait_until("edgekube board list | grep 'm13 *Ready'")
-        assert "m12" not in foreign.run("edgekube board list; edgekube get csr -o yaml")
+        foreign.wait_until("edgekube node list | grep 'm13 *Ready'")
+        assert "m12" not in foreign.run("edgekube node list; edgekube get csr -o yaml")
         assert bystander.attempt(self.EDGEKUBE_ACTIVITY).stdout == ""
         assert not bystander.path("/var/lib/edgekube/agent/membership.json").exists()
 
     def test_node_rejects_a_join_token_of_another_cluster_until_edgekube_is_uninstalled(self, machines):
         _, owner, node = machines
         owner.run("edgekube install server --wait 120s")
-        node.path("/root/token").write_text(owner.run("edgekube token create"))
+        node.path("/root/token").write_text(owner.run("edgekube token add"))
         server = f"--server https://{owner.address}:6443"
         for flags, problem in (
             (f"{server} --token-file token", "the join token is for the cluster"),
@@ -439,4 +439,4 @@ class TestForeignServer:
         node.run(
             f"edgekube uninstall --yes && edgekube install agent {server} --token-file token --wait 120s"
         )
-        owner.wait_until("edgekube board list | grep 'm13 *Ready'")
+        owner.wait_until("edgekube node list | grep 'm13 *Ready'")

@@ -34,7 +34,7 @@ def emulator(laptop):
 def board(laptop, emulator):
     """Return the board after its first boot.
 
-    It has only the SSH key, the name and the token that `board prepare` wrote to its card.
+    It has only the SSH key, the name and the token that `node prepare` wrote to its card.
     """
     board = emulator.wait_for_first_boot()
     laptop.await_ready("pi-01", emulation.TIMEOUT_SECONDS)

@@ -1,4 +1,4 @@
-"""Tests `edgekube board try` with real boots of an emulated board.
+"""Tests `edgekube node try-boot` with real boots of an emulated board.
 
 Run it with `make system-test SUITE=platforms/emulated_board ALLOW=all`. Each test starts from the state that
 the previous one left.
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.timeout(3600)
 def stage(board, script, flags=""):
     """Stage the boot files that `script` creates for a trial boot."""
     completed = board.attempt(
-        f"cd $(mktemp -d); {script}; edgekube board try . --settle 1s {flags}", root=True
+        f"cd $(mktemp -d); {script}; edgekube node try-boot . --settle 1s {flags}", root=True
     )
     # Ignore the exit status, because a reboot may close the connection.
     assert "tryboot.txt" in completed.stdout, completed.stderr

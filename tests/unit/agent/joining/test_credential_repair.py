@@ -62,7 +62,7 @@ async def test_lost_key_is_a_problem_that_names_the_approval_command_until_it_is
     async with running(CredentialRepair(paths, "shed", request=request, problems=problems).run()):
         await until(lambda: problems.current and problems.current[0].command)
         assert problems.current[0].command == (
-            f"sudo edgekube --kubeconfig {kubeconfig} board approve shed --code ABCD-EFGH --replace"
+            f"sudo edgekube --kubeconfig {kubeconfig} node approve shed --code ABCD-EFGH --replace"
         )
         approved.set()
         await until(lambda: not problems.current)

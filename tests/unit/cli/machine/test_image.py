@@ -89,7 +89,7 @@ def test_image_command_shows_non_root_users_the_complete_sudo_command(monkeypatc
 
 @pytest.mark.usefixtures("folder")
 def test_image_import_command_can_import_on_every_node_of_a_simulated_cluster(tmp_path, monkeypatch):
-    monkeypatch.setattr("edgekube.cli.machine.lab.LABS", tmp_path)
+    monkeypatch.setattr("edgekube.cli.lab.LABS", tmp_path)
     StateFile(tmp_path / "lab").write(initial_state(LabOptions(directory=tmp_path / "lab", nodes=2), []))
     archive(tmp_path)
     assert run(["image", "import", str(tmp_path / "app.tar"), "--lab"]) == 0

@@ -1,4 +1,4 @@
-"""Tests `edgekube board prepare` on SD cards and on the files of a running board.
+"""Tests `edgekube node prepare` on SD cards and on the files of a running board.
 
 A simulated firmware loads the resulting boot files.
 """
@@ -68,7 +68,7 @@ def test_prepared_sd_card_enables_the_memory_cgroup_on_every_pi_model_and_can_be
             {"config.txt": "cmdline=../outside\n", "../outside": "x"},
             "does not point to a kernel command line",
         ),
-        ("pi-os-12", {"config.txt": "# BEGIN edgekube board prepare\nmine=1\n"}, "not a matching pair"),
+        ("pi-os-12", {"config.txt": "# BEGIN edgekube node prepare\nmine=1\n"}, "not a matching pair"),
         ("pi-os-12", {"cmdline.txt": "\nroot=/dev/sda2\n"}, "first line"),
         ("pi-os-12", {"cmdline.txt": "root=x systemd.run=/mine\n"}, "runs /mine"),
         ("pi-os-13", {"user-data": "#!/bin/sh\necho\n"}, "cannot be extended"),

@@ -1,4 +1,4 @@
-"""Tests that `edgekube board try` leaves a working system after any failure or reset."""
+"""Tests that `edgekube node try-boot` leaves a working system after any failure or reset."""
 
 import itertools
 import shutil
@@ -30,7 +30,7 @@ class Board:
         self.steps = 0
 
     def call(self, *args):
-        return run(["board", "try", "--root", str(self.root), *map(str, args)])
+        return run(["node", "try-boot", "--root", str(self.root), *map(str, args)])
 
     def stage(self, kernel):
         self.call(write_files(self.root / "new", {"kernel8.img": kernel}))

@@ -55,24 +55,24 @@ async def test_board_with_data_is_removed_only_after_confirmation(client, fleet,
     await add_persistent_volume(client, "manual", node="barn")
     await fleet.add("empty")
     monkeypatch.setattr("sys.stdin", answers := io.StringIO("n\ny\n"))
-    assert await served.edgekube("board", "remove", "empty") == 0
+    assert await served.edgekube("node", "remove", "empty") == 0
     assert printed(capsys) == 'board "empty" removed'
     with pytest.raises(UsageError, match="Add --yes"):
-        await served.edgekube("board", "remove", "shed", "barn")
+        await served.edgekube("node", "remove", "shed", "barn")
     assert "default/db barn no copy and no backup manual barn no known copy" in printed(capsys)
 
     answers.isatty = lambda: True
-    assert await served.edgekube("board", "remove", "barn") == 1
+    assert await served.edgekube("node", "remove", "barn") == 1
     assert "default/db barn a copy on shed from 2026-01-31T12:00:00Z" in printed(capsys)
     assert len((await client.list(NODES)).items) == 2
-    assert await served.edgekube("board", "remove", "barn") == 0
+    assert await served.edgekube("node", "remove", "barn") == 0
     assert "Warning: node barn holds the data of 2 local volumes" in printed(capsys)
 
 
 async def test_standby_counts_as_stranded_only_if_its_copy_is_the_last_one(client, served, capsys):
     await add_volume(client, "fine", copy=COPY)
     await add_volume(client, "lost", copy=COPY, state="Missing")
-    assert await served.edgekube("board", "remove", "shed", "--yes") == 0
+    assert await served.edgekube("node", "remove", "shed", "--yes") == 0
     assert printed(capsys).endswith('REMAINS default/lost shed no copy and no backup board "shed" removed')
 
 

@@ -123,10 +123,10 @@ class Fleet(SimpleNamespace):
         return self.capsys.readouterr().out
 
     async def token(self, flags=""):
-        return JoinToken.parse(await self.run_cli(f"token create {flags}"))
+        return JoinToken.parse(await self.run_cli(f"token add {flags}"))
 
     async def waiting(self):
-        return json.loads(await self.run_cli("board list --waiting -o json"))["waiting"]
+        return json.loads(await self.run_cli("node list --waiting -o json"))["waiting"]
 
     async def keys(self):
         nodes = (await self.client.list(NODES)).items
@@ -235,17 +235,17 @@ async def test_node_without_a_join_token_joins_only_after_an_administrator_appro
     twin = fleet.board("pi", "10000000aa")
     (code,) = (await board.try_join()).codes
     assert re.fullmatch(r"[2-9A-HJ-NP-Z]{4}-[2-9A-HJ-NP-Z]{4}", code)
-    listed = " ".join((await fleet.run_cli("board list --waiting")).split())
+    listed = " ".join((await fleet.run_cli("node list --waiting")).split())
     assert f"pi {code} 10000000aa Raspberry Pi 4 127.0.0.1 new board without a join token" in listed
     (other,) = (await twin.try_join()).codes
     assert (await board.try_join()).codes == (code,)
     assert await fleet.keys() == {}
     with pytest.raises(UsageError, match="2 waiting boards are named"):
-        await fleet.run_cli("board approve pi")
+        await fleet.run_cli("node approve pi")
     with pytest.raises(UsageError, match="2222-2222"):
-        await fleet.run_cli("board approve pi --code 2222-2222")
-    await fleet.run_cli(f"board deny {other}")
-    await fleet.run_cli(f"board approve {code.lower()}")
+        await fleet.run_cli("node approve pi --code 2222-2222")
+    await fleet.run_cli(f"node deny {other}")
+    await fleet.run_cli(f"node approve {code.lower()}")
     assert await board.try_join() is None
     assert "denied" in (await twin.try_join(await fleet.token())).text
     assert await fleet.keys() == {"pi": pki.key_fingerprint(board.applicant.key)}
@@ -255,14 +255,14 @@ async def test_node_without_a_join_token_joins_only_after_an_administrator_appro
 async def test_approving_a_join_code_does_not_approve_a_node_whose_name_equals_that_code(fleet):
     await fleet.board("7ayu-7xxk", "10000000aa").try_join()
     with pytest.raises(UsageError, match="no board with the code"):
-        await fleet.run_cli("board approve 7ayu-7xxk")
+        await fleet.run_cli("node approve 7ayu-7xxk")
 
 
 async def test_removing_a_node_does_not_approve_a_pending_join_request_with_the_same_name(fleet):
     token = await fleet.token()
     stolen, spare, twin = (fleet.board(*each) for each in (("pi", "aa"), ("spare", "bb"), ("pi", "cc")))
     assert [bool(await board.try_join(token)) for board in (stolen, spare, twin)] == [False, False, True]
-    assert "do not recognize: spare" in await fleet.run_cli("board remove pi --revoke-token")
+    assert "do not recognize: spare" in await fleet.run_cli("node remove pi --revoke-token")
     assert await twin.try_join(token)
     assert (await fleet.keys()).keys() == {"spare"}
 
@@ -270,10 +270,10 @@ async def test_removing_a_node_does_not_approve_a_pending_join_request_with_the_
 async def test_removing_a_node_revokes_the_unused_tokens_for_its_name(fleet):
     await fleet.joined_board("pi", "aa")
     kept_by_thief, for_spare = [
-        JoinToken.parse(await fleet.run_cli(f"token create --uses=1 --node-name={name}"))
+        JoinToken.parse(await fleet.run_cli(f"token add --uses=1 --node-name={name}"))
         for name in ("pi", "spare")
     ]
-    await fleet.run_cli("board remove pi --revoke-token")
+    await fleet.run_cli("node remove pi --revoke-token")
     refusal = await fleet.board("pi", "bb").try_join(kept_by_thief)
     assert refusal is not None
     assert f"join token {kept_by_thief.id} is unknown" in refusal.text
@@ -335,9 +335,9 @@ async def test_only_one_board_gets_a_node_name_that_several_joining_boards_reque
     )
     before = await fleet.keys()
     with pytest.raises(UsageError, match="--replace"):
-        await fleet.run_cli(f"board approve {second_waiting.codes[0]} --name raspberrypi")
-    await fleet.run_cli(f"board approve {second_waiting.codes[0]}")
-    await fleet.run_cli(f"board approve {third_waiting.codes[0]} --name attic")
+        await fleet.run_cli(f"node approve {second_waiting.codes[0]} --name raspberrypi")
+    await fleet.run_cli(f"node approve {second_waiting.codes[0]}")
+    await fleet.run_cli(f"node approve {third_waiting.codes[0]} --name attic")
     assert [await second.try_join(token), await third.try_join(token)] == [None, None]
     assert (second.node, third.node) == (f"raspberrypi-{second.applicant.serial}", "attic")
     assert before.items() < (await fleet.keys()).items()
@@ -361,10 +361,10 @@ async def test_replacing_a_node_requires_approval_and_keeps_its_labels_and_taint
     }
     before = await fleet.client.patch(NODES, Key("", "shed"), patch)
     waiting = await new.try_join(await fleet.token())
-    assert f"edgekube board approve {waiting.codes[0]} --name shed --replace\n" in waiting.text
-    assert "add: --name NODE --replace" in await fleet.run_cli("board list")
+    assert f"edgekube node approve {waiting.codes[0]} --name shed --replace\n" in waiting.text
+    assert "add: --name NODE --replace" in await fleet.run_cli("node list")
     assert await old.try_join() is None
-    await fleet.run_cli(f"board approve {name} {flags}")
+    await fleet.run_cli(f"node approve {name} {flags}")
     assert await new.try_join() is None
     after = await fleet.client.get(NODES, Key("", new.node))
     assert (after.metadata.uid, after.metadata.labels, after.spec) == (
@@ -384,7 +384,7 @@ async def test_board_with_a_copied_sd_card_does_not_take_over_the_node_or_its_po
     assert copy.paths.key.read_bytes() == first.paths.key.read_bytes(), (
         "the key should be kept, because the card may return to its original board"
     )
-    await fleet.run_cli("board approve shed")
+    await fleet.run_cli("node approve shed")
     assert await copy.try_join() is None
     assert (copy.node, copy.paths.desired_state.exists(), copy.applicant.is_member) == (
         "shed-bb",
@@ -400,14 +400,14 @@ async def test_removed_node_cannot_rejoin_even_by_replaying_its_join_request(fle
     token = await fleet.token("--uses 1")
     assert await board.try_join(token) is None
     await fleet.client.patch(NODES, Key("", "fence"), {"metadata": {"finalizers": ["example.com/slow"]}})
-    assert f"edgekube token delete {token.id}" in await fleet.run_cli("board remove fence")
+    assert f"edgekube token remove {token.id}" in await fleet.run_cli("node remove fence")
     refused = await board.try_join()
     assert "was removed" in refused.text and refused.has_verified_response
     replayed = msgspec.json.encode(JoinRequest(board.applicant.csr, token=token.bearer))
     assert "used up" in (await fleet.handler.join(replayed, "10.0.0.9")).message
     assert "is being deleted" in (await fleet.board("fence", "bb").try_join(await fleet.token())).text
     assert await fleet.keys() == {"fence": None}
-    assert await fleet.run_cli("board remove nobody --ignore-not-found") == ""
+    assert await fleet.run_cli("node remove nobody --ignore-not-found") == ""
 
 
 async def test_renewing_an_expired_node_certificate_requires_approval_and_keeps_the_key(fleet):
@@ -419,7 +419,7 @@ async def test_renewing_an_expired_node_certificate_requires_approval_and_keeps_
     write_checked_mirror(board.paths.broker_certificate, expired)
     await fleet.client.delete_collection(REQUESTS)  # The CSR cleaner would have deleted them by now.
     assert "has the key of node drawer" in (await board.try_join()).text
-    await fleet.run_cli("board approve drawer")
+    await fleet.run_cli("node approve drawer")
     assert await board.try_join() is None
     assert pki.not_after(board.paths.broker_certificate.read_bytes()) > datetime.now(UTC)
     assert await fleet.keys() == keys
@@ -469,7 +469,7 @@ async def test_ca_rotation_renews_no_certificate_that_is_expired_foreign_or_of_a
     subject = pki.Subject(name=pki.common_name(read_checked_mirror(expired.paths.broker_certificate)))
     csr = base64.b64encode(pki.request(expired.applicant.key, subject)).decode()
     old = pki.sign_as_requested(fleet.authorities.broker, csr, usages=(), now=long_ago, seconds=600)
-    await fleet.run_cli("board remove c")
+    await fleet.run_cli("node remove c")
     fleet.rotate()
 
     async def request_with(board, certificate):
@@ -563,7 +563,7 @@ async def test_card_with_a_token_from_before_a_ca_rotation_joins_after_approval(
     assert "is unknown" in (await board.try_join(token)).text
     authorities = fleet.rotate()
     (code,) = (await board.try_join(token)).codes
-    await fleet.run_cli(f"board approve {code}")
+    await fleet.run_cli(f"node approve {code}")
     assert await board.try_join(token) is None
     assert_switched(board, authorities)
 
@@ -700,7 +700,7 @@ async def test_node_that_has_lost_both_certificates_needs_approval(fleet):
     await fleet.client.delete_collection(REQUESTS)
     empty_both_copies(board.paths.api_certificate, board.paths.broker_certificate)
     (code,) = (await board.try_join()).codes
-    await fleet.run_cli(f"board approve shed --code {code}")
+    await fleet.run_cli(f"node approve shed --code {code}")
     assert await board.try_join() is None
     assert repair_credentials(board.paths).lost == ()
 
@@ -714,8 +714,8 @@ async def test_approving_a_name_does_not_admit_the_key_of_a_node_with_another_na
     board.name = "garden"
     (code,) = (await board.try_join()).codes
     with pytest.raises(UsageError, match="it has the key of the node vault"):
-        await fleet.run_cli("board approve garden")
-    await fleet.run_cli(f"board approve {code} --name vault")
+        await fleet.run_cli("node approve garden")
+    await fleet.run_cli(f"node approve {code} --name vault")
     assert await board.try_join() is None
 
 
@@ -735,7 +735,7 @@ async def test_node_that_has_lost_its_key_keeps_its_name_and_pods_after_approval
     empty_both_copies(board.paths.key)
     waiting = await board.try_join()
     assert "node.key is damaged or missing" in waiting.text
-    await fleet.run_cli(f"board approve shed --code {waiting.codes[0]} --replace")
+    await fleet.run_cli(f"node approve shed --code {waiting.codes[0]} --replace")
     assert await board.try_join() is None
     assert await fleet.keys() == {"shed": pki.key_fingerprint(read_checked_mirror(board.paths.key))}
     assert board.paths.desired_state.exists()
@@ -770,7 +770,7 @@ async def test_tokenless_join_requests_are_limited_per_address_and_refused_from_
         with pytest.raises(BadRequest):
             await fleet.handler.join(wrong, "10.0.0.8")
     assert (await fleet.board("pi", "aa").try_join()).codes
-    await fleet.run_cli("board deny --all")
+    await fleet.run_cli("node deny --all")
     assert await fleet.waiting() == []
 
 
@@ -820,17 +820,17 @@ def test_join_progress_output_is_rate_limited_and_escaped_for_the_login_console(
 async def test_approve_refuses_to_rename_a_board_that_is_already_approved(fleet, flag):
     await fleet.joined_board("pi", "aa")
     (code,) = (await fleet.board("pi", "bb").try_join()).codes
-    await fleet.run_cli(f"board approve {code}")
+    await fleet.run_cli(f"node approve {code}")
     with pytest.raises(UsageError, match="already approved as pi-bb"):
-        await fleet.run_cli(f"board approve {code} --pin 2222-2222-2222 {flag}")
-    assert "approved" in await fleet.run_cli(f"board approve {code} --pin 2222-2222-2222")
+        await fleet.run_cli(f"node approve {code} --pin 2222-2222-2222 {flag}")
+    assert "approved" in await fleet.run_cli(f"node approve {code} --pin 2222-2222-2222")
 
 
 async def test_approve_fails_if_the_certificates_are_not_issued_in_time(fleet, monkeypatch):
     (code,) = (await fleet.board("pi", "aa").try_join()).codes
-    monkeypatch.setattr("edgekube.cli.board.approve.SIGNING_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("edgekube.cli.node.approve.SIGNING_TIMEOUT_SECONDS", 0)
     with pytest.raises(UsageError, match="has not issued its certificates"):
-        await fleet.run_cli(f"board approve {code}")
+        await fleet.run_cli(f"node approve {code}")
     assert "approved" not in fleet.capsys.readouterr().out
 
 
@@ -841,8 +841,8 @@ async def test_approving_a_name_does_not_replace_the_node_whose_serial_number_th
     board = fleet.board("attic", "aa")
     await board.try_join()
     with pytest.raises(UsageError, match="serial number of the node vault"):
-        await fleet.run_cli("board approve attic")
-    await fleet.run_cli(f"board approve attic {flags}")
+        await fleet.run_cli("node approve attic")
+    await fleet.run_cli(f"node approve attic {flags}")
     assert await board.try_join() is None
     assert (board.node, (await fleet.keys())["vault"]) == ("attic", before["vault"])
 
@@ -865,9 +865,9 @@ async def test_approving_a_code_replaces_only_a_node_that_the_owner_names(
     board = fleet.board(name, serial)
     (code,) = (await board.try_join()).codes
     with pytest.raises(UsageError, match=refusal):
-        await fleet.run_cli(f"board approve {code} {flags}")
+        await fleet.run_cli(f"node approve {code} {flags}")
     assert await fleet.keys() == before
-    await fleet.run_cli(f"board approve {code} --name vault --replace")
+    await fleet.run_cli(f"node approve {code} --name vault --replace")
     assert await board.try_join() is None
     assert await fleet.keys() == {"vault": pki.key_fingerprint(board.applicant.key)}
 
@@ -893,6 +893,6 @@ async def test_new_card_can_replace_a_node_whose_name_ends_with_its_serial_numbe
     await fleet.joined_board("pi-bb", "bb")
     board = fleet.board("pi", "bb")
     (code,) = (await board.try_join()).codes
-    await fleet.run_cli(f"board approve {code} --name pi-bb --replace")
+    await fleet.run_cli(f"node approve {code} --name pi-bb --replace")
     assert await board.try_join() is None
     assert board.node == "pi-bb"

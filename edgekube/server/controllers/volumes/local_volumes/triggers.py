@@ -189,7 +189,7 @@ def _requested_target_refusal(state: VolumeState, action: str, *, target: str) -
 def _proof_instructions(node: str) -> str:
     return (
         f"Node {node} is not Ready, but its pods may still be running. If it is powered off, run `kubectl "
-        f"taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` or `edgekube board remove {node}`."
+        f"taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` or `edgekube node remove {node}`."
     )
 
 

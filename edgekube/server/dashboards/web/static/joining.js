@@ -13,7 +13,7 @@ const NEEDS = {
   decide: [{ ...REQUEST, verb: "get" }, { ...REQUEST, verb: "update", subresource: "approval" }, { group: REQUEST.group, verb: "approve", resource: "signers", name: SIGNER }],
   replace: [{ verb: "get", resource: "nodes" }],
 };
-/* The server's messages for these reasons name flags of `edgekube board approve`, so the page has its own. */
+/* The server's messages for these reasons name flags of `edgekube node approve`, so the page has its own. */
 const CONFLICTS = new Map(Object.entries({
   NewCard: "It reports the serial number of an existing node but has a new key, for example because of a new SD card.",
   NameTaken: "The name that it requested belongs to another board.",
@@ -61,7 +61,7 @@ class JoinRequest extends Component {
     return html`<li class=${a.decision ? "done" : ""}><${Picture} board=${{ model: a.model, level: "healthy" }} />
       <div><h2>${a.name}</h2><small>${[a.model, a.address].filter(Boolean).join(", ")}<br />${a.serial ? `Serial ${a.serial}` : "No serial number"}<br />Requested at ${when(a.requestedAt)}, ${duration(a.requestedAt)} ago</small>
         ${a.reason !== "NoToken" && html`<p class="note">${CONFLICTS.get(a.reason) || a.message}</p>`}
-        ${a.needsPin && !a.decision && html`<p class="note">This board found several clusters. Approve it with the PIN that it shows:</p><${Command} text="edgekube board approve ${a.code.replace(/[^\w-]/g, "")} --pin PIN" />`}</div>
+        ${a.needsPin && !a.decision && html`<p class="note">This board found several clusters. Approve it with the PIN that it shows:</p><${Command} text="edgekube node approve ${a.code.replace(/[^\w-]/g, "")} --pin PIN" />`}</div>
       <div class="code" role="img" aria-label="Code ${a.code.split("").join(" ")}">${a.code}</div>
       ${a.decision ? html`<${Outcome} joinRequest=${a} />` : allowed?.decide && html`<div class="buttons">${!a.needsPin && button("Approve", Approve, "primary")}${button("Deny", Deny)}</div>`}
       ${Dialog && html`<${Dialog} joinRequest=${shownRequest} mayReplace=${allowed.replace} close=${() => this.setState({ Dialog: null })} />`}</li>`;
@@ -82,7 +82,7 @@ class JoinRequests extends Component {
       ${waiting > 0 && html`<p>${allowed?.decide === false ? "You do not have permission to approve boards." : "Approve a board only if it shows the same code on its screen or in the terminal where you started the agent."}</p>`}
       ${this.shown.size > 0 && html`<ul class="joining">${[...this.shown.values()].map((a) => html`<${JoinRequest} key=${a.uid} joinRequest=${a} allowed=${allowed} />`)}</ul>`}
       <section class="steps"><h2>${boards.length ? "Add a board" : "Add the first board"}</h2>
-        <ol><li>On the server, create a token. It is valid for one day:<${Command} text="sudo edgekube token create > token" /></li>
+        <ol><li>On the server, create a token. It is valid for one day:<${Command} text="sudo edgekube token add > token" /></li>
         <li>Copy it to the board, and start the agent there:<${Command} text="sudo edgekube install agent --server ${server} --token-file token" /></li></ol>
         <p class="muted">To approve each board here instead, use the output of <code>edgekube token ca-hash</code> as its token.</p></section>`;
   }

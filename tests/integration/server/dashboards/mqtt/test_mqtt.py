@@ -122,7 +122,7 @@ async def test_staged_rollout_is_published_by_wave_and_node_and_a_rollback_is_a_
     }
     wave = {"name": "canary", "phase": "Updating", "total": 2, "failed": 1}
     await fleet.roll_out("web", phase="Progressing", waves=[wave], nodes=[*nodes, failed])
-    await served.edgekube("mqtt", "connect", external_broker.url, "--wait=60s")
+    await served.edgekube("mqtt", "add", external_broker.url, "--wait=60s")
     state = await until(lambda: subscriber.json(topic))
     assert (state["workload"], state["phase"]) == ("deployment/default.web", "Progressing")
     assert (state["waves"], state["nodes"][0]) == ([wave | {"updated": 0, "offline": 0}], failed)
@@ -153,7 +153,7 @@ async def test_dashboard_mqtt_topics_are_republished_after_the_broker_or_home_as
     fleet.measure(NODE.name, temperatureCelsius=50)
     await fleet.deploy("web")
     refusal = {"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: small"}
-    await served.edgekube("mqtt", "connect", external_broker.url, "--wait=60s")
+    await served.edgekube("mqtt", "add", external_broker.url, "--wait=60s")
     await until(
         lambda: (
             "temperatureCelsius" in subscriber.json(CONFIG).get("components", ())
@@ -193,7 +193,7 @@ async def test_dashboard_mqtt_topics_are_republished_after_the_broker_or_home_as
     await until(lambda: "default/web is blocked by a quota" in subscriber.json(f"{FLEET}/state")["summary"])
     await fleet.client.delete(NODES, NODE)
     await until(lambda: not any("barn" in topic for topic in subscriber))
-    await served.edgekube("mqtt", "disconnect")
+    await served.edgekube("mqtt", "remove")
     await until(lambda: set(subscriber) <= {f"{FLEET}/availability"})
 
 
@@ -206,7 +206,7 @@ async def test_mqtt_dashboard_command_runs_only_if_it_is_allowed_and_its_message
         await fleet.deploy(name)
     await subscriber.send(f"{PI}/cordon", stamped("true"), retain=True)
     allowed = "--allow=cordon,reboot,deployment/default.web/restart"
-    await served.edgekube("mqtt", "connect", external_broker.url, allowed, "--wait=60s")
+    await served.edgekube("mqtt", "add", external_broker.url, allowed, "--wait=60s")
     for topic in (
         *(f"edgekube/farm/deployment/default.{name}/restart" for name in ("db", "web")),
         f"{PI}/cordon",
@@ -238,7 +238,7 @@ async def test_retained_command_runs_once_although_a_bridge_sends_it_again(
 ):
     bridge = "connection home\nbridge_protocol_version mqttv50\ntopic edgekube/+/node/+/reboot out 1\n"
     if broker == "external":
-        await served.edgekube("mqtt", "connect", external_broker.url, "--allow=reboot", "--wait=60s")
+        await served.edgekube("mqtt", "add", external_broker.url, "--allow=reboot", "--wait=60s")
         # Without the retain flag, the server cannot distinguish the repetition from a new message.
         bridge += f"address 127.0.0.1:{external_broker.port}\nbridge_outgoing_retain false\n"
         observer = subscriber
@@ -287,12 +287,12 @@ async def test_redelivered_or_delayed_command_is_refused_even_after_the_server_r
         await until(lambda: subscriber.results)
         return subscriber.results[0]["reason"]
 
-    await served.edgekube("mqtt", "connect", external_broker.url, "--allow=cordon", "--wait=60s")
+    await served.edgekube("mqtt", "add", external_broker.url, "--allow=cordon", "--wait=60s")
     assert await refusal(stamped("true", age=3600)) == "WrongTime"
     assert await refusal(b"true") == "InvalidPayload"
     assert await refusal(cordon := stamped("true")) == ""
     await fleet.client.patch(NODES, NODE, {"spec": {"unschedulable": False}})
-    await served.edgekube("mqtt", "connect", external_broker.url, "--allow=cordon,reboot", "--wait=60s")
+    await served.edgekube("mqtt", "add", external_broker.url, "--allow=cordon,reboot", "--wait=60s")
     await until(lambda: "command_topic" in subscriber.json(CONFIG)["components"]["reboot"])
     assert await refusal(cordon) == "AlreadyRun"
     assert not (await fleet.client.get(NODES, NODE)).spec.unschedulable
@@ -330,7 +330,7 @@ async def test_mqtt_broker_for_dashboards_enforces_the_permissions_of_each_user(
     await until(lambda: reader.results[-1]["reason"] == "UnknownCommand")
     finalizer = {"metadata": {"finalizers": ["example.com/stay"]}}
     await fleet.client.patch(SECRETS, Key("kube-system", f"{USER_PREFIX}operator"), finalizer)
-    await served.edgekube("mqtt", "remove-user", "operator")
+    await served.edgekube("mqtt", "remove", "operator")
     await until(lambda: "Not authorized" in operator.transport.last_error)
     await cancel_and_wait(*tasks)
 
@@ -341,7 +341,7 @@ async def test_volume_is_published_and_a_failed_backup_is_a_problem(
 ):
     await fleet.add("barn")
     await add_volume(fleet.client, backup={"time": "2026-01-31T12:00:00Z", "error": "The disk is full."})
-    await served.edgekube("mqtt", "connect", external_broker.url, "--wait=60s")
+    await served.edgekube("mqtt", "add", external_broker.url, "--wait=60s")
     state = await until(lambda: subscriber.json("edgekube/farm/volume/default.db/state"))
     assert (state["node"], state["usedBytes"]) == ("barn", 82_000_000)
     assert (state["backupTime"], state["problems"]) == ("2026-01-31T12:00:00Z", ["BackupFailed"])

@@ -1,0 +1,173 @@
+"""Implement `edgekube admin etcd`, which lists the etcd members or removes a server."""
+
+import argparse
+import json
+import time
+from typing import Any
+
+from edgekube.api.errors import NotFound
+from edgekube.cli.commands import Command
+from edgekube.cli.output import print_table
+from edgekube.cli.parsing import UsageError, describe, duration
+from edgekube.cli.progress import Progress
+from edgekube.cli.session import Session, open_server_session
+from edgekube.config.paths import SERVERS_PATH
+from edgekube.lib.errors import EdgekubeError
+
+POLL_SECONDS = 0.5
+HEADER = ["NAME", "ADDRESS", "ROLE", "HEALTHY", "LEADER", "VERSION", "DB-SIZE", "PROBLEM"]
+SUBCOMMANDS = (
+    Command("list", "list the servers and the health of their etcd members"),
+    Command("remove", "remove a server from the cluster"),
+)
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube admin etcd`."""
+    describe(
+        parser,
+        """
+        In a cluster with several servers, each server runs a member of etcd, which stores the cluster's
+        state. A majority of the members must be healthy.
+        """,
+        examples="""
+        # Show the health of the servers
+        edgekube admin etcd list
+        """,
+    )
+
+
+def add_list(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube admin etcd list` and add its arguments."""
+    describe(
+        parser,
+        """
+        A new server is a learner until it has copied the cluster's state. It then becomes a voter.
+        """,
+        examples="""
+        # Show the members
+        edgekube admin etcd list
+
+        # Wait until three servers are healthy
+        edgekube admin etcd list --wait 3 --timeout 5m
+        """,
+    )
+    parser.add_argument("-o", "--output", choices=("json",), help="the output format (default: a table)")
+    parser.add_argument(
+        "--wait",
+        type=int,
+        default=0,
+        metavar="NUMBER",
+        help=(
+            "wait until etcd has at least this many members and all are healthy voting members (default: "
+            "do not wait)"
+        ),
+    )
+    parser.add_argument(
+        "--timeout", type=duration, default="120s", metavar="DURATION", help="the maximum time for `--wait`"
+    )
+
+
+def add_remove(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube admin etcd remove` and add its arguments."""
+    describe(
+        parser,
+        """
+        The server does not have to be reachable. Its disk still holds the keys of the cluster, so erase it.
+        If the disk is lost or stolen, run `sudo edgekube admin certificate rotate-ca --overlap 0`.
+        """,
+        examples="""
+        # Remove a server that has failed
+        edgekube admin etcd remove pi3
+        """,
+    )
+    parser.add_argument("name", help="the name or address of the server to remove")
+
+
+def run_remove(options: argparse.Namespace) -> int:
+    """Remove one server from the cluster."""
+    if not options.name:
+        raise UsageError("specify the server to remove: edgekube admin etcd remove NAME")
+    with open_server_session(options) as session:
+        call(session, "leave", options.name)
+    print(f'server "{options.name}" removed. Erase its disk, which still holds the keys of the cluster')
+    print("If the disk is lost or stolen, run: sudo edgekube admin certificate rotate-ca --overlap 0")
+    return 0
+
+
+def run_list(options: argparse.Namespace) -> int:
+    """List the etcd members."""
+    with Progress("Waiting for the members of etcd"):
+        members = _wait(options) if options.wait else _members(options)
+    if options.output:
+        print(json.dumps({"members": members}, indent=4))
+    else:
+        print_table(HEADER, [_row(member) for member in members])
+    return 0
+
+
+def call(session: Session, action: str = "", body: object = None) -> Any:
+    """Call the API that manages the cluster's servers, and return the decoded response.
+
+    Args:
+        session: The API session.
+        action: The subpath to POST to, such as "leave". If it is empty, the members are listed.
+        body: The request body for `action`.
+
+    Raises:
+        UsageError: The cluster does not use etcd.
+    """
+    try:
+        return (
+            session.client.send("POST", f"{SERVERS_PATH}/{action}", body)
+            if action
+            else session.get(SERVERS_PATH)
+        )
+    except NotFound as error:
+        if "could not find the requested resource" not in str(error):
+            raise
+        raise UsageError(
+            "this cluster has a single server without etcd. To use etcd, restart it with --cluster-init"
+        ) from error
+
+
+def _members(options: argparse.Namespace) -> list[dict[str, Any]]:
+    with open_server_session(options) as session:
+        return list(call(session)["members"])
+
+
+def _wait(options: argparse.Namespace) -> list[dict[str, Any]]:
+    deadline = time.monotonic() + options.timeout
+    while True:
+        try:
+            members = _members(options)
+        except EdgekubeError as error:
+            # A server that is still joining does not have a kubeconfig yet.
+            problems = [str(error)]
+        else:
+            problems = [
+                f"{each['address']}: {each['problem'] or 'a learner'}"
+                for each in members
+                if not (each["healthy"] and each["voter"])
+            ]
+            if not problems and len(members) >= options.wait:
+                return members
+        if time.monotonic() > deadline:
+            raise UsageError(
+                f"timed out waiting for {options.wait} healthy members: "
+                f"{'; '.join(problems) or 'too few members have joined'}"
+            )
+        time.sleep(POLL_SECONDS)
+
+
+def _row(member: dict[str, Any]) -> list[str]:
+    return [
+        member["name"] or "<starting>",
+        member["address"],
+        "voter" if member["voter"] else "learner",
+        str(member["healthy"]),
+        str(member["leader"]),
+        member["version"] or "-",
+        f"{member['dbSize'] / 2**20:.1f}Mi",
+        member["problem"],
+    ]

@@ -1,0 +1,184 @@
+"""Implement `edgekube image push`, which uploads a container image to the cluster's servers.
+
+The other subcommands of `edgekube image` act on one node, and are in `edgekube.cli.image.local`.
+"""
+
+import argparse
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from edgekube.agent.kubelet.images.reference import invalid_reference_reason
+from edgekube.api.errors import Forbidden
+from edgekube.cli.parsing import UsageError, add_namespace, deadline_after, describe, duration
+from edgekube.cli.progress import Progress
+from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.terminal import escape_controls
+
+ENGINES = ("docker", "podman")
+METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+
+
+def add_push(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube image push` and add its arguments."""
+    describe(
+        parser,
+        """
+        The command uploads only the layers that the server lacks. The pods of the namespace then use the
+        image under the same name, and their nodes download it from a server. You need the role `edit` in the
+        namespace.
+        """,
+        examples="""
+        # Push an image from Docker or podman
+        edgekube image push myapp:1
+
+        # Push one image for 64-bit and 32-bit boards
+        edgekube image push myapp:1 --archive arm64.tar --archive armv7.tar
+
+        # List the pushed images
+        kubectl get pushedimages
+        """,
+    )
+    parser.add_argument("image", metavar="IMAGE", help="the name of the image, such as myapp:1")
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument(
+        "--archive",
+        action="append",
+        default=[],
+        metavar="FILE",
+        help=(
+            "read the image from a Docker or OCI archive, which may be compressed. Repeat this option for "
+            "each architecture. Use - for standard input (default: none)"
+        ),
+    )
+    source.add_argument(
+        "--engine",
+        choices=ENGINES,
+        help="the program that has the image (default: Docker if it has the image, and otherwise podman)",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=duration,
+        default="10m",
+        metavar="DURATION",
+        help="how long to wait after the upload until most servers have a copy. 0 means no limit",
+    )
+    add_namespace(parser, "the namespace whose pods may use the image (default: the one in the context)")
+
+
+def run_push(options: argparse.Namespace) -> int:
+    """Push an image, and wait until a majority of the servers stores it."""
+    from edgekube.client.image_push import push_layout, wait_for_copies  # noqa: PLC0415 - slow to import
+    from edgekube.lib.oci.image_layout import build_layout  # noqa: PLC0415
+
+    image = options.image
+    if problem := "the name contains a digest" if "@" in image else invalid_reference_reason(image):
+        raise UsageError(f"cannot push {image}: {problem}. Use a name with a tag, such as myapp:1")
+    with open_server_session(options) as session, tempfile.TemporaryDirectory(prefix="edgekube-") as name:
+        folder = Path(name)
+        archives = [_archive_path(file, folder) for file in options.archive]
+        archives = archives or [
+            _export(image, folder, engines=[options.engine] if options.engine else ENGINES)
+        ]
+        with Progress("Compressing the layers"):
+            try:
+                layout = build_layout(archives, folder, image=image)
+            except ValueError as error:
+                raise UsageError(f"cannot push {image}: {error}") from error
+        _warn_of_missing_architectures(session, layout.platforms)
+        with Progress("Uploading") as progress:
+            result = push_layout(
+                session.client,
+                layout,
+                namespace=session.namespace,
+                image=image,
+                progress=lambda sent, total: progress.update(f"{sent / 1e6:.1f} of {total / 1e6:.1f} MB"),
+            )
+        if result.has_moved_tag:
+            _warn_of_moved_tag(image)
+        uploaded_bytes = sum(blob.size for blob in result.uploaded)
+        print(
+            f"Uploaded {uploaded_bytes / 1e6:.1f} of {result.pushed.spec.size_bytes / 1e6:.1f} MB.",
+            flush=True,
+        )
+        with Progress("Waiting for the servers to store the image"):
+            wait_for_copies(session.client, result.pushed, deadline=deadline_after(options.timeout))
+    print(
+        escape_controls(
+            f"Pushed {image} ({', '.join(layout.platforms)}) to the namespace {session.namespace}."
+        )
+    )
+    return 0
+
+
+def _archive_path(file: str, folder: Path) -> Path:
+    """Return the path of an archive. Standard input is copied into `folder` first."""
+    if file != "-":
+        return Path(file)
+    with (folder / "input.tar").open("wb") as copy, Progress("Receiving the archive"):
+        shutil.copyfileobj(sys.stdin.buffer, copy)
+    return folder / "input.tar"
+
+
+def _export(image: str, folder: Path, *, engines: Sequence[str]) -> Path:
+    """Save an image from the first of the container engines that has it, and return the archive."""
+    archive = folder / "export.tar"
+    failures = []
+    for engine in engines:
+        if (program := shutil.which(engine)) is None:
+            failures.append(f"{engine}: the program is not installed")
+            continue
+        with Progress(f"Reading the image from {engine}"):
+            if engine == "podman" and not _run([program, "manifest", "exists", image]):
+                # `podman save` would write only one architecture of a manifest list.
+                failure = _run(
+                    [program, "manifest", "push", "--quiet", "--all", image, f"oci-archive:{archive}"]
+                )
+            else:
+                with archive.open("wb") as file:
+                    failure = _run([program, "save", image], stdout=file.fileno())
+        if not failure:
+            return archive
+        failures.append(f"{engine}: {failure}")
+    raise UsageError(
+        "\n".join((f"cannot read the image {image}. Build it first, or pass an --archive.", *failures))
+    )
+
+
+def _run(command: Sequence[str], *, stdout: int = subprocess.DEVNULL) -> str:
+    """Run a program. Return the last line of its error output if it fails, and otherwise ""."""
+    result = subprocess.run(  # noqa: S603 - no shell
+        command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=subprocess.PIPE, check=False
+    )
+    if not result.returncode:
+        return ""
+    return (
+        result.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {result.returncode}"
+    )
+
+
+def _warn_of_moved_tag(image: str) -> None:
+    warning = (
+        f"warning: this push replaced another image named {image}. Containers get the new image when they "
+        "restart, regardless of rollout waves, and a rollback cannot restore the earlier one. To go back, "
+        "push the earlier image again. To keep rollbacks working, give each version its own tag."
+    )
+    print(escape_controls(warning), file=sys.stderr)
+
+
+def _warn_of_missing_architectures(session: Session, platforms: Sequence[str]) -> None:
+    """Warn if some nodes cannot run the image, as happens when it was built for the laptop."""
+    try:
+        nodes = session.get("/api/v1/nodes", METADATA_LIST)["items"] or ()
+    except Forbidden:
+        return
+    needed = {node["metadata"].get("labels", {}).get("kubernetes.io/arch", "") for node in nodes}
+    for architecture in sorted(needed - {"", *(platform.split("/")[1] for platform in platforms)}):
+        warning = (
+            f"warning: the image is built for {', '.join(platforms)}, so the cluster's {architecture} nodes "
+            f"cannot run it. To run it there, build it with --platform linux/{architecture}."
+        )
+        print(escape_controls(warning), file=sys.stderr)

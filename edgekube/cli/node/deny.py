@@ -1,0 +1,49 @@
+"""Implement `edgekube node deny`, which rejects the join requests of waiting boards."""
+
+import argparse
+
+from edgekube.cli.node.join_requests import list_applications, select_application, set_decision
+from edgekube.cli.parsing import UsageError, describe
+from edgekube.cli.session import open_server_session
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Add the command's arguments to `parser`."""
+    describe(
+        parser,
+        """
+        A denied board does not appear in `edgekube node list` for 30 days, or until you delete its join
+        request with `edgekube delete csr`.
+        """,
+        examples="""
+        # Reject one board
+        edgekube node deny 7AYU-7XXK
+
+        # Reject all waiting boards
+        edgekube node deny --all
+        """,
+    )
+    parser.add_argument(
+        "boards",
+        nargs="*",
+        metavar="CODE|NAME",
+        help=(
+            "the name or the verification code of a board that is waiting for approval. "
+            "`edgekube node list` shows both"
+        ),
+    )
+    parser.add_argument("--all", action="store_true", help="deny all boards that are waiting for approval")
+
+
+def run(options: argparse.Namespace) -> int:
+    """Deny the selected join requests."""
+    if bool(options.boards) == options.all:
+        raise UsageError("specify either the boards to deny or --all")
+    with open_server_session(options) as session:
+        waiting = [each for each in list_applications(session) if not each.conditions]
+        for application in (
+            waiting if options.all else [select_application(waiting, word) for word in options.boards]
+        ):
+            set_decision(session, application, condition="Denied", message="Denied by edgekube node deny.")
+            print(f'board "{application.name}" denied (code {application.code})')
+    return 0
