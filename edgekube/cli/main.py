@@ -111,7 +111,7 @@ def main() -> None:
 def _pointer(error: BaseException, words: Sequence[str]) -> str:
     """Return the text that points from an error of the command line `words` to its section, or ""."""
     from edgekube.cli.status.connection import reason_of  # noqa: PLC0415 - only for errors
-    from edgekube.lib.troubleshooting import INDEX, section_of  # noqa: PLC0415 - only for errors
+    from edgekube.lib.problems.catalog import INDEX, section_of  # noqa: PLC0415 - only for errors
 
     section = section_of(getattr(error, "problem_reason", "") or reason_of(error))
     if section == INDEX:

@@ -7,7 +7,7 @@ class EdgekubeError(Exception):
     """The base class of all errors that edgekube raises deliberately.
 
     Attributes:
-        problem_reason: The reason in `edgekube.lib.troubleshooting` whose section explains this error, or "".
+        problem_reason: The reason in the catalog of problems whose section explains this error, or "".
             A subclass can set a default. The CLI prints the pointer after the message.
     """
 

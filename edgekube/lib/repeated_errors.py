@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import public_description
-from edgekube.lib.problems import READ_LOG, Problem, Problems
+from edgekube.lib.problems import Problem, Problems
 
 REASON = "RepeatedError"
 ROUND_SECONDS = 20.0
@@ -126,7 +126,7 @@ class RepeatedErrors(logging.Handler):
         for key in self._reported - current.keys():
             self._problems.clear(REASON, key=key)
         for key, text in current.items():
-            problem = Problem(reason=REASON, message=f"This error keeps repeating: {text}", remedy=READ_LOG)
+            problem = Problem(reason=REASON, message=f"This error keeps repeating: {text}")
             self._problems.report(problem, key=key)
         self._reported = set(current)
 

@@ -19,7 +19,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Protocol
 
 from edgekube.lib.errors import FatalError, leaf_exceptions, public_description, release_frames
-from edgekube.lib.problems import EXPECTED, READ_LOG, Problem, Problems
+from edgekube.lib.problems import EXPECTED, Problem, Problems
 from edgekube.lib.tasks import TaskGroup, UnexpectedCancellation, current_task
 
 log = logging.getLogger(__name__)
@@ -155,7 +155,7 @@ class Supervisor:
         if len(self._failures) > 1:
             subject = f"Several background tasks have failed. The first one, {loop.path},"
         message = f"{subject} had to be restarted: {cause}"
-        self.problems.report(Problem(reason=REASON, message=message, remedy=READ_LOG))
+        self.problems.report(Problem(reason=REASON, message=message))
 
 
 _PARENT: ContextVar[tuple[Supervisor, str]] = ContextVar("supervisor")

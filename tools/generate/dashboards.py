@@ -1,15 +1,14 @@
-"""Generate the reference pages for the MQTT topics of dashboards and for the problems of workloads.
+"""Generate the reference page for the MQTT topics of dashboards.
 
-The tables come from `edgekube.server.health`. The text around them is in the templates beside this module.
+The tables come from `edgekube.server.health`. The text around them is in the template beside this module.
 
-  python -m tools.generate.dashboards    Write both pages.
+  python -m tools.generate.dashboards    Write the page.
 """
 
 import ast
 import inspect
 import json
 import re
-import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from itertools import pairwise
@@ -24,7 +23,6 @@ from edgekube.api.types import meta_v1
 from edgekube.server.dashboards.mqtt import home_assistant, messages
 from edgekube.server.dashboards.mqtt.plan import plan_board
 from edgekube.server.dashboards.mqtt.topics import DashboardTopics
-from edgekube.server.health import workload_remedies
 from edgekube.server.health.remedies import CONDITIONS, describe
 
 TOP = Path(__file__).parents[2]
@@ -32,7 +30,7 @@ JSON_TYPES = {"StrType": "string", "IntType": "integer", "BoolType": "boolean"}
 
 
 def generate() -> dict[str, bytes]:
-    """Return the content of the pages, by path relative to the repository."""
+    """Return the content of the page, by path relative to the repository."""
     topics = {
         "fleet": _fields(messages.FleetState),
         "fleet_problem": _fields(messages.FleetProblem),
@@ -51,14 +49,8 @@ def generate() -> dict[str, bytes]:
         "node_entities": _entities(home_assistant.BOARD_STATES | home_assistant.BOARD_MEASUREMENTS),
         "workload_entities": _entities(home_assistant.WORKLOAD_STATES),
     }
-    groups = ("scheduling", "devices", "volumes", "images", "containers", "admission", "other")
-    problems = {name: _remedies(getattr(workload_remedies, name.upper())) for name in groups}
-    return {
-        f"docs/reference/{name}.md": Template((Path(__file__).parent / f"{name}.md.in").read_text())
-        .substitute(tables)
-        .encode()
-        for name, tables in (("mqtt-topics", topics), ("workload-problems", problems))
-    }
+    template = Template(Path(__file__).with_name("mqtt-topics.md.in").read_text())
+    return {"docs/reference/mqtt-topics.md": template.substitute(topics).encode()}
 
 
 def _node_example() -> str:
@@ -120,22 +112,6 @@ def _reasons(reasons: type[StrEnum]) -> str:
 
 def _entities(entities: Mapping[str, Any]) -> str:
     return ", ".join(each["name"] for each in entities.values())
-
-
-def _remedies(remedies: Mapping[str, workload_remedies.WorkloadRemedy]) -> str:
-    meanings = tomllib.loads(Path(__file__).with_name("workload-problems.toml").read_text())
-    return _table(
-        ("Reason", "Meaning", "Remedy"),
-        ((f"`{name}`", meanings[name], _with_code(each.advice)) for name, each in remedies.items()),
-    )
-
-
-def _with_code(text: str) -> str:
-    """Put the commands, flags, field names and values of a plain-text remedy into backticks."""
-    command = r"(sudo )?(kubectl|edgekube) (uncordon|doctor --fix|doctor|status|image import)"
-    values = r"Recreate|ScheduleAnyway|ReadWriteOnce|ephemeral-storage|registries\.yaml|linux/arm64"
-    names = r"--[a-z-]+|\b[a-z]+[A-Z]\w+|http://|REGISTRY/NAME:TAG"
-    return re.sub(f"{command}|{values}|{names}", r"`\g<0>`", text)
 
 
 if __name__ == "__main__":

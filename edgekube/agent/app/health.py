@@ -15,7 +15,7 @@ from edgekube.agent.link.link import NodeLink
 from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntime
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.net.hosts import socket_family
-from edgekube.lib.problems import READ_LOG, HealthCheck, Problem, Problems, disk_remedy
+from edgekube.lib.problems import HealthCheck, Problem, Problems
 from edgekube.lib.tasks import gather, time_limit
 from edgekube.protocol.mqtt import MqttTransport
 
@@ -26,19 +26,10 @@ DNS_RETRY_SECONDS = 0.5
 NOT_CONNECTED = Problem(
     reason="NotConnected",
     message="The agent reaches the MQTT broker's port, but cannot exchange messages with the server.",
-    remedy=f"Check the server with `edgekube status`. {READ_LOG}",
 )
-OFFLINE = Problem(
-    reason="Offline",
-    message="The agent has no connection to the server.",
-    remedy=f"Check the network and the server. {READ_LOG}",
-)
-RUNTIME_FAILING = Problem(
-    reason="RuntimeFailing", message="The container runtime does not work.", remedy=READ_LOG
-)
-DNS_FAILING = Problem(
-    reason="DnsFailing", message="The cluster DNS does not work on this node.", remedy=READ_LOG
-)
+OFFLINE = Problem(reason="ServerUnreachable", message="The agent has no connection to the server.")
+RUNTIME_FAILING = Problem(reason="RuntimeFailing", message="The container runtime does not work.")
+DNS_FAILING = Problem(reason="DnsFailing", message="The cluster DNS does not work on this node.")
 
 
 async def publish(problems: Problems, kubelet: Kubelet) -> None:
@@ -65,7 +56,11 @@ def disk_check(data_dir: Path) -> HealthCheck:
 
     return HealthCheck(
         run=partial(threads.run, "disk", write, timeout_seconds=WAIT_SECONDS),
-        problem=disk_remedy("DiskNotWritable", "The agent cannot write to its disk.", path=data_dir),
+        problem=Problem(
+            reason="DiskNotWritable",
+            message="The agent cannot write to its disk.",
+            values={"path": str(data_dir)},
+        ),
     )
 
 

@@ -298,14 +298,7 @@ class NodeNetwork:
 
 
 def _setup_problem(error: Exception) -> Problem:
-    return Problem(
-        reason=_SETUP_FAILED,
-        message=f"The agent cannot set up the pod network: {error}",
-        remedy=(
-            "The agent keeps retrying. If the kernel was upgraded, reboot the node. "
-            "Otherwise, check the kernel's features and the disk with `sudo edgekube doctor`."
-        ),
-    )
+    return Problem(reason=_SETUP_FAILED, message=f"The agent cannot set up the pod network: {error}")
 
 
 async def current_node_ips(preference: AddressPreference, facts: ClusterFacts) -> tuple[str, str]:

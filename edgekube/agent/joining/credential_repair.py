@@ -15,7 +15,7 @@ from pathlib import Path
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.checked import DamagedFile, repair_checked_mirror
-from edgekube.lib.problems import Problem, Problems, disk_remedy
+from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.supervisor import Component, supervise
 
 CHECK_SECONDS = 60.0
@@ -71,8 +71,10 @@ def report_repairs(result: RepairResult, problems: Problems) -> None:
         return
     path, error = result.errors[0]
     problems.report(
-        disk_remedy(
-            UNWRITABLE, f"The agent cannot replace a damaged copy of {path}: {error}", path=path.parent
+        Problem(
+            reason=UNWRITABLE,
+            message=f"The agent cannot replace a damaged copy of {path}: {error}",
+            values={"path": str(path.parent)},
         )
     )
 
@@ -88,19 +90,10 @@ def plan_problem(lost: Collection[Path], *, approval: str, kubeconfig: Path | No
     """
     message = f"These files and their copies are damaged or missing: {', '.join(map(str, lost))}"
     if not approval:
-        remedy = "The agent requests replacements from the server. Make sure that this node can reach it."
-        return Problem(reason=LOST, message=message, remedy=remedy)
-    if kubeconfig is None:
-        remedy = (
-            f"Approve the node's request for new credentials on the server: edgekube node approve {approval}"
-        )
-        return Problem(reason=LOST, message=message, remedy=remedy)
-    return Problem(
-        reason=LOST,
-        message=message,
-        remedy="Approve the node's request for new credentials:",
-        command=f"sudo edgekube --kubeconfig {shlex.quote(str(kubeconfig))} node approve {approval}",
-    )
+        return Problem(reason=LOST, message=message)
+    program = f"sudo edgekube --kubeconfig {shlex.quote(str(kubeconfig))}" if kubeconfig else "edgekube"
+    command = f"{program} node approve {approval}"
+    return Problem(reason=LOST, message=message, variant="Approve", values={"command": command})
 
 
 class CredentialRepair:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from edgekube.agent.link.desired_state_file import DesiredStateFile, Record
 from edgekube.agent.link.hub_sequences import HubSequences
-from edgekube.lib.problems import Problems, disk_remedy
+from edgekube.lib.problems import Problem, Problems
 from edgekube.protocol.wire import Ack
 
 RETRY_SECONDS = 30.0
@@ -107,7 +107,9 @@ class DesiredStateWriter:
                 f"The agent cannot save the desired state: {error.strerror}. "
                 "After a reboot without the server, this node would run outdated pods"
             )
-            self._problems.report(disk_remedy(NOT_SAVED, message, path=self._file.directory.parent))
+            self._problems.report(
+                Problem(reason=NOT_SAVED, message=message, values={"path": str(self._file.directory.parent)})
+            )
             return False
         self._problems.clear(NOT_SAVED)
         return True

@@ -304,7 +304,5 @@ def _loss_problem(directory: Path, *, complete: bool) -> Problem:
         "The pods that use a lost Secret cannot start" if complete else "The agent starts and stops no pods"
     )
     return Problem(
-        reason=DESIRED_STATE_LOST,
-        message=f"Both copies of some objects in {directory} are damaged. {effect}",
-        remedy="Make sure that this node can reach the server, which sends the objects again.",
+        reason=DESIRED_STATE_LOST, message=f"Both copies of some objects in {directory} are damaged. {effect}"
     )

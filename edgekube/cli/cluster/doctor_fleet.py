@@ -23,7 +23,6 @@ from edgekube.cli.session import Session, open_server_session, open_session
 from edgekube.host.board.base import PreflightFailure
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import decode_json
-from edgekube.lib.troubleshooting import without_pointer
 
 MAX_PARALLEL_CHECKS = 16
 MAX_RESPONSE_BYTES = 64 << 10
@@ -114,7 +113,7 @@ def _member_problems(session: Session) -> list[ServerProblem]:
         ServerProblem(
             metadata=meta_v1.ObjectMeta(),
             server=each["name"] or each["address"],
-            type="ServerProblem",
+            type="ServerUnhealthy",
             severity="Warning",
             summary="has a problem",
             message=each["problem"],
@@ -155,7 +154,7 @@ def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
     known = {failure.condition for failure in failures}
     return failures + [
         PreflightFailure(
-            without_pointer(each.get("message", "")),
+            each.get("message", ""),
             "to see how to fix this, run: edgekube get boards -o wide",
             fatal=each["type"] == "Ready" or each["type"].startswith(AGENT_PROBLEM_PREFIX),
             reason=each.get("reason", ""),

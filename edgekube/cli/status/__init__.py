@@ -11,9 +11,11 @@ import shlex
 import ssl
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from edgekube.api.edge.problems import ListedProblem
 from edgekube.api.errors import StatusError
 from edgekube.cli.commands import COMMAND_WORDS
 from edgekube.cli.hints import pasteable
@@ -21,7 +23,7 @@ from edgekube.cli.parsing import UsageError, add_api_options, add_namespace, des
 from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
 from edgekube.cli.status.cluster import check_cluster, check_servers
 from edgekube.cli.status.connection import explain, is_loopback, unauthorized
-from edgekube.cli.status.report import Problem, StatusReport
+from edgekube.cli.status.report import StatusReport
 from edgekube.client.errors import Unreachable
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.rest import RestClient
@@ -96,7 +98,9 @@ def run(options: argparse.Namespace) -> int:
         admin_kubeconfig = check_machine(report, options.data_dir, online=options.online)
         report.problems = [
             replace(
-                each, fix=pasteable(each.fix, OWN_COMMANDS), command=pasteable(each.command, OWN_COMMANDS)
+                each,
+                remedy=pasteable(each.remedy, OWN_COMMANDS),
+                command=pasteable(each.command, OWN_COMMANDS),
             )
             for each in report.problems
         ]
@@ -154,7 +158,7 @@ def _check_cluster(report: StatusReport, options: argparse.Namespace, *, sudo: b
             check_cluster(report, session, namespace=options.namespace)
         except (Unreachable, StatusError) as error:
             is_rejected = _rejects_certificate(session.client.config, error)
-            report.problems.append(unauthorized(server) if is_rejected else explain(error, server))
+            report.add(unauthorized(server) if is_rejected else explain(error, server))
             report.is_cluster_unknown = True
     report.problems[first:] = [_with_connection(each, options, sudo=sudo) for each in report.problems[first:]]
     if report.is_cluster_unknown and is_loopback(server):
@@ -180,7 +184,7 @@ def _rejects_certificate(config: ClientConfig, error: Exception) -> bool:
     return True
 
 
-def _with_connection(problem: Problem, options: argparse.Namespace, *, sudo: bool) -> Problem:
+def _with_connection(problem: ListedProblem, options: argparse.Namespace, *, sudo: bool) -> ListedProblem:
     """Add `--kubeconfig`, `--context` and `--server` to the command that fixes a problem.
 
     The suggested command then targets the same cluster that `edgekube status` checked.

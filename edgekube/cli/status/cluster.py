@@ -12,15 +12,18 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from edgekube.api.edge.node_conditions import NODE_NOT_READY
+from edgekube.api.edge.problems import ListedProblem
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, VolumeSummary, WorkloadProblem
 from edgekube.cli.cluster.doctor_fleet import server_problems
 from edgekube.cli.cluster.volume import list_summaries
 from edgekube.cli.session import Session
-from edgekube.cli.status.report import Count, Problem, StatusReport
+from edgekube.cli.status.report import Count, StatusReport
 from edgekube.lib.clock import parse_time
+from edgekube.lib.problems import Problem
 from edgekube.server.health.remedies import AGENT_PROBLEM, STATES
 
 MIN_GROUP_SIZE = 3
@@ -71,7 +74,7 @@ def check_servers(report: StatusReport, session: Session) -> None:
         Unreachable: The server cannot be reached.
     """
     report.problems += [
-        Problem(
+        _listed(
             reason=each.type,
             problem=f"Server {each.server} {each.summary}.",
             fatal=each.severity != "Warning",
@@ -135,11 +138,13 @@ def add_state(report: StatusReport, state: ClusterState, *, now: float) -> None:
     """
     _add_counts(report, state)
     if state.boards is not None and not state.boards:
-        report.fail(
-            "NoNodes",
-            "The cluster has no nodes.",
-            fix="Install the agent on a machine, and join it to this cluster.",
-            fatal=False,
+        report.problems.append(
+            _listed(
+                "NoNodes",
+                "The cluster has no nodes.",
+                fix="Install the agent on a machine, and join it to this cluster.",
+                fatal=False,
+            )
         )
     waiting = [each for each in state.problems if each.type == NODE_NOT_READY]
     explained: set[str] = set()
@@ -196,7 +201,7 @@ def _add_volumes(report: StatusReport, volumes: Sequence[VolumeSummary]) -> None
         f"{ready} of {len(volumes)} ready, {copied} with a standby copy, {saved} with a backup"
     )
     report.problems += [
-        Problem(
+        _listed(
             reason=each.type,
             problem=f"Volume {volume.metadata.namespace}/{volume.metadata.name} {each.summary}.",
             fatal=each.severity == "Critical",
@@ -232,7 +237,7 @@ def _node_problems(boards: Sequence[Board], *, local_node: str | None) -> Iterat
 
 def _describe_nodes(
     group: dict[str, BoardProblem], *, affected: Sequence[WorkloadProblem], now: float
-) -> Problem:
+) -> ListedProblem:
     names = list(group)
     problem = group[names[0]]
     is_expected = problem.type == EXPECTED_OFFLINE
@@ -248,7 +253,7 @@ def _describe_nodes(
     else:
         text = f"{len(names)} {problem.plural}: {', '.join(_shortened(names))}."
         cause = f"{names[0]}, for example: {problem.message}"
-    return Problem(
+    return _listed(
         reason=problem.type,
         problem=text,
         fatal=problem.severity != "Warning" and not is_expected,
@@ -259,8 +264,8 @@ def _describe_nodes(
     )
 
 
-def _describe_workload(problem: WorkloadProblem, now: float) -> Problem:
-    return Problem(
+def _describe_workload(problem: WorkloadProblem, now: float) -> ListedProblem:
+    return _listed(
         reason=problem.type,
         problem=f"{_title_of(problem)} {problem.summary}{_since(problem.since, now)}.",
         cause=problem.message,
@@ -284,3 +289,16 @@ def _since(timestamp: str, now: float) -> str:
     then = time.localtime(seconds)
     pattern = "%H:%M" if then[:3] == time.localtime(now)[:3] else "%Y-%m-%d %H:%M"
     return f" (since {time.strftime(pattern, then)})"
+
+
+def _listed(
+    reason: str, problem: str, *, fix: str, fatal: bool = True, cause: str = "", **fields: Any
+) -> ListedProblem:
+    listed = ListedProblem.of(Problem(reason=reason, message=cause))
+    return replace(
+        listed,
+        summary=problem,
+        remedy=fix,
+        severity="Critical" if fatal else "Warning",
+        **{"command": "", **fields},
+    )

@@ -2,11 +2,15 @@
 
 import time
 from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
 
 from edgekube import __version__
+from edgekube.api.edge.problems import ListedProblem
 from edgekube.cli.machine.cluster_flags import local_installation
 from edgekube.cli.machine.host import need_root
-from edgekube.cli.status.report import Problem, StatusReport
+from edgekube.cli.status.report import StatusReport
 from edgekube.config.joining import status as join_status
 from edgekube.config.membership import forget_command
 from edgekube.config.options import UpOptions
@@ -20,7 +24,7 @@ from edgekube.install.local import health, installation, preflight, sandbox, sup
 from edgekube.install.settings import AGENT, SANDBOX, SERVER, Settings
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.duration import format_age
-from edgekube.lib.problems import ProblemError
+from edgekube.lib.problems import Problem, ProblemError
 
 INSTALL_COMMAND = "sudo edgekube install"
 NOT_RUNNING = frozenset({"ServiceStopped", "ServiceNotStarted", "Restarting", "NotJoined"})
@@ -45,12 +49,12 @@ def check_machine(report: StatusReport, data_dir: Path | None, *, online: bool =
     try:
         cluster, installed = local_installation(data_dir)
     except ProblemError as error:
-        report.add_reported(error.problem)
+        report.add(error.problem)
         return None
     results = health.check(health.services_of(cluster, installed), online=online)
     report.local_names = {each.service: each.name for each in results}
     reported = health.problems_of(results)
-    report.add_reported(*(each for each in reported if each.reason not in health.SYMPTOMS))
+    report.add(*(each for each in reported if each.reason not in health.SYMPTOMS))
     if installed.role:
         _add_services(report, installed)
         failures = preflight.failures_of(installed, Depth.CLUSTER)
@@ -62,15 +66,15 @@ def check_machine(report: StatusReport, data_dir: Path | None, *, online: bool =
     else:
         _add_cluster(report, installed)
     symptoms = unexplained_symptoms({each.reason for each in report.problems})
-    report.add_reported(*(each for each in reported if each.reason in symptoms))
+    report.add(*(each for each in reported if each.reason in symptoms))
     if not any(each.service == SERVER and each.is_serving for each in results):
         return None
     return ServerPaths((installed if installed.role else cluster).data_dir / SERVER).kubeconfig
 
 
-def _problem_of(failure: PreflightFailure) -> Problem:
+def _problem_of(failure: PreflightFailure) -> ListedProblem:
     cause = f"{failure.file} needs this line: {failure.line}" if failure.file and failure.line else ""
-    return Problem(
+    return _listed(
         reason=failure.reason, problem=failure.problem, fatal=failure.fatal, cause=cause, fix=failure.fix
     )
 
@@ -89,9 +93,11 @@ def _add_supervised(report: StatusReport, cluster: UpOptions) -> None:
         "Kubeconfig": str(ServerPaths(cluster.data_dir / SERVER).kubeconfig),
     }
     if crashes:
-        report.fail("Restarting", "a cluster component keeps exiting", fix=f"read the logs in {logs}")
+        report.problems.append(
+            _listed("Restarting", "a cluster component keeps exiting", fix=f"read the logs in {logs}")
+        )
     elif not running:
-        report.add_reported(health.stopped(cluster))
+        report.add(health.stopped(cluster))
 
 
 def unexplained_symptoms(reasons: set[str]) -> set[str]:
@@ -119,14 +125,16 @@ def _add_services(report: StatusReport, installed: Settings) -> None:
         )
         report.rows[service.title()] = "; ".join(str(note) for note in notes if note)
         if state.active == "inactive":
-            report.fail("ServiceStopped", f"{name} is not running", fix=INSTALL_COMMAND)
+            report.problems.append(_listed("ServiceStopped", f"{name} is not running", fix=INSTALL_COMMAND))
         elif state.active != "active":
             problem = f"{name} is {state.active}. Its last log line is: {systemd.log_tail(name, lines=1)}"
-            report.fail("ServiceNotStarted", problem, fix=f"sudo journalctl -u {name} -n 50")
+            report.problems.append(
+                _listed("ServiceNotStarted", problem, fix=f"sudo journalctl -u {name} -n 50")
+            )
     _add_pending(report, installed, observed)
     if rollback := upgrade_status.last_rollback():
         fix = f"fix the cause, and upgrade again. To dismiss this warning, run: sudo rm {upgrade_status.FILE}"
-        report.fail("UpgradeRolledBack", rollback.describe(), fix=fix, fatal=False)
+        report.problems.append(_listed("UpgradeRolledBack", rollback.describe(), fix=fix, fatal=False))
 
 
 def _add_pending(report: StatusReport, installed: Settings, observed: ObservedServices) -> None:
@@ -135,7 +143,7 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
     except EdgekubeError as error:
         problem = str(error).partition("\n")[0]
         fix = f"correct {settings.CONFIG_FILE}, then run: {INSTALL_COMMAND}"
-        report.fail("InvalidSettings", problem, fix=fix, fatal=False)
+        report.problems.append(_listed("InvalidSettings", problem, fix=fix, fatal=False))
         return
     written = settings.load().values
     if edited := [key for key in fixed_settings.KEYS if written.get(key) != installed.values.get(key)]:
@@ -143,14 +151,16 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
             f"these settings were changed in {settings.CONFIG_FILE}, but are not in effect yet: "
             f"{', '.join(edited)}"
         )
-        report.fail("SettingsPending", problem, fix=INSTALL_COMMAND, fatal=False)
+        report.problems.append(_listed("SettingsPending", problem, fix=INSTALL_COMMAND, fatal=False))
     for name in outdated_units(installation.desired(installed, arguments), observed):
         if observed.states[name].active == "active":
-            report.fail(
-                "RestartPending",
-                f"{name} must be restarted to use the current settings and the installed version",
-                fix=INSTALL_COMMAND,
-                fatal=False,
+            report.problems.append(
+                _listed(
+                    "RestartPending",
+                    f"{name} must be restarted to use the current settings and the installed version",
+                    fix=INSTALL_COMMAND,
+                    fatal=False,
+                )
             )
 
 
@@ -163,8 +173,12 @@ def _add_cluster(report: StatusReport, installed: Settings) -> None:
         report.rows["API server"] = f"{settings.local_url(installed)} ({'ready' if ready else 'not ready'})"
         report.rows["Kubeconfig"] = str(ServerPaths(installed.data_dir / SERVER).kubeconfig)
         if not ready:
-            report.fail(
-                "ApiNotReady", "the API server is not ready", fix="sudo journalctl -u edgekube-server -n 50"
+            report.problems.append(
+                _listed(
+                    "ApiNotReady",
+                    "the API server is not ready",
+                    fix="sudo journalctl -u edgekube-server -n 50",
+                )
             )
     if AGENT in installed.services:
         member = installation.member(installed)
@@ -175,18 +189,35 @@ def _add_cluster(report: StatusReport, installed: Settings) -> None:
         if member is not None and join_problem:
             file = AgentPaths(installed.data_dir / AGENT).membership
             rejoin_command = f"{forget_command(file)} && sudo systemctl restart {units.unit_name(AGENT)}"
-            report.fail(
-                "NotAdmitted",
-                join_problem,
-                fix=(
-                    "on the server, run: edgekube node list. If the node was removed, run this "
-                    f"here to join again: {rejoin_command}"
-                ),
+            report.problems.append(
+                _listed(
+                    "NotAdmitted",
+                    join_problem,
+                    fix=(
+                        "on the server, run: edgekube node list. If the node was removed, run this "
+                        f"here to join again: {rejoin_command}"
+                    ),
+                )
             )
         elif member is None:
             fix = (
                 "approve the node on the server (see: edgekube node list), or join with a token: "
                 f"{INSTALL_COMMAND} --server https://HOST:6443 --token-file FILE"
             )
-            report.fail("NotJoined", join_problem or "the node has not joined a cluster", fix=fix)
+            report.problems.append(
+                _listed("NotJoined", join_problem or "the node has not joined a cluster", fix=fix)
+            )
     report.rows |= {"Data": str(installed.data_dir), "Logs": "sudo journalctl -u 'edgekube-*'"}
+
+
+def _listed(
+    reason: str, problem: str, *, fix: str, fatal: bool = True, cause: str = "", **fields: Any
+) -> ListedProblem:
+    listed = ListedProblem.of(Problem(reason=reason, message=cause))
+    return replace(
+        listed,
+        summary=problem,
+        remedy=fix,
+        severity="Critical" if fatal else "Warning",
+        **{"command": "", **fields},
+    )

@@ -1,13 +1,17 @@
 """Define the report of `edgekube status` and format it as text or JSON."""
 
 import json
+import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
+import msgspec
+
+from edgekube.api.edge.problems import ListedProblem, ProblemList, shortened
 from edgekube.cli.terminal import escape_controls
-from edgekube.lib.problems import Problem as ReportedProblem
-from edgekube.lib.troubleshooting import section_of
+from edgekube.lib.clock import parse_time
+from edgekube.lib.problems import Problem
 
 HEALTHY = 0
 UNHEALTHY = 3
@@ -16,42 +20,28 @@ UNKNOWN = 4
 """The exit code if the state could not be determined, as in `systemctl status`."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Problem:
-    """One problem with its remedy.
+def lines_of(problem: ListedProblem) -> Iterator[str]:
+    """Yield the lines that describe a problem in the output of `edgekube status`."""
+    yield f"{problem.label} {problem.reason}: {problem.summary.removesuffix('.')}{_since(problem.since)}."
+    details = {
+        "Cause:": problem.message,
+        "Affects:": shortened(problem.affects),
+        "Fix:": problem.remedy,
+        "": problem.command,
+        "Docs:": problem.docs,
+    }
+    yield from (f"     {label:<8} {text}" for label, text in details.items() if text)
 
-    Attributes:
-        reason: A stable name in CamelCase, for programs.
-        problem: What is wrong.
-        fatal: True if something does not work (FAIL), and False for a warning (WARN).
-        affects: The workloads that lack ready pods because of this problem.
-        command: A command that can be pasted into a shell.
-        docs: The troubleshooting section. By default, it is the section of `reason`.
-    """
 
-    reason: str
-    problem: str
-    fatal: bool = True
-    cause: str = ""
-    affects: tuple[str, ...] = ()
-    fix: str = ""
-    command: str = ""
-    docs: str = ""
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "docs", self.docs or section_of(self.reason))
-
-    def lines(self) -> Iterator[str]:
-        """Yield the lines that describe this problem in the output of `edgekube status`."""
-        yield f"{'FAIL' if self.fatal else 'WARN'} {self.reason}: {self.problem}"
-        details = {
-            "Cause:": self.cause,
-            "Affects:": ", ".join(self.affects),
-            "Fix:": self.fix,
-            "": self.command,
-            "Docs:": self.docs,
-        }
-        yield from (f"     {label:<8} {text}" for label, text in details.items() if text)
+def _since(timestamp: str) -> str:
+    """Return " (since 21:42)" in local time. A time that is not from today includes the date."""
+    seconds = parse_time(timestamp)
+    # A server's clock can show any date, and Windows cannot format all of them.
+    if not 0 < seconds < 2 * time.time():
+        return ""
+    then = time.localtime(seconds)
+    pattern = "%H:%M" if then[:3] == time.localtime()[:3] else "%Y-%m-%d %H:%M"
+    return f" (since {time.strftime(pattern, then)})"
 
 
 class Count(NamedTuple):
@@ -75,52 +65,44 @@ class StatusReport:
 
     rows: dict[str, str] = field(default_factory=dict)
     counts: dict[str, Count] = field(default_factory=dict)
-    problems: list[Problem] = field(default_factory=list)
+    problems: list[ListedProblem] = field(default_factory=list)
     local_names: dict[str, str] = field(default_factory=dict)
     is_settled: bool = True
     is_cluster_unknown: bool = False
 
-    def fail(self, reason: str, problem: str, *, fix: str, fatal: bool = True) -> None:
-        """Add a problem to the report.
-
-        Args:
-            reason: A stable name in CamelCase, for programs.
-            problem: A description of what is wrong.
-            fix: Instructions for solving the problem.
-            fatal: True for a failure, False for a warning.
-        """
-        self.problems.append(Problem(reason=reason, problem=problem, fix=fix, fatal=fatal))
-
-    def add_reported(self, *reported: ReportedProblem) -> None:
-        """Add problems that a server or an agent on this machine has reported."""
-        self.problems += [
-            Problem(reason=each.reason, problem=each.message, fix=each.remedy, command=each.command)
-            for each in reported
-        ]
+    def add(self, *problems: Problem) -> None:
+        """Add problems that were found on this machine."""
+        self.problems += map(ListedProblem.of, problems)
 
     @property
     def exit_code(self) -> int:
-        """The exit code of `edgekube status`, which is HEALTHY, UNHEALTHY or UNKNOWN.
-
-        Warnings do not affect it.
-        """
+        """The exit code of `edgekube status`. Warnings and silenced problems do not affect it."""
         if self.is_cluster_unknown:
             return UNKNOWN
-        return UNHEALTHY if any(each.fatal for each in self.problems) else HEALTHY
+        if self._failures():
+            return UNHEALTHY
+        return HEALTHY if ProblemList(self.problems).is_complete else UNKNOWN
 
     def as_json(self) -> str:
         """Return the status report in the form that `edgekube status -o json` prints."""
-        counts = {name: count._asdict() for name, count in self.counts.items()}
-        problems = [asdict(each) for each in self._failures_first()]
-        return json.dumps(
-            {"healthy": self.exit_code == HEALTHY, **counts, "summary": self.rows, "problems": problems},
-            indent=2,
-        )
+        listed = ProblemList(self.problems)
+        tree = {
+            "healthy": self.exit_code == HEALTHY,
+            **{name: count._asdict() for name, count in self.counts.items()},
+            "summary": self.rows,
+            "problems": listed.shown,
+            "silenced": listed.silenced,
+        }
+        return json.dumps(msgspec.to_builtins(tree), indent=2)
 
     def as_text(self) -> str:
         """Format the status report as text: the summary, then the failures, then the warnings."""
+        listed = ProblemList(self.problems)
         summary = "\n".join(f"{label + ':':<12} {value}" for label, value in self.rows.items())
-        problems = ["\n".join(each.lines()) for each in self._failures_first()]
+        problems = ["\n".join(lines_of(each)) for each in listed.shown]
+        if silenced := [f"{each.reason} ({each.subject})" for each in listed.silenced]:
+            count = "1 problem is" if len(silenced) == 1 else f"{len(silenced)} problems are"
+            problems.append(f"{count} silenced: {shortened(silenced)}.")
         verdict = (
             "Everything is all right."
             if self.is_settled
@@ -130,8 +112,7 @@ class StatusReport:
 
     def failures_as_text(self) -> str:
         """Return the complete lines that describe the failures, or "" if nothing has failed."""
-        lines = (line for each in self.problems if each.fatal for line in each.lines())
-        return escape_controls("".join(f"{line}\n" for line in lines))
+        return escape_controls("".join(f"{line}\n" for each in self._failures() for line in lines_of(each)))
 
-    def _failures_first(self) -> list[Problem]:
-        return sorted(self.problems, key=lambda each: not each.fatal)
+    def _failures(self) -> list[ListedProblem]:
+        return [each for each in ProblemList(self.problems).shown if each.severity == "Critical"]

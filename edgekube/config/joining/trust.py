@@ -69,14 +69,8 @@ def required_authority(paths: AgentPaths) -> str:
     raise ProblemError(
         Problem(
             reason="ClusterIdentityLost",
-            message=(
-                f"This node cannot verify its server, because {paths.api_authority}, {paths.membership} "
-                "and their copies are damaged or missing"
-            ),
-            remedy=(
-                "Create a join token on the server with `sudo edgekube token add`, and pass it to "
-                "`edgekube install` or `edgekube agent` with --token-file FILE."
-            ),
+            message=f"This node cannot verify its server, because {paths.api_authority}, {paths.membership} "
+            "and their copies are damaged or missing",
         )
     )
 

@@ -4,8 +4,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from edgekube.lib.troubleshooting import section_of
-
 REBOOT = "sudo reboot"
 """The suggested fix for a failure that only needs a reboot."""
 
@@ -90,6 +88,8 @@ class PreflightFailure:
 
     def describe(self) -> str:
         """Format this failed preflight check as a few lines of terminal output."""
+        from edgekube.lib.problems.catalog import section_of  # noqa: PLC0415 - saves the agent's memory
+
         details = {"file": self.file, "line": self.line, "fix": self.fix, "undo": self.undo}
         details["docs"] = section_of(self.condition.rpartition("/")[2] or self.reason)
         lines = [f"     {name + ':':<5} {text}" for name, text in details.items() if text]

@@ -24,7 +24,7 @@ from edgekube.lib import health_checks
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError, leaf_exceptions
 from edgekube.lib.filesystem.files import write_unsynced
-from edgekube.lib.problems import READ_LOG, Problem, ProblemError, Problems, disk_remedy
+from edgekube.lib.problems import Problem, ProblemError, Problems
 from edgekube.lib.repeated_errors import RepeatedErrors
 from edgekube.lib.supervisor import Component, Restart, Supervisor, supervise
 
@@ -147,8 +147,8 @@ def problem_of(error: BaseException, files: HealthFiles) -> Problem:
     text = str(first) if is_described else traceback.format_exception_only(first)[-1].strip()
     message = f"The {files.service} exited with an error: {text}"
     if _is_disk_error(first):
-        return disk_remedy("DiskNotWritable", message, path=files.data_dir)
-    return Problem(reason="Exited", message=message, remedy=READ_LOG)
+        return Problem(reason="DiskNotWritable", message=message, values={"path": str(files.data_dir)})
+    return Problem(reason="Exited", message=message)
 
 
 def _is_disk_error(error: BaseException | None) -> bool:
@@ -268,7 +268,7 @@ class HealthPublisher:
             problems.repaired("Restarted", f"The {service} was restarted. {previous.problem.message}")
             return
         message = f"The {service} keeps restarting. {previous.problem.message}"
-        problems.report(Problem(reason=CRASH_LOOP, message=message, remedy=READ_LOG))
+        problems.report(Problem(reason=CRASH_LOOP, message=message))
         await asyncio.sleep(2 * previous.uptime)
         problems.clear(CRASH_LOOP)
 

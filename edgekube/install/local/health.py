@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from edgekube.host.service.health_socket import CRASH_LOOP, CRASH_LOOP_EXITS, FO
 from edgekube.install import units
 from edgekube.install.local import sandbox
 from edgekube.install.settings import AGENT, SERVER, Settings
-from edgekube.lib.problems import READ_LOG, Problem
+from edgekube.lib.problems import Problem
 
 NOT_STARTED = "NotStarted"
 NOT_RESPONDING = "NotResponding"
@@ -88,9 +88,7 @@ def stopped(cluster: UpOptions) -> Problem:
     """Return the problem that the cluster of `edgekube up` is not running."""
     where = () if cluster.data_dir == UpOptions().data_dir else ("--data-dir", str(cluster.data_dir))
     command = shlex.join(["sudo", "edgekube", "up", *where])
-    return Problem(
-        reason="Stopped", message="the cluster is not running", remedy="Start it:", command=command
-    )
+    return Problem(reason="ClusterStopped", message="the cluster is not running", values={"command": command})
 
 
 def check(services: Sequence[LocalService], *, online: bool = False) -> list[ServiceHealth]:
@@ -117,7 +115,7 @@ def start_failure(services: Sequence[LocalService], *, since: float) -> Problem 
     for service in services:
         last = service.files.last_exit()
         if last and last.time >= since and (last.is_refusal or last.count >= CRASH_LOOP_EXITS):
-            return _with_log_command(last.problem, service)
+            return last.problem.with_values(log_command=service.log_command)
     return None
 
 
@@ -125,24 +123,21 @@ def _check(service: LocalService, *, online: bool) -> ServiceHealth:
     name = service.files.service
     try:
         response = service.files.query(run_checks=True, online=online)
-        fallback = Problem(reason=NOT_STARTED, message=f"The {name} has not started.", remedy=READ_LOG)
+        fallback = Problem(reason=NOT_STARTED, message=f"The {name} has not started.")
     except TimeoutError:
         response = None
         message = f"The {name} is running but does not respond. Its disk may be hanging."
-        fallback = Problem(reason=NOT_RESPONDING, message=message, remedy=READ_LOG)
+        fallback = Problem(reason=NOT_RESPONDING, message=message)
     problems = response.problems if response else ()
     is_serving = response is not None and response.is_started
     if not is_serving:
         last = service.files.last_exit()
-        problems = tuple(dict.fromkeys((last.problem, *problems) if last else problems)) or (fallback,)
+        if last and last.problem not in problems:
+            problems = (last.problem, *problems)
+        problems = problems or (fallback,)
     return ServiceHealth(
         service=name,
         name=response.name if response else "",
         is_serving=is_serving,
-        problems=tuple(_with_log_command(each, service) for each in problems),
+        problems=tuple(each.with_values(log_command=service.log_command) for each in problems),
     )
-
-
-def _with_log_command(problem: Problem, service: LocalService) -> Problem:
-    """Add the command that prints the log. A process cannot provide it, because it only writes to stderr."""
-    return replace(problem, command=service.log_command) if problem.remedy.endswith(READ_LOG) else problem

@@ -9,7 +9,7 @@ from typing import NoReturn
 
 from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
 from edgekube.lib.errors import EdgekubeError, FatalError
-from edgekube.lib.problems import EXPECTED, READ_LOG, Problem, Problems
+from edgekube.lib.problems import EXPECTED, Problem, Problems
 from edgekube.lib.process.children import ProgramHung
 from edgekube.lib.supervisor import current_problems
 
@@ -48,9 +48,7 @@ class ProgramSupervisor:
     ) -> None:
         self._name = name
         self._backoff = Backoff[str](first=FIRST_DELAY_SECONDS, limit=max_delay_seconds)
-        self._problem = problem or Problem(
-            reason=REASON, message=f"The helper program {name} keeps failing", remedy=READ_LOG
-        )
+        self._problem = problem or Problem(reason=REASON, message=f"The helper program {name} keeps failing")
         self._problems = problems
         self._reported: str | None = None
         self._recovery: asyncio.TimerHandle | None = None

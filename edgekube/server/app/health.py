@@ -1,6 +1,5 @@
 """Check the functions of a server, and publish its problems and repairs through the API."""
 
-import shlex
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
@@ -15,7 +14,7 @@ from edgekube.client.control.events import EventBroadcaster
 from edgekube.client.typed import Client
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import SharedCall
-from edgekube.lib.problems import READ_LOG, HealthCheck, Problem, Problems, disk_remedy
+from edgekube.lib.problems import HealthCheck, Problem, Problems
 from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.server.health.servers import plan_server_problems
 
@@ -24,9 +23,7 @@ PeerProblems = Callable[[], Coroutine[Any, Any, Mapping[str, Sequence[Problem] |
 
 NOT_WRITABLE = "StoreNotWritable"
 NOT_WRITABLE_MESSAGE = "The server cannot write to its store, so the cluster cannot be changed."
-CONTROLLERS_STUCK = Problem(
-    reason="ControllersStuck", message="The server's controllers do not work.", remedy=READ_LOG
-)
+CONTROLLERS_STUCK = Problem(reason="ControllersStuck", message="The server's controllers do not work.")
 
 
 class ServerHealthMonitor:
@@ -47,14 +44,12 @@ class ServerHealthMonitor:
         self._problems = problems
         self._name = name
         self._peers = SharedCall(peers) if peers else None
-        self._not_writable = disk_remedy(NOT_WRITABLE, NOT_WRITABLE_MESSAGE, path=data_dir)
-        if peers:
-            self._not_writable = Problem(
-                reason=NOT_WRITABLE,
-                message=NOT_WRITABLE_MESSAGE,
-                remedy="Most servers must be running, and their disks must be writable. List their states:",
-                command="sudo edgekube admin etcd list",
-            )
+        self._not_writable = Problem(
+            reason=NOT_WRITABLE,
+            message=NOT_WRITABLE_MESSAGE,
+            variant="Etcd" if peers else "",
+            values={"path": str(data_dir)},
+        )
 
     async def server_problems(self) -> Sequence[ServerProblem]:
         """Return the current problems of all servers."""
@@ -78,8 +73,7 @@ class ServerHealthMonitor:
         no_delivery = Problem(
             reason="BrokerNotDelivering",
             message="The MQTT broker does not deliver messages, so nodes cannot reach this server.",
-            remedy="Read the broker's log:",
-            command=f"sudo tail -n 50 {shlex.quote(str(broker_log))}",
+            values={"path": str(broker_log)},
         )
         self._problems.mark_started(
             self._name,

@@ -111,11 +111,4 @@ class ServerSchedule:
         if not message:
             self._problems.clear(FAILED)
             return
-        self._problems.report(
-            Problem(
-                reason=FAILED,
-                message=message,
-                remedy="The existing backups are kept. After you have fixed the cause, run:",
-                command="sudo edgekube backup run",
-            )
-        )
+        self._problems.report(Problem(reason=FAILED, message=message))

@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import logging
 import re
-import shlex
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -241,8 +240,7 @@ def _damage_problem(path: Path) -> Problem:
     return Problem(
         reason=DAMAGED,
         message=f"the manifest {path} is not applied, because its content has changed without being written",
-        remedy="Its objects are unchanged. Copy the original file there again. To set this file aside, run:",
-        command=shlex.join(("sudo", "mv", str(path.absolute()), f"{path.absolute()}.damaged")),
+        values={"path": str(path.absolute())},
     )
 
 

@@ -22,7 +22,7 @@ from typing import NoReturn
 from edgekube.apiserver.store.etcd import members
 from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.errors import FatalError
-from edgekube.lib.problems import READ_LOG, Problem, Problems, expected_if
+from edgekube.lib.problems import Problem, Problems, expected_if
 from edgekube.server.ha.etcd_process import EtcdExited, EtcdHung, EtcdOptions, run_once
 from edgekube.server.ha.state import MemberState, Phase
 
@@ -157,7 +157,7 @@ class EtcdSupervisor:
                 await race(run_once(options), self._keep_comparing())
             except EtcdHung as error:
                 failed_starts = 0
-                self._problems.report(Problem(reason=FAILING, message=str(error), remedy=READ_LOG))
+                self._problems.report(Problem(reason=FAILING, message=str(error), variant="Hung"))
             except EtcdExited as error:
                 is_full = shutil.disk_usage(options.directory.parent).free < WAL_BYTES
                 failed_starts = 0 if now() - started_at > STABLE_RUN_SECONDS else failed_starts + 1
@@ -178,8 +178,7 @@ class EtcdSupervisor:
         """
         if is_full or not suggests_damage(error):
             cause = f"The disk has less than {WAL_BYTES // 10**6} MB of free space. " if is_full else ""
-            remedy = f"{cause}Correct the cause. The server keeps trying to start etcd."
-            self._problems.report(Problem(reason=FAILING, message=str(error), remedy=remedy))
+            self._problems.report(Problem(reason=FAILING, message=f"{cause}{error}"))
             return Comparison.UNKNOWN
         comparison = plan_comparison(None, (await self._checksums())[1:])
         state = self._membership()
@@ -188,11 +187,7 @@ class EtcdSupervisor:
             raise MemberDamaged(str(error)) from error
         message = f"The etcd data in {self._options.directory} appears to be damaged. {error}"
         if state.peers:
-            remedy = (
-                "Start all other servers, so that this server can copy their data. If there is only one "
-                "other server, run `edgekube server --cluster-reset` once on that server."
-            )
-            self._problems.report(Problem(reason=DAMAGED, message=message, remedy=remedy))
+            self._problems.report(Problem(reason=DAMAGED, message=message, variant="Peers"))
         else:
             self._problems.report(await asyncio.to_thread(self._restore_problem, message))
         return comparison
@@ -239,8 +234,4 @@ def _diverged_problem() -> Problem:
     return Problem(
         reason=DIVERGED,
         message="The etcd members hold different data, and no majority shows which one is damaged",
-        remedy=(
-            "Start all servers, so that the majority can replace the damaged data. If they all run and still "
-            "differ, restore a snapshot."
-        ),
     )

@@ -9,7 +9,6 @@ from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage, VolumeSummary, Wor
 from edgekube.lib.clock import parse_time
 from edgekube.lib.metrics import MetricFamily, Sample
 from edgekube.server.health.usage import NodeStats, StatsSample
-from edgekube.server.health.workload_remedies import WORKLOADS
 
 PREFIX = "edgekube_node_"
 INFO = ("zone", "model", "serial", "version", "kernel", "firmware")
@@ -161,7 +160,7 @@ def collect_workload_metrics(problems: Iterable[WorkloadProblem]) -> Iterator[Me
                     each.workload_name,
                     each.type,
                     each.severity,
-                    WORKLOADS[each.type].advice,
+                    each.remedy,
                 ),
                 1,
             )

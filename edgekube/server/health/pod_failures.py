@@ -79,7 +79,7 @@ class WorkloadKey(NamedTuple):
 class Failure:
     """The cause of a pod's failure.
 
-    `type` selects an entry in `workload_remedies.WORKLOADS`, which suggests a command to the user. `pod`,
+    `type` selects an entry in the catalog of problems, which suggests a command to the user. `pod`,
     `container`, `claim` and `node` are the names that are inserted into that command.
     """
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from edgekube.api.edge.budgets import DATA_BUDGET, FLASH_BUDGET
 from edgekube.api.kinds.edgekube_v1 import BoardProblem, Health
 from edgekube.lib.debian_packages import TESTED_PODMAN_VERSIONS
-from edgekube.lib.troubleshooting import section_of, without_pointer
+from edgekube.lib.problems.catalog import section_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -351,7 +351,7 @@ def describe(kind: str, remedy: Remedy, *, name: str, model: str, since: str, me
         severity=remedy.severity,
         since=since,
         part=remedy.part,
-        message=without_pointer(message),
+        message=message,
         summary=remedy.summary.format(type=kind),
         singular=remedy.singular.format(type=kind),
         plural=remedy.plural.format(type=kind),

@@ -144,7 +144,7 @@ def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failur
     """Return why none of the nodes runs a pod whose claims are usable."""
     nodes = list(cluster.nodes)
     if not nodes:
-        return replace(failure, type="NoNodes", message="The cluster has no nodes.")
+        return replace(failure, type="NoNodeToRunOn", message="The cluster has no nodes.")
     selected = [node for node in nodes if matches_node(pod.spec, node.metadata.name, node.metadata.labels)]
     requests = _requests(pod)
     suitable = selected

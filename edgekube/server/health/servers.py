@@ -4,17 +4,14 @@ from collections.abc import Mapping, Sequence
 
 from edgekube.api.kinds.edgekube_v1 import SERVER_NOT_RESPONDING, ServerProblem
 from edgekube.api.types import meta_v1
-from edgekube.lib.problems import READ_LOG, Problem
-from edgekube.lib.troubleshooting import section_of
+from edgekube.lib.problems import Problem
+from edgekube.lib.problems.catalog import section_of
 from edgekube.server.health.pod_failures import printable
-from edgekube.server.health.remedies import STATUS
 
 MAX_MESSAGE = 1000
 NOT_RESPONDING = Problem(
     reason=SERVER_NOT_RESPONDING,
     message="The other servers cannot reach it. The cluster works as long as most servers do.",
-    remedy="Check its power and its network connection. To find other causes, run:",
-    command=STATUS,
 )
 
 
@@ -34,9 +31,7 @@ def plan_server_problems(reported: Mapping[str, Sequence[Problem] | None]) -> li
 def _describe(server: str, problem: Problem, *, number: int) -> ServerProblem:
     name = f"{server}-{number}"
     is_unreachable = problem is NOT_RESPONDING
-    needs_log = problem.remedy.endswith(READ_LOG)
-    remedy = problem.remedy.replace(READ_LOG, "To find the cause, run:")
-    command = STATUS if needs_log else problem.command
+    remedy, command = problem.fix
     return ServerProblem(
         metadata=meta_v1.ObjectMeta(name=name, uid=name),
         server=server,

@@ -20,7 +20,7 @@ from edgekube.api.edge.local_volumes import (
 from edgekube.api.kinds.edgekube_v1 import Health, VolumeCopy, VolumeProblem, VolumeStatus, VolumeSummary
 from edgekube.api.types import meta_v1
 from edgekube.lib.clock import format_time, parse_time
-from edgekube.lib.troubleshooting import VOLUME_SECTIONS, section_of
+from edgekube.lib.problems.catalog import section_of
 from edgekube.server.health.pod_failures import MAX_MESSAGE, printable
 
 COPY_GRACE_SECONDS = 60
@@ -252,7 +252,7 @@ def _describe(kind: str, summary: VolumeSummary, *, message: str) -> VolumeProbl
         message=printable(message.strip(), 2 * MAX_MESSAGE),
         remedy=remedy,
         command=command.format(claim=claim, node=summary.node),
-        docs=section_of(kind, VOLUME_SECTIONS),
+        docs=section_of(kind),
     )
 
 

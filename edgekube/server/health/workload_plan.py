@@ -19,7 +19,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
-from edgekube.lib.troubleshooting import WORKLOAD_SECTIONS, section_of
+from edgekube.lib.problems import Problem, Subject
 from edgekube.server.health.plan import status_of
 from edgekube.server.health.pod_failures import (
     MAX_MESSAGE,
@@ -32,7 +32,6 @@ from edgekube.server.health.pod_failures import (
     without_parked_pods,
 )
 from edgekube.server.health.scheduling_failures import ObservedCluster, scheduling_failure
-from edgekube.server.health.workload_remedies import WORKLOADS
 
 Workload = apps_v1.Deployment | apps_v1.StatefulSet | apps_v1.DaemonSet | batch_v1.Job
 STARTUP_GRACE_SECONDS = 300.0
@@ -183,10 +182,9 @@ def _problem(
 ) -> WorkloadProblem:
     namespace, kind, name = workload.key
     key = problem_key(workload.key)
-    remedy = WORKLOADS[failure.type]
     ready, desired = workload.counts()
     # Users paste this command, so it contains only names that the API server has validated.
-    arguments = remedy.arguments.format(
+    remedy = Problem(reason=failure.type, message="", subject=Subject(kind, namespace, name)).with_values(
         target=f"pod/{failure.pod}" if failure.pod else f"{kind.lower()}/{name}",
         container=failure.container,
         claim=failure.claim,
@@ -212,8 +210,8 @@ def _problem(
         summary=remedy.summary,
         message=printable(failure.message, MAX_MESSAGE).strip(),
         remedy=remedy.remedy,
-        command=f"kubectl -n {namespace} {arguments}" if remedy.is_namespaced else f"kubectl {arguments}",
-        docs=section_of(failure.type, WORKLOAD_SECTIONS),
+        command=remedy.command,
+        docs=remedy.docs,
     )
 
 
@@ -377,7 +375,7 @@ def _slow_start(workload: ObservedWorkload) -> Failure | None:
         ):
             reason = next((each.message for each in workload.warnings(pod.metadata.uid)), "")
             message = f"Pod {pod.metadata.name} has not been ready for more than five minutes. {reason}"
-            return Failure(type="NotReady", message=message, since=since, pod=pod.metadata.name)
+            return Failure(type="PodNotReady", message=message, since=since, pod=pod.metadata.name)
     if workload.owner is None or workload.pods or not workload.counts()[1]:
         return None
     since = workload.owner.metadata.creation_timestamp

@@ -225,10 +225,5 @@ class CopyReconciler:
             Problem(
                 reason="PushedImageMissing",
                 message=f"this server has no complete copy of the pushed image {missing[0]}{more}",
-                remedy=(
-                    "If no server has a copy, push the image again or delete its PushedImage. Otherwise, fix "
-                    "the error in the object's status. Show the copies:"
-                ),
-                command="sudo edgekube get pushedimages -A -o yaml",
             )
         )

@@ -388,9 +388,4 @@ def _stalled_problem(obstacle: str) -> Problem:
     return Problem(
         reason=STALLED,
         message=f"The CA rotation cannot continue, so old credentials may still be valid: {obstacle}",
-        remedy=(
-            "Start all servers, or remove lost servers with `edgekube admin etcd remove NAME`. The rotation "
-            "then continues by itself. To show its state, run:"
-        ),
-        command="sudo edgekube admin certificate check",
     )

@@ -18,10 +18,6 @@ from edgekube.server.snapshots.folder import SavedSnapshot, read_verified, saved
 from edgekube.server.snapshots.restore import complete_restore, has_snapshot_key
 
 CHECK_INTERVAL_SECONDS = 600.0
-EMPTY_RESTORE_REMEDY = (
-    "With --empty, all objects are lost, all pods stop and every node must join again. The damaged database "
-    "and the data in volumes are kept. To start again with an empty cluster, run:"
-)
 REPLACEABLE_FILES = {
     "admin-token": "It was replaced by a new token",
     "node-token": "It was replaced by a new token",
@@ -126,32 +122,22 @@ def _recover_from_snapshot(paths: ServerPaths, names: list[str], *, problems: Pr
 
 def _key_lost(paths: ServerPaths, names: list[str]) -> Problem:
     """Return the problem for files that no readable snapshot contains, with a command if one can help."""
-    remedy = (
-        "Copy the files from another server of this cluster or from a backup. If you saved a "
-        f"snapshot elsewhere, copy it to {paths.snapshots}/snapshot-0-19700101T000000Z and its "
-        f"key to {paths.snapshot_key}. The server then takes only the lost files from it."
-    )
-    command = ""
+    variant = ""
     if saved_snapshots(paths.snapshots) and not has_snapshot_key(paths):
-        remedy += (
-            " The snapshots on this server cannot be read, because their key is lost too. If you saved the "
-            "output of `edgekube snapshot key`, run this command, paste the key, and press Enter and Ctrl+D:"
-        )
-        command = shlex.join(
-            ("sudo", "install", "-m", "600", "/dev/stdin", str(paths.snapshot_key.absolute()))
-        )
+        variant = "SnapshotKeyLost"
     elif names == [server_files.ENCRYPTION_CONFIG] and not paths.member.exists():
-        remedy += f" Otherwise, only an empty cluster can start. {EMPTY_RESTORE_REMEDY}"
-        command = _restore_command(paths, "--empty")
+        variant = "Empty"
     return Problem(
         reason="KeyLost",
-        message=(
-            f"these files in {paths.root} are missing or damaged, and so are their second copies: "
-            f"{', '.join(names)}. No intact snapshot contains them, and new ones would not work with the "
-            "cluster's nodes and data"
-        ),
-        remedy=remedy,
-        command=command,
+        message=f"these files in {paths.root} are missing or damaged, and so are their second copies: "
+        f"{', '.join(names)}. No intact snapshot contains them, and new ones would not work with the "
+        "cluster's nodes and data",
+        variant=variant,
+        values={
+            "snapshots": str(paths.snapshots),
+            "key": str(paths.snapshot_key.absolute()),
+            "command": _restore_command(paths, "--empty"),
+        },
     )
 
 
@@ -177,22 +163,21 @@ def restore_problem(
         return Problem(
             reason=reason,
             message=message,
-            remedy=(
-                f"There is no intact snapshot in {paths.snapshots}. If you saved a snapshot elsewhere, run "
-                f"the following command with that file in place of --empty. {EMPTY_RESTORE_REMEDY}"
-            ),
-            command=_restore_command(paths, "--empty", force=force),
+            variant="NoSnapshot",
+            values={
+                "snapshots": str(paths.snapshots),
+                "command": _restore_command(paths, "--empty", force=force),
+            },
         )
     snapshot, _ = newest
     return Problem(
         reason=reason,
         message=message,
-        remedy=(
-            f"The newest intact snapshot is {snapshot.path.name}, taken at {snapshot.created}. Restoring it "
-            "loses all later changes to objects, and nodes that joined later must join again. The data in "
-            "volumes is kept. To restore it, run:"
-        ),
-        command=_restore_command(paths, str(snapshot.path.absolute()), force=force),
+        values={
+            "snapshot": snapshot.path.name,
+            "created": str(snapshot.created),
+            "command": _restore_command(paths, str(snapshot.path.absolute()), force=force),
+        },
     )
 
 

@@ -9,7 +9,6 @@ prevent snapshots.
 import asyncio
 import logging
 import math
-import shlex
 import time
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
@@ -133,6 +132,7 @@ class ScheduledSnapshots:
 
     def _failure(self, error: Exception) -> Problem:
         paths = self._paths
+        kubeconfig = str(paths.kubeconfig.absolute())
         message = f"the server cannot take a snapshot: {error}"
         try:
             read_key(paths.snapshot_key)
@@ -141,26 +141,14 @@ class ScheduledSnapshots:
             return Problem(
                 reason=FAILED,
                 message=message,
-                remedy=(
-                    f"If you saved the output of `edgekube snapshot key`, write it to {paths.snapshot_key}. "
-                    "Otherwise, the existing snapshots are lost. To create a new key, run:"
-                ),
-                command=f"{shlex.join(('sudo', 'edgekube', 'snapshot', 'new-key', '--data-dir', root))} "
-                f"&& {self._command('save')}",
+                variant="KeyLost",
+                values={"key": str(paths.snapshot_key), "root": root, "kubeconfig": kubeconfig},
             )
         return Problem(
             reason=FAILED,
             message=message,
-            remedy=(
-                "The existing snapshots are kept. Fix any other problem of the store, and make sure that "
-                f"{paths.snapshots} is writable and has free space. To try again now, run:"
-            ),
-            command=self._command("save"),
+            values={"snapshots": str(paths.snapshots), "kubeconfig": kubeconfig},
         )
-
-    def _command(self, action: str) -> str:
-        kubeconfig = str(self._paths.kubeconfig.absolute())
-        return shlex.join(("sudo", "edgekube", "snapshot", action, "--kubeconfig", kubeconfig))
 
     async def save_if_changed(self) -> Path:
         """Save a snapshot unless the newest intact one has the current data, and return the newest one.
@@ -214,15 +202,9 @@ class ScheduledSnapshots:
             self._problems.report(
                 Problem(
                     reason=DAMAGED,
-                    message=(
-                        f"these snapshots in {self._paths.snapshots} are damaged or have another key: "
-                        f"{', '.join(damaged)}"
-                    ),
-                    remedy=(
-                        "The SD card may be failing, so also save a snapshot on another disk. To take a "
-                        "new snapshot if one is needed and delete the damaged ones, run:"
-                    ),
-                    command=f"{self._command('save')} && {self._command('prune')}",
+                    message=f"these snapshots in {self._paths.snapshots} are damaged or have another key: "
+                    f"{', '.join(damaged)}",
+                    values={"kubeconfig": str(self._paths.kubeconfig.absolute())},
                 )
             )
         else:

@@ -9,7 +9,7 @@ from edgekube.lib.problems import HealthCheck, Problem, Problems
 from tests.support.tasks import running
 
 pytestmark = pytest.mark.looptime
-PROBLEM = Problem(reason="Broken", message="It is broken.", remedy="")
+PROBLEM = Problem(reason="Broken", message="It is broken.")
 
 
 async def test_periodic_check_tolerates_a_short_failure_and_reports_a_long_one_until_it_ends():

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from edgekube.lib.problems import MAX_PROBLEMS, Problem, ProblemError, Problems, Repair
 
-PROBLEM = Problem(reason="KeyDamaged", message="The key is empty", remedy="Join again:", command="join")
+PROBLEM = Problem(reason="KeyDamaged", message="The key is empty")
 
 
 def test_error_text_contains_the_message_the_remedy_and_the_command():

@@ -10,7 +10,7 @@ The prose of a page is written by hand. Only the text between the lines `<!-- ge
 
 from pathlib import Path
 
-from tools.generate.reference import annotations, conditions, configuration, events, metrics
+from tools.generate.reference import annotations, conditions, configuration, events, metrics, problems
 from tools.generate.reference.pages import fill
 from tools.generate.reference.source import Source
 
@@ -24,7 +24,8 @@ def generate(repository: Path) -> dict[str, bytes]:
     source = Source(repository / "edgekube")
     pages = {
         "docs/reference/annotations.md": annotations.blocks(source),
-        "docs/reference/conditions.md": conditions.blocks(source, repository),
+        "docs/reference/conditions.md": conditions.blocks(source),
+        "docs/reference/problems.md": problems.blocks(source, repository),
         "docs/reference/configuration.md": configuration.blocks(),
         "docs/reference/events.md": events.blocks(source),
         "docs/reference/metrics.md": metrics.blocks(source),

@@ -178,9 +178,5 @@ def _unavailable(port: int, error: OSError) -> Problem:
     return Problem(
         reason=PORT_UNAVAILABLE,
         message=f"Prometheus cannot scrape this node, because port {port} cannot be opened: {error.strerror}",
-        remedy=(
-            "Stop the program that uses the port, or start the agent with another --kubelet-port. "
-            "Show the program:"
-        ),
-        command=f"sudo ss -tlnp sport = :{port}",
+        values={"port": str(port)},
     )

@@ -368,8 +368,7 @@ def _missing_decompressor(file: str, program: str) -> Problem:
     return Problem(
         reason=DECOMPRESSOR_MISSING,
         message=f"The image archive {file} cannot be loaded, because {program} is not installed",
-        remedy="The agent loads the archive soon after you install the program:",
-        command=install_command(program),
+        values={"command": install_command(program)},
     )
 
 
@@ -377,7 +376,5 @@ def _damaged_archive(archive: Path, damage: str) -> Problem:
     return Problem(
         reason=ARCHIVE_DAMAGED,
         message=f"The image archive {archive.name} cannot be loaded: {damage}",
-        remedy="Images that were already loaded from it stay in use, but the node cannot restore them. "
-        "Import the original file again with `edgekube image import`, and remove the damaged archive:",
-        command=f"sudo rm -f {shlex.quote(str(archive.absolute()))}",
+        values={"command": f"sudo rm -f {shlex.quote(str(archive.absolute()))}"},
     )

@@ -238,10 +238,11 @@ def _unreadable_problem(path: Path, error: Exception) -> Problem:
     return Problem(
         reason=UNREADABLE,
         message=f"The agent cannot read a static pod manifest, and neither starts nor stops its pod: {error}",
-        remedy="Copy the original file there again. To remove the pod instead, run:",
-        command=shlex.join(
-            ("sudo", "mv", str(path.absolute()), str(path.absolute().with_name(f".{path.name}.damaged")))
-        ),
+        values={
+            "command": shlex.join(
+                ("sudo", "mv", str(path.absolute()), str(path.absolute().with_name(f".{path.name}.damaged")))
+            )
+        },
     )
 
 

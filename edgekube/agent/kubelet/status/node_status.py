@@ -24,7 +24,7 @@ from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.state.reporter import Reporter
 from edgekube.api.edge import node_ssh
 from edgekube.api.edge.board_annotations import REBOOT_FAILURE_ANNOTATION
-from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX
+from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, condition_message
 from edgekube.api.helpers.node_features import DECLARED_FEATURES
 from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.resource import Key
@@ -37,9 +37,8 @@ from edgekube.host.runtime.base import ContainerRuntime, ContainerRuntimeError, 
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.filesystem.checked import StateFile
-from edgekube.lib.problems import Problem
+from edgekube.lib.problems import Problem, merged
 from edgekube.lib.tasks import time_limit
-from edgekube.lib.troubleshooting import with_pointer
 from edgekube.protocol.wire import MAX_MESSAGE_LENGTH
 
 log = logging.getLogger(__name__)
@@ -114,16 +113,10 @@ def connectivity(problem: str) -> Verdict:
 
 
 def problem_verdicts(problems: Sequence[Problem]) -> dict[str, Verdict]:
-    """Return one true condition for each reason among the agent's problems.
-
-    The remedies are left out. A node is not trusted, so no dashboard may show a command that it suggests.
-    """
-    messages: dict[str, list[str]] = {}
-    for problem in problems:
-        messages.setdefault(problem.reason, []).append(problem.message)
+    """Return one true condition for each reason among the agent's problems."""
     return {
-        AGENT_PROBLEM_PREFIX + reason: (True, reason, " ".join(texts)[:MAX_MESSAGE_LENGTH])
-        for reason, texts in messages.items()
+        AGENT_PROBLEM_PREFIX + each.reason: (True, each.reason, condition_message(each, MAX_MESSAGE_LENGTH))
+        for each in merged(problems)
     }
 
 
@@ -143,7 +136,6 @@ def conditions(
     found = []
     for kind, (value, reason, message) in verdicts.items():
         status = "True" if value else "False"
-        is_fault = value != (kind == "Ready")
         old_condition = old.get(kind)
         same = old_condition is not None and old_condition.status == status
         since = old_condition.last_transition_time if old_condition is not None and same else format_time(now)
@@ -152,9 +144,7 @@ def conditions(
                 type=kind,
                 status=status,
                 reason=reason,
-                message=with_pointer(message, kind.removeprefix(AGENT_PROBLEM_PREFIX))
-                if is_fault
-                else message,
+                message=message,
                 last_heartbeat_time=format_time(now),
                 last_transition_time=since,
             )

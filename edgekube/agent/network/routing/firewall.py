@@ -23,7 +23,7 @@ from edgekube.host.network.foreign_rules import (
     Verdict,
 )
 from edgekube.lib.aio import wait_for_event
-from edgekube.lib.problems import READ_LOG, Problem, Problems
+from edgekube.lib.problems import Problem, Problems
 
 log = logging.getLogger(__name__)
 
@@ -81,13 +81,8 @@ def plan_problem(blocking: Sequence[BlockingChain], traffic: ClusterTraffic) -> 
     return Problem(
         reason=REASON,
         message=f"This node's firewall blocks the cluster: {'; '.join(map(str, blocking))}",
-        remedy=(
-            "Allow the cluster's traffic in firewalld:"
-            if is_permanent
-            else "Allow the traffic that edgekube marks as its own. To keep the rules after a reboot, also "
-            "add them to the firewall's configuration, such as /etc/nftables.conf. To add them now, run:"
-        ),
-        command=" && ".join(commands),
+        variant="Firewalld" if is_permanent else "",
+        values={"command": " && ".join(commands)},
     )
 
 
@@ -153,7 +148,7 @@ class FirewallKeeper:
             problem = await self._open(chains)
         except NetworkError as error:
             message = f"The agent cannot allow the cluster's traffic in this node's firewall: {error}"
-            problem = Problem(reason=REASON, message=message, remedy=READ_LOG)
+            problem = Problem(reason=REASON, message=message, variant="Error")
         if problem is None:
             self._problems.clear(REASON)
         else:

@@ -38,12 +38,11 @@ _MAX_LISTED_NODES = 3
 FAILING = Problem(
     reason="TunnelFailing",
     message="This node cannot open its tunnel, so its pods cannot reach those at other sites",
-    remedy="Correct that error. The agent keeps trying while the tunnel is needed.",
 )
 NO_RESPONSE = Problem(
     reason="TunnelFailing",
     message="These nodes at other sites do not respond through this node's tunnel",
-    remedy="If those nodes are online, check that no firewall filters WireGuard packets.",
+    variant="NoResponse",
 )
 
 

@@ -85,10 +85,7 @@ Startup takes a long time on a slow SD card.
 MAX_IDLE_CHECKS = 360
 """The number of check intervals after which a stopped service is started, to verify that it still works."""
 NOT_STARTING = Problem(
-    reason="PodmanNotStarting",
-    message="podman does not start, so the node cannot start containers",
-    remedy="Fix the cause that the message names, for example by freeing disk space or by "
-    "reinstalling podman. If podman's database is damaged, restart the node, which rebuilds it.",
+    reason="PodmanNotStarting", message="podman does not start, so the node cannot start containers"
 )
 _ACTIVATION_SCRIPT = """\
 echo 0 2>/dev/null >/proc/self/oom_score_adj

@@ -192,10 +192,7 @@ async def _rejoin(options: ServerOptions, state: MemberState, *, problems: Probl
     waiting = Problem(
         reason="EtcdRejoining",
         message="This server has no usable etcd data, and is waiting to join the other servers again",
-        remedy=(
-            f"Start the other servers ({', '.join(state.peers)}). If most of them are permanently lost, "
-            "restore a snapshot."
-        ),
+        values={"peers": ", ".join(state.peers)},
     )
     problems.report(waiting)
     state = await joining.join(options, state)

@@ -26,7 +26,6 @@ from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.formats.decoding import MalformedData, decode_json
-from edgekube.lib.troubleshooting import with_pointer
 from edgekube.server.hub.downlink.node_view import to_json_tree
 from edgekube.server.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
 from edgekube.server.hub.sessions.flap_damping import HOLD_SECONDS
@@ -53,10 +52,9 @@ SHUT_DOWN = ("False", KUBELET_STOPPED, "the node was shut down")
 FLAPPING = (
     "Unknown",
     CONNECTION_FLAPPING,
-    with_pointer(
+    (
         "the node's connection is unstable; the node becomes Ready after it stays connected for "
-        f"{HOLD_SECONDS:.0f}s",
-        "NotReady",
+        f"{HOLD_SECONDS:.0f}s"
     ),
 )
 

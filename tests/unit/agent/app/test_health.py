@@ -15,7 +15,7 @@ from tests.support.tasks import running
 
 
 def test_problems_with_one_reason_share_a_condition_without_their_commands():
-    problems = [Problem(reason="Lost", message=text, remedy="Run:", command="rm") for text in ("A.", "B.")]
+    problems = [Problem(reason="Lost", message=text) for text in ("A.", "B.")]
     assert problem_verdicts(problems) == {"agent.edgekube.io/Lost": (True, "Lost", "A. B.")}
 
 

@@ -35,7 +35,7 @@ async def test_runtime_outage_makes_node_not_ready_and_leaves_pods_running(harne
     await harness.until(lambda: ready_condition(harness).status == "False", 80)
     assert (ready_condition(harness).reason, ready_condition(harness).message) == (
         "KubeletNotReady",
-        "container runtime is down (see docs/troubleshooting/nodes.md#a-node-is-not-ready)",
+        "container runtime is down",
     )
     late = make_pod(name="late", uid="uid-late")
     harness.put(late)
@@ -104,7 +104,7 @@ async def test_problem_of_the_agent_is_a_condition_while_it_lasts_and_a_repair_i
     harness.start()
     async with running(publish(problems, harness.kubelet)):
         await asyncio.sleep(10)
-        problems.report(Problem(reason="Lost", message="A file is lost.", remedy=""))
+        problems.report(Problem(reason="Lost", message="A file is lost."))
         await harness.until(lambda: "agent.edgekube.io/Lost" in true_conditions(harness), seconds=1)
         problems.clear("Lost")
         await harness.until(lambda: "agent.edgekube.io/Lost" not in true_conditions(harness), seconds=1)

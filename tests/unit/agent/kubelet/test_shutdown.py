@@ -78,7 +78,7 @@ async def test_node_shutdown_terminates_pods_in_order_and_reports_reason(harness
     await harness.until(lambda: ready_condition(harness).status == "False")
     assert (ready_condition(harness).reason, ready_condition(harness).message) == (
         "KubeletNotReady",
-        "node is shutting down (see docs/troubleshooting/nodes.md#a-node-is-not-ready)",
+        "node is shutting down",
     )
     late = make_pod(name="late", uid="uid-late")
     harness.put(late)

@@ -45,7 +45,7 @@ def rig(tmp_path, monkeypatch):
     monitor = WriteMonitor(store, key="/health/pi", file=tmp_path / "file")
     (tmp_path / "file").touch()
     problems = Problems()
-    run = partial(monitor.run, problems, Problem(reason="Failing", message="No writes", remedy=""))
+    run = partial(monitor.run, problems, Problem(reason="Failing", message="No writes"))
     return SimpleNamespace(store=store, monitor=monitor, problems=problems, disk=disk, run=run)
 
 

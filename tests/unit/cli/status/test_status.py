@@ -31,7 +31,7 @@ def test_status_command_distinguishes_a_refused_connection_from_a_timeout(proble
     with socket.create_server(("127.0.0.1", port)):
         problem = problem_of(f"https://pi.invalid:{port}")
     assert problem["reason"] == "Timeout"
-    assert f"TCP port {port}" in problem["fix"]
+    assert f"TCP port {port}" in problem["remedy"]
 
 
 def test_status_command_names_the_host_whose_dns_lookup_failed_and_suggests_viewing_the_kubeconfig(
@@ -43,5 +43,5 @@ def test_status_command_names_the_host_whose_dns_lookup_failed_and_suggests_view
     monkeypatch.setattr(socket, "getaddrinfo", fail)
     problem = problem_of("https://pi.invalid:6443")
     assert problem["reason"] == "NameLookupFailed"
-    assert "pi.invalid" in problem["problem"]
+    assert "pi.invalid" in problem["message"]
     assert problem["command"] == f"kubectl config view --minify --kubeconfig={tmp_path / 'config'}"

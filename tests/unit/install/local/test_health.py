@@ -16,7 +16,7 @@ from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.install.local import health
 from edgekube.lib.problems import HealthCheck, Problem, ProblemError, Problems
 
-DAMAGED = Problem(reason="StoreDamaged", message="The store is empty", remedy="Restore:", command="restore")
+DAMAGED = Problem(reason="StoreDamaged", message="The store is empty")
 
 
 @pytest.fixture
@@ -124,11 +124,9 @@ def test_failed_check_is_shown_with_its_cause_and_before_symptoms(service):
         raise OSError("no response")
 
     problems = Problems()
-    problems.report(Problem(reason="RepeatedError", message="", remedy=""))
+    problems.report(Problem(reason="RepeatedError", message=""))
     failing = HealthCheck(run=fail, problem=DAMAGED)
-    passing = HealthCheck(
-        run=lambda: asyncio.sleep(0, ""), problem=Problem(reason="B", message="", remedy="")
-    )
+    passing = HealthCheck(run=lambda: asyncio.sleep(0, ""), problem=Problem(reason="B", message=""))
     first, second = start_and_query(service, problems, passing, failing)
     assert (first.message, second.reason) == ("The store is empty: no response", "RepeatedError")
 

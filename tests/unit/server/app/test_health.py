@@ -14,9 +14,7 @@ from edgekube.server.dashboards.mqtt.topics import DashboardTopics
 from tests.support.dashboards import api_config, background, options, served  # noqa: F401 - fixtures
 from tests.support.tasks import running
 
-DAMAGED = Problem(
-    reason="KeyLost", message="A key\x1b is lost", remedy="Restore it:", command="edgekube restore"
-)
+DAMAGED = Problem(reason="KeyLost", message="A key\x1b is lost")
 
 
 @pytest.fixture
@@ -48,7 +46,7 @@ async def api_server(schemas, api_config, monitor):  # noqa: F811
 async def test_status_shows_the_problems_of_all_servers(served, problems, peers, capsys):  # noqa: F811
     assert await served.edgekube("status") == 0
     peers.update(pi2=None, pi3=[DAMAGED])
-    problems.report(Problem(reason="Other", message="", remedy=""))
+    problems.report(Problem(reason="Other", message=""))
     capsys.readouterr()
     assert await served.edgekube("status", "-o", "json") == 3
     first, second, third = json.loads(capsys.readouterr().out)["problems"][:3]

@@ -10,8 +10,8 @@ from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.clock import format_time
+from edgekube.lib.problems.catalog import CATALOG
 from edgekube.server.health.scheduling_failures import ObservedCluster, scheduling_failure
-from edgekube.server.health.workload_remedies import WORKLOADS
 from edgekube.server.scheduler.cache import SchedulerCache
 from edgekube.server.scheduler.node_info import Storage, pod_info
 from edgekube.server.scheduler.plugins import FILTERS, Plugins
@@ -109,7 +109,7 @@ LIMIT = {"resources": {"limits": {"memory": "1Mi"}}}
 RESTART_ALL = {"restartPolicy": "Never", "restartPolicyRules": [{"action": "RestartAllContainers"}]}
 APART = affinity("podAntiAffinity")
 CASES = [
-    ("NoNodes", pod(), []),
+    ("NoNodeToRunOn", pod(), []),
     ("NodesCordoned", pod(), [node("a", unschedulable=True), node("b", taints=RESERVED)]),
     ("NodesCordoned", pod(nodeSelector={HOST: "b"}), [A, node("b", unschedulable=True)]),
     ("NodesCordoned", pod(affinity=APART), [A, pod("a"), node("b", unschedulable=True)]),
@@ -183,7 +183,7 @@ def test_scheduling_failure_is_traced_to_its_cause(expected, pending, objects):
     result = schedule(pending, objects)
     assert isinstance(result, Unschedulable)
     assert diagnose(pending, objects, message=str(result)).type == expected
-    assert expected in WORKLOADS
+    assert expected in CATALOG
 
 
 def test_every_filter_of_the_scheduler_has_a_case():

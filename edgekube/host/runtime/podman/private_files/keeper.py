@@ -180,9 +180,7 @@ class ImageKeeper:
                 reason=FAILING,
                 message=f"The agent cannot {verb} the container images in {self.paths.data}: "
                 f"{getattr(error, 'strerror', None) or error}",
-                remedy="Install the podman package of Debian 12 or 13, and restart the node."
-                if isinstance(error, UnknownFormat)
-                else "Free some space if the disk is full. Otherwise, restart the node and check its disk.",
+                variant="UnknownFormat" if isinstance(error, UnknownFormat) else "",
             )
             self._problems.report(problem, key=verb)
             self.suspect()

@@ -31,7 +31,7 @@ def test_offline_node_gets_unknown_conditions_and_unreachable_taints(make):
     ready = next(c for c in decided.conditions if c.type == "Ready")
     assert (ready.reason, ready.message) == (
         "NodeStatusUnknown",
-        "Kubelet stopped posting node status. (see docs/troubleshooting/nodes.md#a-node-is-offline)",
+        "Kubelet stopped posting node status.",
     )
     assert taints(decided) == {(UNREACHABLE, NO_SCHEDULE), (UNREACHABLE, NO_EXECUTE)}
     assert all(parse_time(taint.time_added) == NOW for taint in decided.taints)

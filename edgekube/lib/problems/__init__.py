@@ -1,19 +1,24 @@
-"""Collects the lasting problems and automatic repairs of a server or agent process.
+"""Defines `Problem`, and collects the problems and automatic repairs of a server or agent process.
 
-A log line does not reach the owner of a remote board. A component therefore reports a lasting problem here,
-together with its remedy. The process then publishes it, for example as a condition.
+A log line does not reach the owner of a remote board. A component therefore reports a lasting fault as a
+`Problem`, whose reason selects the remedy in the `catalog` package. `edgekube.server.health.monitor` combines
+the problems of all processes with the findings of the server's checks into one list.
 """
 
 import logging
-import shlex
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+from msgspec.structs import replace
 
 from edgekube.lib.aio import Signal
 from edgekube.lib.errors import FatalError
-from edgekube.lib.troubleshooting import with_pointer
+
+if TYPE_CHECKING:
+    from edgekube.lib.problems.entry import Entry, Fix
 
 log = logging.getLogger(__name__)
 
@@ -23,8 +28,10 @@ MAX_REPAIRS = 64
 """The maximum number of unpublished repairs. The oldest ones are dropped."""
 EXPECTED: Mapping[str, object] = {"is_expected": True}
 """The `extra` argument of a log call that is no problem even if it repeats. See `repeated_errors`."""
-READ_LOG = "To find the cause, read the log:"
-"""The remedy for a problem with an unknown cause. `edgekube status` adds the command that prints the log."""
+Severity = Literal["Critical", "Warning", "Info"]
+"""Critical means that an app or a protection does not work. Warning means that something is going to fail.
+Info describes an expected state.
+"""
 
 
 def expected_if(condition: object) -> Mapping[str, object]:
@@ -37,41 +44,109 @@ def retry_in(seconds: float) -> Mapping[str, object]:
     return {"retry_seconds": seconds}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Problem:
-    """A fault that edgekube cannot repair by itself.
+class Subject(msgspec.Struct, frozen=True, order=True):
+    """What has a problem. `kind` is an API kind, "Server", "Volume", "Cluster", or "" for this machine."""
+
+    kind: str = ""
+    namespace: str = ""
+    name: str = ""
+
+    @classmethod
+    def node(cls, name: str) -> "Subject":
+        """Return the subject for the node with this name."""
+        return cls(kind="Node", name=name)
+
+    def __str__(self) -> str:
+        if not self.name:
+            return f"The {self.kind.lower()}" if self.kind else "This machine"
+        return f"{self.kind} {self.namespace}/{self.name}" if self.namespace else f"{self.kind} {self.name}"
+
+
+class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):
+    """A fault that edgekube cannot repair by itself. The properties and `str` load the catalog.
 
     Attributes:
-        reason: The kind of fault in CamelCase, such as "StoreDamaged".
-        message: What is wrong.
-        remedy: What the owner should do. If there is a command, the last sentence introduces it.
-        command: A shell command that applies the remedy on this machine, or "" if there is none.
+        reason: The key of an entry in the catalog, such as "StoreDamaged".
+        message: The observed cause.
+        values: The values of the remedy's placeholders. The subject provides `kind`, `namespace` and `name`.
+        variant: The name of a more specific fix in the catalog's entry.
+        since: When the problem began, in RFC 3339 format. By default, it is when the server first found it.
+        nodes: The nodes on which the problem of a workload occurs.
+        caused_by: The subjects whose failure explains this problem. It is then listed only as their effect.
     """
 
     reason: str
     message: str
-    remedy: str
-    command: str = ""
+    subject: Subject = Subject()
+    values: Mapping[str, str] = {}
+    variant: str = ""
+    since: str = ""
+    nodes: tuple[str, ...] = ()
+    caused_by: tuple[Subject, ...] = ()
 
     def __str__(self) -> str:
-        return f"{with_pointer(self.message.rstrip('.'), self.reason)}. {self.remedy} {self.command}".rstrip()
+        return f"{self.message.rstrip('.')} (see {self.docs}). {self.remedy} {self.command}".rstrip()
 
     def because(self, cause: str) -> "Problem":
         """Return a copy of this problem whose message ends with `cause`."""
         return replace(self, message=f"{self.message.rstrip('.')}: {cause}")
 
+    def with_values(self, **values: str) -> "Problem":
+        """Return a copy of this problem with more values for its placeholders."""
+        return replace(self, values={**self.values, **values})
 
-def disk_remedy(reason: str, message: str, *, path: Path) -> Problem:
-    """Return a problem whose cause is that the disk that holds `path` is full, read-only or failing."""
-    return Problem(
-        reason=reason,
-        message=message,
-        remedy=(
-            "If the disk is full, delete files. If it is read-only or has errors, reboot, and replace the SD "
-            "card if the problem returns. Show the free space and the kernel's errors:"
-        ),
-        command=f"sudo df -h {shlex.quote(str(path))}; sudo dmesg --level=crit,err | tail",
-    )
+    @property
+    def _entry(self) -> "Entry":
+        from edgekube.lib.problems.catalog import CATALOG, UNKNOWN  # noqa: PLC0415 - saves the agent's memory
+
+        return CATALOG.get(self.reason, UNKNOWN)
+
+    @property
+    def severity(self) -> Severity:
+        """How serious the problem is."""
+        return self._entry.severity
+
+    @property
+    def title(self) -> str:
+        """A short label, such as "Too hot"."""
+        return self._entry.title or self.reason
+
+    @property
+    def summary(self) -> str:
+        """The words that follow the subject, such as "is too hot"."""
+        return self._entry.summary
+
+    @property
+    def fix(self) -> "Fix":
+        """The remedy and its command, with the placeholders filled in."""
+        names = msgspec.structs.asdict(self.subject) | {"kind": self.subject.kind.lower()}
+        return self._entry.fix(self.variant).filled({**names, **self.values})
+
+    @property
+    def remedy(self) -> str:
+        """What the owner should do."""
+        return self.fix.remedy
+
+    @property
+    def command(self) -> str:
+        """The shell command that belongs to the remedy, or "" if there is none."""
+        return self.fix.command
+
+    @property
+    def docs(self) -> str:
+        """The troubleshooting section, as a path in the repository."""
+        return f"docs/troubleshooting/{self._entry.docs}"
+
+
+def merged(problems: Iterable[Problem]) -> list[Problem]:
+    """Return the first problem of each reason and subject, with the messages of the others appended."""
+    groups: dict[tuple[str, Subject], list[Problem]] = {}
+    for each in problems:
+        groups.setdefault((each.reason, each.subject), []).append(each)
+    return [
+        replace(group[0], message=" ".join(dict.fromkeys(each.message for each in group)))
+        for group in groups.values()
+    ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,7 +229,9 @@ class Problems:
         identity = (problem.reason, key)
         if self._current.get(identity) == problem:
             return
-        log.error("%s", problem, extra=EXPECTED)
+        log.error(
+            "%s: %s (`edgekube status` shows the remedy)", problem.reason, problem.message, extra=EXPECTED
+        )
         if identity in self._current or len(self._current) < MAX_PROBLEMS:
             self._current[identity] = problem
             self.changed.notify()

@@ -1,0 +1,208 @@
+"""The problems of workloads whose pods are rejected, do not start or do not keep running."""
+
+from edgekube.lib.problems.entry import (
+    Entry,
+)
+
+ENTRIES = {
+    "SecretMissing": Entry(
+        summary="needs a Secret that does not exist",
+        remedy="Create the Secret, or correct its name in the pod's spec. List the existing Secrets:",
+        command="kubectl -n {namespace} get secrets",
+        docs="pods.md#a-secret-or-configmap-is-missing",
+    ),
+    "ConfigMapMissing": Entry(
+        summary="needs a ConfigMap that does not exist",
+        remedy="Create the ConfigMap, or correct its name in the pod's spec. List the existing ConfigMaps:",
+        command="kubectl -n {namespace} get configmaps",
+        docs="pods.md#a-secret-or-configmap-is-missing",
+    ),
+    "KeyMissing": Entry(
+        summary="needs a key that its Secret or ConfigMap does not have",
+        remedy="Add the key, or correct its name in the pod's spec. Show which keys the pod uses:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-secret-or-configmap-is-missing",
+    ),
+    "CommandNotFound": Entry(
+        summary="has a command that its image cannot run",
+        remedy="Correct the container's command, or add the program to the image and make it executable. "
+        "Show the command:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-container-cannot-start",
+    ),
+    "RunsAsRoot": Entry(
+        summary="may not run as its image's user",
+        remedy="Set runAsUser in the pod's securityContext to a number other than 0, or remove "
+        "runAsNonRoot. Show the pod:",
+        command="kubectl -n {namespace} get {target} -o yaml",
+        docs="pods.md#a-container-cannot-start",
+    ),
+    "PodNetworkFailed": Entry(
+        summary="cannot set up its network",
+        remedy="Run sudo edgekube status --local on the pod's node. If it finds no fault, correct the pod "
+        "setting that the message names. Show the pod's events:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-container-cannot-start",
+    ),
+    "StartFailed": Entry(
+        summary="cannot start a container",
+        remedy="Correct the container's command, environment or security context. Show the pod's events:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-container-cannot-start",
+    ),
+    "CrashLoopBackOff": Entry(
+        summary="keeps restarting",
+        remedy="Fix the error at the end of the container's log, such as a wrong setting or an unreachable "
+        "database. Read the log of the container's previous run, which failed:",
+        command="kubectl -n {namespace} logs {target} -c {container} --previous",
+        docs="pods.md#a-container-keeps-restarting",
+    ),
+    "ContainerCompletes": Entry(
+        summary="keeps restarting because its command finishes",
+        remedy="Keep the program in the foreground, or use a Job for a task that finishes. Read the log of "
+        "the previous run:",
+        command="kubectl -n {namespace} logs {target} -c {container} --previous",
+        docs="pods.md#a-container-keeps-restarting",
+    ),
+    "OOMKilled": Entry(
+        summary="runs out of memory",
+        remedy="Raise the container's memory limit, or reduce its memory use. Show its current limits:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-container-runs-out-of-memory",
+    ),
+    "NodeOutOfMemory": Entry(
+        summary="is killed because its node runs out of memory",
+        remedy="Give the pods on the node memory requests and limits, or move some of them. List the pods "
+        "by memory use:",
+        command="kubectl top pods -A --sort-by memory",
+        docs="pods.md#a-container-runs-out-of-memory",
+    ),
+    "ProbeFailed": Entry(
+        summary="fails a probe",
+        remedy="Check the app, and the probe's port, path and timing. Show the pod's probes and events:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-pod-does-not-become-ready",
+    ),
+    "QuotaExceeded": Entry(
+        summary="is blocked by a quota",
+        remedy="Raise the quota, or lower the number of pods or their requests and limits. Show how much of "
+        "the quota is used:",
+        command="kubectl -n {namespace} describe resourcequotas",
+        docs="pods.md#a-workload-has-no-pods",
+    ),
+    "QuotaRequiresResources": Entry(
+        summary="lacks requests or limits that a quota requires",
+        remedy="Add the requests and limits that the message names to every container. Show the quota:",
+        command="kubectl -n {namespace} describe resourcequotas",
+        docs="pods.md#a-workload-has-no-pods",
+    ),
+    "LimitRangeViolated": Entry(
+        summary="has requests or limits outside the allowed range",
+        remedy="Change the container's requests and limits, or change the LimitRange. Show the allowed "
+        "range:",
+        command="kubectl -n {namespace} describe limitranges",
+        docs="pods.md#a-workload-has-no-pods",
+    ),
+    "PodSecurityViolated": Entry(
+        summary="violates the Pod Security level of its namespace",
+        remedy="Change the settings that the message names, or lower the namespace's level. Show the level:",
+        command="kubectl get namespace {namespace} --show-labels",
+        docs="pods.md#a-workload-has-no-pods",
+    ),
+    "ServiceAccountMissing": Entry(
+        summary="needs a ServiceAccount that does not exist",
+        remedy="Create the ServiceAccount, or correct serviceAccountName. List the existing accounts:",
+        command="kubectl -n {namespace} get serviceaccounts",
+        docs="pods.md#a-workload-has-no-pods",
+    ),
+    "WebhookUnavailable": Entry(
+        summary="is blocked by a webhook that does not respond",
+        remedy="Start the webhook's pods, or delete its configuration if it was uninstalled. List the "
+        "webhooks:",
+        command="kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations",
+        docs="pods.md#a-workload-has-no-pods",
+    ),
+    "PolicyDenied": Entry(
+        summary="is rejected by an admission policy",
+        remedy="Change the pod template as the message requires, or ask the policy's owner for an "
+        "exception. Show the details:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-workload-has-no-pods",
+    ),
+    "FailedCreate": Entry(
+        summary="cannot create its pods",
+        remedy="Correct the pod template, or create the object that it refers to. Show the details:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-workload-has-no-pods",
+    ),
+    "NodeNotReady": Entry(
+        summary="has pods on a node that is not ready",
+        remedy="Fix the node's problem, unless the node is expected to be offline. Show the problem and its "
+        "remedy:",
+        command="edgekube status",
+        docs="nodes.md#a-node-is-offline",
+    ),
+    "RolloutStalled": Entry(
+        summary="has a stalled rollout",
+        remedy="Correct the new pod template, or go back to the previous one. Show what the rollout is "
+        "waiting for:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-rollout-is-stalled",
+    ),
+    "RolloutRolledBack": Entry(
+        summary="was rolled back",
+        remedy="Correct the new pod template, or restore the previous one. Show the nodes on which the "
+        "update has failed:",
+        command="kubectl -n {namespace} describe stagedrollout {rollout}",
+        docs="pods.md#a-staged-rollout-was-rolled-back-or-is-blocked",
+    ),
+    "RolloutBlocked": Entry(
+        summary="has a blocked rollout",
+        remedy="Remove the cause that the message names, for example by creating the missing RolloutPolicy. "
+        "Show the rollout:",
+        command="kubectl -n {namespace} describe stagedrollout {rollout}",
+        docs="pods.md#a-staged-rollout-was-rolled-back-or-is-blocked",
+    ),
+    "PodNotReady": Entry(
+        summary="does not become ready",
+        remedy="Check the pod's events for a step that does not finish, such as an image pull or an init "
+        "container. Show what the pod is waiting for:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-pod-does-not-become-ready",
+    ),
+    "Failed": Entry(
+        summary="has failed",
+        remedy="Fix the error in the container's log. Then delete the workload, and create it again if it "
+        "must still run. Read the log of the container that failed:",
+        command="kubectl -n {namespace} logs {target} -c {container}",
+        docs="pods.md#a-job-or-a-pod-has-failed",
+    ),
+    "DeadlineExceeded": Entry(
+        summary="ran longer than its deadline",
+        remedy="Raise activeDeadlineSeconds, or find out why the task is slow. Then create the workload "
+        "again. Show its events:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-job-or-a-pod-has-failed",
+    ),
+    "Evicted": Entry(
+        summary="was evicted from its node",
+        remedy="Free the resource that the message names, or correct the pod's requests and limits. Then "
+        "create the pod again, preferably with a Deployment. Show the details:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-pod-was-evicted",
+    ),
+    "RejectedByNode": Entry(
+        summary="was rejected by its node",
+        remedy="Correct the setting that the message names, or remove nodeName so that the scheduler "
+        "selects a node. Then create the pod again. Show the details:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-job-or-a-pod-has-failed",
+    ),
+    "Terminated": Entry(
+        summary="has failed",
+        remedy="Fix the cause that the message or the events name. Then delete the workload, and create it "
+        "again if it must still run. Show its events:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-job-or-a-pod-has-failed",
+    ),
+}

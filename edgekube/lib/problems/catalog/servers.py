@@ -1,0 +1,193 @@
+"""The problems of servers, and of the list of problems itself."""
+
+from edgekube.lib.problems.entry import (
+    DISK_COMMAND,
+    DISK_REMEDY,
+    LOCAL_STATUS,
+    LOG_COMMAND,
+    READ_LOG,
+    Entry,
+    Fix,
+)
+
+_RESTORE = (
+    "The newest intact snapshot is {snapshot}, taken at {created}. Restoring it loses all later changes to "
+    "objects, and nodes that joined later must join again. The data in volumes is kept. To restore it, run:"
+)
+_EMPTY = (
+    "With --empty, all objects are lost, all pods stop and every node must join again. The damaged database "
+    "and the data in volumes are kept. To start again with an empty cluster, run:"
+)
+_NO_SNAPSHOT = Fix(
+    "There is no intact snapshot in {snapshots}. If you saved a snapshot elsewhere, run the following "
+    f"command with that file in place of --empty. {_EMPTY}",
+    "{command}",
+)
+_COPY_KEYS = (
+    "Copy the files from another server of this cluster or from a backup. If you saved a snapshot elsewhere, "
+    "copy it to {snapshots}/snapshot-0-19700101T000000Z and its key to {key}. The server then takes only the "
+    "lost files from it."
+)
+
+ENTRIES = {
+    "ChecksPending": Entry(
+        severity="Info",
+        summary="has not been checked completely yet",
+        remedy="This is normal shortly after a server has started. Check again in a minute.",
+        docs="server.md#the-list-of-problems-is-incomplete",
+    ),
+    "ChecksFailing": Entry(
+        summary="cannot be checked completely",
+        remedy="Other problems may be missing from this list. To find the cause, run this on each server:",
+        command=LOCAL_STATUS,
+        docs="server.md#the-list-of-problems-is-incomplete",
+    ),
+    "TooManyProblems": Entry(
+        summary="has more problems than can be listed",
+        remedy="Fix the listed problems, and the others appear.",
+        docs="server.md#the-list-of-problems-is-incomplete",
+    ),
+    "ServerNotResponding": Entry(
+        summary="does not respond",
+        remedy="Check its power and its network connection. To find other causes, run:",
+        command=LOCAL_STATUS,
+        docs="server.md#one-of-several-servers-fails",
+    ),
+    "ServerUnhealthy": Entry(
+        summary="is not a healthy member of the control plane",
+        remedy="Run `sudo edgekube status` on that server. List the states of all servers:",
+        command="edgekube admin etcd list",
+        docs="server.md#one-of-several-servers-fails",
+    ),
+    "ControllersStuck": Entry(
+        summary="has controllers that make no progress",
+        remedy=READ_LOG,
+        command=LOG_COMMAND,
+        docs="server.md#the-controllers-are-stuck",
+    ),
+    "BrokerNotDelivering": Entry(
+        summary="cannot exchange messages with nodes",
+        remedy="Read the broker's log:",
+        command="sudo tail -n 50 {path}",
+        docs="server.md#the-broker-does-not-deliver-messages",
+    ),
+    "StoreNotWritable": Entry(
+        summary="cannot write to its store",
+        remedy=DISK_REMEDY,
+        command=DISK_COMMAND,
+        docs="server.md#the-server-cannot-write",
+        variants={
+            "Etcd": Fix(
+                "Most servers must be running, and their disks must be writable. List their states:",
+                "sudo edgekube admin etcd list",
+            )
+        },
+    ),
+    "StoreDamaged": Entry(
+        summary="has a damaged store",
+        remedy=_RESTORE,
+        command="{command}",
+        docs="server.md#the-database-is-damaged",
+        variants={
+            "NoSnapshot": _NO_SNAPSHOT,
+            "Peers": Fix(
+                "Start all other servers, so that this server can copy their data. If there is only one "
+                "other server, run `edgekube server --cluster-reset` once on that server."
+            ),
+        },
+    ),
+    "RestoreInterrupted": Entry(
+        summary="cannot complete an interrupted restore",
+        remedy=_RESTORE,
+        command="{command}",
+        docs="server.md#the-database-is-damaged",
+        variants={"NoSnapshot": _NO_SNAPSHOT},
+    ),
+    "ObjectQuarantined": Entry(
+        summary="has damaged objects",
+        remedy=_RESTORE,
+        command="{command}",
+        docs="server.md#an-object-is-quarantined",
+        variants={"NoSnapshot": _NO_SNAPSHOT},
+    ),
+    "KeyLost": Entry(
+        summary="has lost a key",
+        remedy=_COPY_KEYS,
+        docs="server.md#a-key-or-a-manifest-is-damaged",
+        variants={
+            "SnapshotKeyLost": Fix(
+                f"{_COPY_KEYS} The snapshots on this server cannot be read, because their key is lost too. "
+                "If you saved the output of `edgekube snapshot key`, run this command, paste the key, and "
+                "press Enter and Ctrl+D:",
+                "sudo install -m 600 /dev/stdin {key}",
+            ),
+            "Empty": Fix(f"{_COPY_KEYS} Otherwise, only an empty cluster can start. {_EMPTY}", "{command}"),
+        },
+    ),
+    "EtcdFailing": Entry(
+        summary="cannot run etcd",
+        remedy="Correct the cause. The server keeps trying to start etcd.",
+        docs="server.md#one-of-several-servers-fails",
+        variants={"Hung": Fix(READ_LOG, LOG_COMMAND)},
+    ),
+    "EtcdRejoining": Entry(
+        summary="is waiting for the other servers",
+        remedy="Start the other servers ({peers}). If most of them are permanently lost, restore a snapshot.",
+        docs="server.md#one-of-several-servers-fails",
+    ),
+    "EtcdDiverged": Entry(
+        summary="has other data than the other servers",
+        remedy="Start all servers, so that the majority can replace the damaged data. If they all run and "
+        "still differ, restore a snapshot.",
+        docs="server.md#one-of-several-servers-fails",
+    ),
+    "SnapshotFailed": Entry(
+        summary="cannot take a snapshot",
+        remedy="The existing snapshots are kept. Fix any other problem of the store, and make sure that "
+        "{snapshots} is writable and has free space. To try again now, run:",
+        command="sudo edgekube snapshot save --kubeconfig {kubeconfig}",
+        docs="server.md#a-snapshot-fails",
+        variants={
+            "KeyLost": Fix(
+                "If you saved the output of `edgekube snapshot key`, write it to {key}. Otherwise, the "
+                "existing snapshots are lost. To create a new key, run:",
+                "sudo edgekube snapshot new-key --data-dir {root} && sudo edgekube snapshot save "
+                "--kubeconfig {kubeconfig}",
+            )
+        },
+    ),
+    "SnapshotDamaged": Entry(
+        summary="has a damaged snapshot",
+        remedy="The SD card may be failing, so also save a snapshot on another disk. To take a new snapshot "
+        "if one is needed and delete the damaged ones, run:",
+        command="sudo edgekube snapshot save --kubeconfig {kubeconfig} && sudo edgekube snapshot prune "
+        "--kubeconfig {kubeconfig}",
+        docs="server.md#a-snapshot-fails",
+    ),
+    "ServerBackupFailed": Entry(
+        summary="could not be backed up",
+        remedy="The existing backups are kept. After you have fixed the cause, run:",
+        command="sudo edgekube backup run",
+        docs="server.md#the-backup-of-the-server-fails",
+    ),
+    "ManifestDamaged": Entry(
+        summary="has a damaged manifest",
+        remedy="Its objects are unchanged. Copy the original file there again. To set this file aside, run:",
+        command="sudo mv {path} {path}.damaged",
+        docs="server.md#a-key-or-a-manifest-is-damaged",
+    ),
+    "PushedImageMissing": Entry(
+        summary="lacks a pushed image",
+        remedy="If no server has a copy, push the image again or delete its PushedImage. Otherwise, fix the "
+        "error in the object's status. Show the copies:",
+        command="kubectl get pushedimages -A -o yaml",
+        docs="server.md#a-pushed-image-is-missing",
+    ),
+    "CertificateRotationStalled": Entry(
+        summary="cannot finish a CA rotation",
+        remedy="Start all servers, or remove lost ones with `edgekube admin etcd remove NAME`. The rotation "
+        "then continues by itself. To show its state, run:",
+        command="sudo edgekube admin certificate check",
+        docs="server.md#a-ca-rotation-is-stalled",
+    ),
+}

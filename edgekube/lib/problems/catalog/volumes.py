@@ -1,0 +1,69 @@
+"""The problems of local-path volumes, their standby copies and their backups."""
+
+from edgekube.lib.problems.entry import (
+    Entry,
+)
+
+ENTRIES = {
+    "DataMissing": Entry(
+        summary="is missing its data",
+        remedy="If the volume's disk is not mounted, mount it. {recovery}",
+        command="{recovery_command}",
+        docs="volumes.md#a-volumes-data-is-missing",
+    ),
+    "DataStranded": Entry(
+        summary="is on a node that was removed",
+        remedy="If the node's disk is intact, join the node again under the same name. {recovery}",
+        command="{recovery_command}",
+        docs="volumes.md#a-volumes-data-is-missing",
+    ),
+    "DataNotPrepared": Entry(
+        summary="cannot be prepared",
+        remedy="Fix the cause on the volume's node, which keeps retrying.",
+        docs="volumes.md#a-volume-cannot-be-prepared",
+    ),
+    "FailoverWaiting": Entry(
+        summary="is on an offline node and has not failed over",
+        remedy="Bring the node back. If its board is dead, disconnect its power and then allow the failover:",
+        command="kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute",
+        docs="volumes.md#a-volume-does-not-fail-over",
+    ),
+    "CopyMissing": Entry(
+        summary="has too few standby copies",
+        remedy="Check that another node in the same site is online and can run the volume's pod.",
+        docs="volumes.md#a-standby-copy-is-missing-or-stale",
+    ),
+    "CopyFailed": Entry(
+        summary="cannot update a standby copy",
+        remedy="Check the standby node's free disk space, and the connection between the two nodes.",
+        docs="volumes.md#a-standby-copy-is-missing-or-stale",
+    ),
+    "CopyStale": Entry(
+        summary="has a stale standby copy",
+        remedy="Check that the standby node is online, and that a copy takes less time than copyInterval.",
+        docs="volumes.md#a-standby-copy-is-missing-or-stale",
+    ),
+    "BackupDamaged": Entry(
+        summary="has a damaged backup",
+        remedy="Check the disk of the backup destination, replace the repository, and verify the new one:",
+        command="edgekube backup verify {name} -n {namespace}",
+        docs="volumes.md#a-backup-is-damaged",
+    ),
+    "BackupFailed": Entry(
+        summary="could not be backed up",
+        remedy="Check that the backup destination is reachable and has free space, and try again:",
+        command="edgekube backup run {name} -n {namespace}",
+        docs="volumes.md#a-backup-fails-or-is-overdue",
+    ),
+    "BackupOverdue": Entry(
+        summary="is overdue for a backup",
+        remedy="Check that the volume's node is online and within its data budget.",
+        docs="volumes.md#a-backup-fails-or-is-overdue",
+    ),
+    "VolumeOffline": Entry(
+        summary="is on an offline node",
+        remedy="Bring the node back. Show the node's problem:",
+        command="edgekube status",
+        docs="nodes.md#a-node-is-offline",
+    ),
+}
