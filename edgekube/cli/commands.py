@@ -71,6 +71,7 @@ FIRST_PAGE = {
         Command(
             "install", "join a cluster or become its server, and start at boot", "machine.install", LINUX
         ),
+        Command("config", "show or change a setting, such as max-pods or tls-san", "machine.config", LINUX),
         Command("upgrade", "install another version of edgekube, or go back", "machine.upgrade", LINUX),
         Command("uninstall", "remove edgekube, its pods and its data", "machine.uninstall", LINUX),
     ),

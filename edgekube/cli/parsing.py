@@ -311,3 +311,15 @@ duration = argument_type(parse_option_duration)
 def deadline_after(seconds: float) -> float:
     """Return the deadline on the monotonic clock. As in kubectl, 0 seconds means no limit."""
     return time.monotonic() + seconds if seconds else math.inf
+
+
+def add_cluster_dir(parser: argparse.ArgumentParser) -> None:
+    """Add the option `--data-dir`, which selects one of the clusters on this machine."""
+    parser.add_argument(
+        "--data-dir",
+        metavar="DIR",
+        help=(
+            "use the cluster that `edgekube up --data-dir DIR` started on this machine (default: the "
+            "installed cluster)"
+        ),
+    )

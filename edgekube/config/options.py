@@ -1,8 +1,10 @@
 """Define the options of `edgekube server`, `edgekube agent` and `edgekube up`."""
 
 import ipaddress
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, ETCD
 from edgekube.config.node_options import NodeOptions
@@ -287,14 +289,12 @@ class UpOptions:
     """
     node_address6: str = "fd00:50::2"
     """The node's IPv6 address inside the sandbox, if the cluster uses IPv6."""
-    agent_flags: tuple[str, ...] = ()
-    """Additional flags for `edgekube agent`."""
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """Further settings of the server and the agent, as in the settings file."""
     families: str = FAMILIES[0]
     """The IP families of pods and Services. The value is one of FAMILIES."""
     network: str = "auto"
     """The routing mode for pod traffic between nodes: `auto`, `routes` or `vxlan`."""
-    disable: tuple[str, ...] = ()
-    """The built-in components that are turned off. `edgekube.config.components` lists their names."""
     offline: bool = True
     """Whether the sandbox has no route to the outside. `edgekube up` sets this only for `--offline`."""
     publish_address: str = ""

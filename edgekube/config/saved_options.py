@@ -5,6 +5,7 @@ The options are stored in the data directory. Later runs of `up`, `down` and `st
 
 import shlex
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -19,8 +20,6 @@ PER_START = {
     "run_dir": "--run-dir",
     "port": "--port",
     "sandbox": "--sandbox",
-    "disable": "--disable",
-    "agent_flags": "--agent-flag",
     "offline": "--offline",
     "publish_address": "--publish-address",
 }
@@ -32,10 +31,7 @@ class OptionRefused(EdgekubeError):
 
 
 class SavedOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options with which the cluster was last started.
-
-    The next start reuses them, except for `disable` and `agent_flags`.
-    """
+    """The options with which the cluster was last started. The next start reuses them."""
 
     run_dir: str = str(UpOptions().run_dir)
     sandbox: bool | None = None
@@ -43,8 +39,7 @@ class SavedOptions(msgspec.Struct, frozen=True, kw_only=True):
     node_name: str = UpOptions().node_name
     families: str = UpOptions().families
     network: str = UpOptions().network
-    disable: tuple[str, ...] = ()
-    agent_flags: tuple[str, ...] = ()
+    settings: dict[str, Any] = msgspec.field(default_factory=dict)
     offline: bool = False
     publish_address: str = "127.0.0.1"
 
@@ -94,12 +89,14 @@ def check_options(requested: UpOptions, saved: SavedOptions, *, is_running: bool
             )
     if not is_running:
         return
+    if requested.settings != saved.settings:
+        raise OptionRefused(
+            "the cluster is running with other settings. To change one, run: "
+            f"sudo edgekube config set KEY=VALUE{_data_dir_flag(requested)}"
+        )
     for field, option in PER_START.items():
         value = getattr(requested, field)
         saved_value = getattr(saved, field)
-        # If the user did not specify disabled components or agent flags, the current values stay.
-        if field in {"disable", "agent_flags"} and value == getattr(UpOptions(), field):
-            continue
         if (str(value) if field == "run_dir" else value) != saved_value:
             raise OptionRefused(
                 f"{_format_option(option, value)}: the cluster is running without this option. "
@@ -111,7 +108,7 @@ def _format_option(option: str, value: object) -> str:
     """Format an option as the user would type it on the command line."""
     if isinstance(value, bool):
         return option if value else option.replace("--", "--no-", 1)
-    return " ".join(f"{option}={each}" for each in (value if isinstance(value, tuple) else (value,)))
+    return f"{option}={value}"
 
 
 def _data_dir_flag(options: UpOptions) -> str:

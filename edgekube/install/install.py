@@ -13,7 +13,7 @@ from pathlib import Path
 
 from edgekube.install import fixed_settings, settings, units
 from edgekube.install.settings import Settings, below
-from edgekube.install.steps import Action, ProvisionError, RunCommand, Step, plan_file
+from edgekube.install.steps import Action, ProvisionError, RunCommand, Step, content_of, plan_file
 from edgekube.install.systemd import RestartUnit, UnitState
 from edgekube.lib.filesystem.files import sync_folder
 
@@ -133,7 +133,9 @@ def _plan_settings(desired: Settings, root: Path) -> list[Step]:
     with contextlib.suppress(ProvisionError):
         if settings.load(root) == desired:
             return []
-    return plan_file(below(root, settings.CONFIG_FILE), desired.encode(), mode=0o600)
+    file = below(root, settings.CONFIG_FILE)
+    text = ((content_of(file) or b"") + desired.encode()).decode(errors="replace")
+    return plan_file(file, desired.encode(), mode=0o600, secret=settings.without_secrets(text) != text)
 
 
 def _enable(root: Path, name: str) -> None:

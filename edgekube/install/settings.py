@@ -4,6 +4,7 @@ The file contains the machine's role and the flags of `edgekube server` and `edg
 leading dashes.
 """
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,7 +27,7 @@ ROLES = {SERVER: (SERVER,), AGENT: (AGENT,), BOTH: (SERVER, AGENT), SANDBOX: (SA
 """The services of each role, in the order in which they start."""
 _HEADER = """\
 # The keys are the flags of `edgekube server` and `edgekube agent`.
-# After a change run `sudo edgekube install`: it restarts what the change concerns.
+# Change them with `sudo edgekube config set`. If you edit this file, apply it with `sudo edgekube install`.
 """
 
 
@@ -50,6 +51,19 @@ class Settings:
     def encode(self) -> bytes:
         """Return the contents of the settings file."""
         return f"{_HEADER}role: {self.role}\n{yaml.dump(dict(self.values)) if self.values else ''}".encode()
+
+
+def as_text(value: object) -> str:
+    """Format the value of a setting as it is written on a command line. None becomes an empty text."""
+    if isinstance(value, list):
+        return ",".join(map(str, value))
+    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def without_secrets(value: Any) -> Any:
+    """Hide the credentials in URLs and the join tokens in a setting's value or in the text of the file."""
+    secrets = r"(?<=://)[^/\s]+(?=@)|(?<=secret=)[^&\s]+|(?<=password=)[^&\s]+|edge1::\S+"
+    return re.sub(secrets, "REDACTED", value) if isinstance(value, str) else value
 
 
 def below(root: Path, path: Path) -> Path:

@@ -85,5 +85,5 @@ def measure(options, seconds):
 if __name__ == "__main__":
     with tempfile.NamedTemporaryFile("w", buffering=1) as registries:
         registries.write("mirrors: {'127.0.0.1:5000': {endpoint: ['http://127.0.0.1:5000']}}\n")
-        with cluster(agent_flags=(f"--private-registry={registries.name}",)) as running:
+        with cluster(settings={"private-registry": registries.name}) as running:
             measure(running, float(sys.argv[1]) if sys.argv[1:] else 20.0)

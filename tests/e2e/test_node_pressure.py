@@ -21,21 +21,15 @@ pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 
 DISK_SIZE_MIB = 384
 """The size of the node's disk in MiB."""
-FLAGS = (
-    "--eviction-hard",
-    "nodefs.available<40%",
-    "--eviction-minimum-reclaim",
-    "nodefs.available=5%",
+SETTINGS = {
+    "eviction-hard": "nodefs.available<40%",
+    "eviction-minimum-reclaim": "nodefs.available=5%",
     # The condition must last until a busy machine has run several kubectl commands.
-    "--eviction-pressure-transition-period",
-    "25s",
-    "--kube-reserved",
-    "cpu=100m",
-    "--shutdown-grace-period",
-    "20s",
-    "--shutdown-grace-period-critical-pods",
-    "5s",
-)
+    "eviction-pressure-transition-period": "25s",
+    "kube-reserved": "cpu=100m",
+    "shutdown-grace-period": "20s",
+    "shutdown-grace-period-critical-pods": "5s",
+}
 RUN_DIR = "/run/edgekube-node"
 
 
@@ -49,7 +43,7 @@ def board(tmp_path_factory) -> Iterator[Cluster]:
         ["mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE_MIB}m", "ekt-pressure", str(disk)], check=True
     )
     try:
-        with running_cluster(folder, name="ek-full", agent_flags=FLAGS) as cluster:
+        with running_cluster(folder, name="ek-full", settings=SETTINGS) as cluster:
             yield cluster
     finally:
         subprocess.run(["umount", "-l", str(disk)], check=True)

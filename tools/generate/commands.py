@@ -20,6 +20,7 @@ FIXED_SETTINGS_NOTE = (
 GUIDES = {
     "agent": ("Configuration file", "../configuration.md"),
     "node": ("Add a board", "../../how-to/add-a-board.md"),
+    "config": ("Configuration file", "../configuration.md"),
     "dashboard": ("Use the web dashboard", "../../how-to/web-dashboard.md"),
     "doctor": ("Troubleshooting", "../../troubleshooting/README.md"),
     "down": ("Run a local cluster", "../../how-to/local-cluster.md"),

@@ -33,7 +33,7 @@ async def serve_ssh(request: StreamRequest, stream: Stream, *, config: KubeletCo
         log.info("refused an SSH stream of user %r to port %d", request.user, port)
         raise Forbidden(
             f"the agent does not allow SSH streams to port {port}. Its setting --ssh-ports is "
-            f"{allowed}. To change that, run on the node: sudo edgekube install --ssh-ports {port}"
+            f"{allowed}. To change that, run on the node: sudo edgekube config set ssh-ports={port}"
         )
     keys = await asyncio.to_thread(_read_host_keys, config.ssh_host_key_dir)
     try:

@@ -50,8 +50,14 @@ def apply_steps(steps: Sequence[Step], options: argparse.Namespace, *, log: Undo
         print("nothing to change")
 
 
-def print_json(steps: Sequence[Step], problems: Sequence[PreflightFailure] = ()) -> None:
-    """Print the provisioning steps and the failed preflight checks as JSON."""
+def print_result(
+    steps: Sequence[Step], options: argparse.Namespace, *, problems: Sequence[PreflightFailure] = ()
+) -> None:
+    """Print the problems of the machine. With `-o json`, print them together with the applied steps."""
+    if not options.output:
+        for problem in problems:
+            print(problem.describe())
+        return
     result = {
         "changed": bool(steps),
         "steps": [step.summary for step in steps],

@@ -1,6 +1,7 @@
 """Define the flags with which `up`, `down` and `status` select a cluster on this machine."""
 
 import argparse
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -9,6 +10,7 @@ from edgekube.cli.parsing import UsageError, argument_type
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.config.values import dns_label, ip_address_text, node_name, port_number
+from edgekube.host.network.own_address import own_address
 
 if TYPE_CHECKING:
     from edgekube.install.settings import Settings
@@ -114,7 +116,16 @@ def up_options(options: argparse.Namespace) -> UpOptions:
             "namespaces). Add --sandbox."
         )
     run_dir = (options.run_dir or Path(saved.run_dir)).absolute()
-    return UpOptions(data_dir=data_dir, run_dir=run_dir, name=name, sandbox=sandbox, **merged)
+    return UpOptions(
+        data_dir=data_dir, run_dir=run_dir, name=name, sandbox=sandbox, settings=saved.settings, **merged
+    )
+
+
+def with_address(cluster: UpOptions) -> UpOptions:
+    """Add this machine's present address to the options of a cluster that has no sandbox."""
+    if cluster.sandbox:
+        return cluster
+    return replace(cluster, address=own_address(ipv6=cluster.families.startswith("IPv6")))
 
 
 def existing_cluster(options: argparse.Namespace) -> UpOptions:
@@ -135,7 +146,7 @@ def existing_cluster(options: argparse.Namespace) -> UpOptions:
     return cluster
 
 
-def local_installation(data_dir: Path | None) -> tuple[UpOptions, "Settings"]:
+def local_installation(data_dir: str | None) -> tuple[UpOptions, "Settings"]:
     """Return the options of `edgekube up` in a data directory, and the settings of its systemd services.
 
     None selects the default data directory. The settings are empty if systemd does not run the cluster.

@@ -153,7 +153,7 @@ def report(
     from edgekube.host.board.preflight import CHECKS  # noqa: PLC0415 - Linux only
 
     if options.output:
-        apply_steps.print_json(steps, failures)
+        apply_steps.print_result(steps, options, problems=failures)
     else:
         failed = {failure.check for failure in failures}
         print("OK   " + ", ".join(check.name for check in CHECKS if check.name not in failed))

@@ -4,7 +4,9 @@ import argparse
 import contextlib
 import sys
 import time
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine import apply_steps, service_flags
@@ -21,6 +23,7 @@ from edgekube.install.install import plan_install
 from edgekube.install.local import installation, preflight, sandbox, up
 from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
 from edgekube.install.steps import ProvisionError
+from edgekube.lib.errors import EdgekubeError
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -29,8 +32,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The command checks the machine, saves the settings in `/etc/edgekube/config.yaml` and starts the
-        systemd services. Run it again to change a setting. It keeps the other settings, and restarts only
-        the services that are affected.
+        systemd services. A second run keeps the settings that you omit, and restarts only the services
+        that are stopped or outdated. To change a setting later, use `edgekube config set`.
 
         Every option of `edgekube server` and `edgekube agent` is also a setting of this command, except for
         `--cluster-reset`. Some settings cannot be changed later, and their descriptions state that.
@@ -44,10 +47,6 @@ def add(parser: argparse.ArgumentParser) -> None:
 
         # Add a server to a cluster that was started with --cluster-init
         sudo edgekube install both --server https://192.168.1.9:6443 --token-file server-token
-
-        # Change a setting, and later return to its default
-        sudo edgekube install --max-pods 20
-        sudo edgekube install --unset max-pods
         """,
     )
     parser.add_argument(
@@ -64,48 +63,66 @@ def add(parser: argparse.ArgumentParser) -> None:
             "(default: keep the installed settings)"
         ),
     )
-    parser.add_argument(
-        "--unset",
-        action="append",
-        default=[],
-        metavar="KEY",
-        help="remove a setting. The key `token-file` removes the stored token (default: none)",
-    )
+    add_apply_options(parser, wait_seconds=0)
+    service_flags.add(parser)
+    service_flags.add_k3s_flags(parser)
+
+
+def add_apply_options(parser: argparse.ArgumentParser, *, wait_seconds: float) -> None:
+    """Add the options that `apply_settings` reads. `wait_seconds` is the default of `--wait`."""
     parser.add_argument(
         "--no-start", action="store_true", help="enable the services, but do not start or restart them"
     )
     parser.add_argument(
         "--wait",
         type=duration,
-        default=0,
+        default=wait_seconds,
         metavar="DURATION",
-        help=(
-            "wait up to this long until the API server is ready and the node has joined (default: do not "
-            "wait)"
-        ),
+        help="how long to wait until the API server is ready and the node has joined, or 0 not to wait",
     )
     parser.add_argument(
         "--root",
         type=Path,
         metavar="DIR",
         help=(
-            "install into the system that is mounted at this directory. Only files are written (default: "
+            "change the system that is mounted at this directory. Only files are written (default: "
             "the running system)"
         ),
     )
     apply_steps.add(parser)
-    service_flags.add(parser)
-    service_flags.add_k3s_flags(parser)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Validate the settings and the machine, then apply the changes that are needed."""
+    """Apply the settings from the settings file or `--config`, overridden by the flags."""
+    root = options.root or installation.ROOT
+    if options.root is None:
+        need_root("install")
+    if options.config is None:
+        base = settings.load(root)
+    else:
+        content = sys.stdin.buffer.read() if options.config == "-" else Path(options.config).read_bytes()
+        base = settings.parse(content, f"--config {options.config}")
+    role = options.role or base.role or settings.load(root).role
+    if not role:
+        raise UsageError("nothing is installed yet. Specify a role: server, agent or both")
+    changes = service_flags.settings_from_flags(options)
+    if changes and role == settings.SANDBOX:
+        raise UsageError("to change a setting of this cluster, run: sudo edgekube config set KEY=VALUE")
+    # When an agent is promoted to a server, it keeps its `server` setting only if the flag is passed again.
+    if options.config is None and base.role == AGENT and role != AGENT:
+        changes.setdefault("server", None)
+    return apply_settings(Settings(role, base.values), changes, options)
+
+
+def apply_settings(base: Settings, changes: Mapping[str, Any], options: argparse.Namespace) -> int:
+    """Validate `base` with `changes` and the machine, then save them and restart the outdated services.
+
+    The value None removes a setting.
+    """
     root = options.root or installation.ROOT
     live = options.root is None
-    if live:
-        need_root("install")
-    new_settings, new_token = _take_token(_requested_settings(options, root))
-    removes_token = new_token is None and "token-file" in options.unset
+    new_settings, new_token = _take_token(service_settings.with_changes(base, changes))
+    removes_token = new_token is None and changes.get("token-file", "") is None
     keeps_token = not removes_token and below(root, TOKEN_FILE).exists()
     arguments = service_settings.checked_arguments(
         new_settings, has_token=new_token is not None or keeps_token
@@ -113,7 +130,12 @@ def run(options: argparse.Namespace) -> int:
     if live:
         _check_machine(new_settings)
     token = new_token or (installed_trust.stored_token(new_settings, root) if keeps_token else None)
-    _check_token_usage(new_settings, token, is_new=new_token is not None, options=options)
+    if new_settings.role == AGENT and token and not new_token and changes.get("insecure-join"):
+        raise UsageError(
+            f"insecure-join has no effect while the join token in {TOKEN_FILE} identifies a specific "
+            "cluster. To remove the token too, run: sudo edgekube config set insecure-join=true token-file="
+        )
+    _check_token_usage(new_settings, token, is_new=new_token is not None, root=root)
     problems = _check_cluster(new_settings, token, root=root)
     if live:
         problems += preflight.failures_of(new_settings, remember=not options.dry_run)
@@ -126,43 +148,36 @@ def run(options: argparse.Namespace) -> int:
     steps = plan_install(desired_services, installation.observe() if live else None, root=root)
     if options.no_start:
         steps = [step for step in steps if not isinstance(step, systemd.RestartUnit)]
-    apply_steps.apply_steps(steps, options)
     started = live and not options.dry_run and not options.no_start
-    if started and options.wait:
-        _wait(new_settings, options.wait)
-    if options.output:
-        apply_steps.print_json(steps, problems)
-        return 0
-    for problem in problems:
-        print(problem.describe())
-    if started and steps:
+    with explaining_undo(base, changes if installation.is_installed() else {}):
+        apply_steps.apply_steps(steps, options)
+        if started and options.wait:
+            _wait(new_settings, options.wait)
+    apply_steps.print_result(steps, options, problems=problems)
+    if started and steps and not options.output:
         print(f"To check the edgekube services, run: {sudo_command_line('status')}")
     return 0
 
 
-def _requested_settings(options: argparse.Namespace, root: Path) -> Settings:
-    """Return the settings from the settings file or `--config`, overridden by the flags."""
-    if options.config is None:
-        base = settings.load(root)
-    else:
-        content = sys.stdin.buffer.read() if options.config == "-" else Path(options.config).read_bytes()
-        base = settings.parse(content, f"--config {options.config}")
-    role = options.role or base.role or settings.load(root).role
-    if not role:
-        raise UsageError("nothing is installed yet. Specify a role: server, agent or both")
-    flag_values = service_flags.settings_from_flags(options)
-    service_settings.check_keys(
-        Settings(role, dict.fromkeys({*options.unset, *flag_values} - set(base.values), "/any"))
-    )
-    # When an agent is promoted to a server, it keeps its `server` setting only if the flag is passed again.
-    promoted = options.config is None and base.role == AGENT and role != AGENT
-    dropped = {*options.unset, *(["server"] if promoted else [])}
-    for key in flag_values:
-        if not any(key in service_settings.keys_of(service) for service in settings.ROLES[role]):
-            raise UsageError(f"--{key} does not apply to the role {role}")
-    return Settings(
-        role, {key: value for key, value in base.values.items() if key not in dropped} | flag_values
-    )
+@contextlib.contextmanager
+def explaining_undo(previous: Settings, changes: Mapping[str, Any]) -> Iterator[None]:
+    """If a service does not start with changed settings, add their previous values to the error."""
+    try:
+        yield
+    except EdgekubeError as error:
+        values = service_settings.canonical(previous.values)
+        old = [
+            f"\n  {key}: {settings.without_secrets(settings.as_text(values.get(key, 'not set')))}"
+            for key in changes
+            if key != "token-file"
+        ]
+        if not old:
+            raise
+        raise ProvisionError(
+            f"{error}\nThe new settings are saved. To go back, restore these values with "
+            f"`edgekube config set` or `edgekube config unset`:{''.join(old)}",
+            problem_reason=error.problem_reason,
+        ) from error
 
 
 def _take_token(new_settings: Settings) -> tuple[Settings, JoinToken | None]:
@@ -190,24 +205,16 @@ def _token_to_store(token: JoinToken, new_settings: Settings, *, root: Path) -> 
     return f"{token}\n".encode()
 
 
-def _check_token_usage(
-    new_settings: Settings, token: JoinToken | None, *, is_new: bool, options: argparse.Namespace
-) -> None:
+def _check_token_usage(new_settings: Settings, token: JoinToken | None, *, is_new: bool, root: Path) -> None:
     """Check that the options of `edgekube install` for joining a cluster are consistent.
 
     Raises:
-        UsageError: A required join token is missing, a server gets a new token without `--server`, or a
-            stored token makes `--insecure-join` ineffective.
+        UsageError: A required join token is missing, or a server gets a new token without `--server`.
     """
-    is_member = installed_trust.is_member(new_settings, options.root or installation.ROOT)
+    is_member = installed_trust.is_member(new_settings, root)
     if new_settings.role == AGENT:
         if not (token or is_member or new_settings.values.get("insecure-join")):
             raise UsageError(trust.TOKEN_REQUIRED, problem_reason="NotJoined")
-        if token and not is_new and service_flags.settings_from_flags(options).get("insecure-join"):
-            raise UsageError(
-                f"--insecure-join has no effect while the join token in {TOKEN_FILE} identifies "
-                "a specific cluster. To remove the token, add --unset token-file"
-            )
     elif "server" not in new_settings.values:
         if is_new:
             raise UsageError(TOKEN_WITHOUT_SERVER)

@@ -1,7 +1,8 @@
-"""Provide the settings of the server and the agent as flags of `edgekube install`."""
+"""Read settings from the flags of `edgekube install`, or from the arguments of `edgekube config set`."""
 
 import argparse
 import contextlib
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -9,11 +10,11 @@ from typing import Any
 
 from edgekube.cli.help_page import sentence
 from edgekube.cli.machine.host import add_setting
-from edgekube.cli.parsing import ArgumentGroup, BriefTitle
+from edgekube.cli.parsing import ArgumentGroup, BriefTitle, UsageError
 from edgekube.config.settings.shared import NETWORK
 from edgekube.config.settings.table import SWITCH, Setting, Table
 from edgekube.install import fixed_settings
-from edgekube.install.service_settings import K3S_SETTING_HINTS, TABLES
+from edgekube.install.service_settings import K3S_SETTING_HINTS, TABLES, setting_of
 
 COMMON_SETTINGS = (
     "server",
@@ -93,6 +94,8 @@ def _value(setting: Setting, text: str) -> str | int:
 
     The value is validated later, together with the rest of the file.
     """
+    if setting.syntax is SWITCH:
+        return {"true": True, "false": False}.get(text.lower(), text)
     with contextlib.suppress(ValueError):
         value = setting.syntax.parse(text)
         if isinstance(value, Path):
@@ -110,3 +113,21 @@ def settings_from_flags(options: argparse.Namespace) -> dict[str, Any]:
         for name, value in pairs
         if name.startswith(_PREFIX) and value is not None
     }
+
+
+def settings_from_pairs(words: Sequence[str]) -> dict[str, Any]:
+    """Return the settings in the arguments `KEY=VALUE...` or `KEY VALUE`. An empty path yields None."""
+    if len(words) == 2 and "=" not in words[0]:
+        words = ["=".join(words)]
+    found: dict[str, Any] = {}
+    for word in words:
+        key, separator, text = word.partition("=")
+        setting = setting_of(key)
+        if not separator:
+            raise UsageError(f"{key} needs a value, as in {key}={setting.syntax.placeholder or 'true'}")
+        if setting.is_repeatable:
+            found.setdefault(setting.key, []).append(_value(setting, text))
+        else:
+            is_path = setting.syntax.placeholder in {"FILE", "DIR"}
+            found[setting.key] = None if is_path and not text else _value(setting, text)
+    return found

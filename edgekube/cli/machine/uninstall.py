@@ -61,7 +61,7 @@ def run(options: argparse.Namespace) -> int:
         return 1
     apply_steps.apply_steps(steps, options)
     if options.output:
-        apply_steps.print_json(steps)
+        apply_steps.print_result(steps, options)
     elif deletes:
         if member is not None and current.role == settings.AGENT:
             print(

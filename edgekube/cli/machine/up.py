@@ -5,23 +5,21 @@ import contextlib
 import os
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from edgekube.cli.hints import command_line, ssh_tunnel_advice, sudo_command_line
-from edgekube.cli.machine import agent, up_services
-from edgekube.cli.machine.cluster_flags import add_cluster, up_options
+from edgekube.cli.machine import service_flags, up_services
+from edgekube.cli.machine.cluster_flags import add_cluster, up_options, with_address
 from edgekube.cli.machine.host import add_setting, need_root
 from edgekube.cli.parsing import Parser, UsageError, describe, duration
 from edgekube.cli.progress import Progress
 from edgekube.client.errors import KubeconfigError
-from edgekube.config.components import parse_components
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.config.settings import server
-from edgekube.host.network.own_address import own_address
 
 if TYPE_CHECKING:
     from edgekube.lab.demo import DemoEndpoint
@@ -35,8 +33,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         The cluster has one server and one node. It becomes kubectl's current context and, with systemd,
         starts again at boot. Neither applies to a cluster with a custom `--data-dir`.
 
-        The cluster's name, port and network options are saved, so you can omit them when you start it
-        again. To set up a cluster of several boards, use `edgekube install`.
+        The cluster's options are saved, so you can omit them when you start it again. To change a setting
+        later, use `edgekube config set`. To set up a cluster of several boards, use `edgekube install`.
         """,
         examples="""
         # Start a cluster with a demo application
@@ -76,16 +74,12 @@ def run(options: argparse.Namespace) -> int:
     from edgekube.lab import demo  # noqa: PLC0415 - imported on use
 
     need_root("up")
-    _check_agent_flags(options.agent_flag)
-    cluster = up_options(options)
-    if not cluster.sandbox:
-        cluster = replace(cluster, address=own_address(ipv6=cluster.families.startswith("IPv6")))
+    given = _given_settings(options)
+    cluster = with_address(up_options(options))
     cluster = replace(
-        cluster,
-        timeout_seconds=options.timeout_seconds,
-        agent_flags=tuple(options.agent_flag),
-        disable=parse_components(options.disable),
+        cluster, timeout_seconds=options.timeout_seconds, settings={**cluster.settings, **given}
     )
+    up.check_settings(cluster, ())
     check(print)
     is_default = cluster.data_dir == UpOptions().data_dir
     data_dir_flags = () if is_default else ("--data-dir", str(cluster.data_dir))
@@ -173,14 +167,14 @@ def print_demo_url(endpoint: "DemoEndpoint") -> None:
     print(f"\nThe demo is running at {endpoint.url}")
 
 
-def _check_agent_flags(flags: Sequence[str]) -> None:
-    """Raise UsageError if a value of `--agent-flag` is invalid.
-
-    Otherwise, the agent would fail later, and the error would appear only in its log.
-    """
+def _given_settings(options: argparse.Namespace) -> dict[str, Any]:
+    """Return the settings in `--agent-flag` and `--disable`."""
     parser = Parser(prog="edgekube agent", add_help=False)
-    agent.add(parser)
+    service_flags.add(parser)
     try:
-        parser.parse(flags)
+        flags = parser.parse(["--verbose" if flag == "-v" else flag for flag in options.agent_flag])
     except UsageError as error:
         raise UsageError(f"--agent-flag: {error}") from error
+    return service_flags.settings_from_flags(flags) | (
+        {"disable": options.disable} if options.disable else {}
+    )

@@ -5,14 +5,12 @@ This applies only to the cluster in the default data directory.
 
 import socket
 from dataclasses import replace
-from typing import Any
 
-from edgekube.cli.machine import service_flags
-from edgekube.cli.parsing import Parser, UsageError
+from edgekube.cli.machine.cluster_flags import with_address
+from edgekube.cli.parsing import UsageError
 from edgekube.cli.progress import Progress
 from edgekube.config import saved_options
-from edgekube.config.options import UpOptions, family_flags
-from edgekube.host.network.own_address import own_address
+from edgekube.config.options import UpOptions
 from edgekube.install import service_settings, settings, systemd
 from edgekube.install.install import plan_install
 from edgekube.install.local import installation, preflight, sandbox, up
@@ -48,9 +46,8 @@ def start(cluster: UpOptions) -> UpOptions:
     if previous.role == BOTH and not (cluster.data_dir / saved_options.FILE).exists():
         # The cluster was created by `edgekube install`, so its settings take precedence.
         name = str(previous.values.get("node-name") or socket.gethostname().lower())
-        address = own_address(ipv6=cluster.families.startswith("IPv6"))
-        cluster = replace(cluster, sandbox=False, node_name=name, address=address)
-        new_settings = Settings(BOTH, {**previous.values, **_agent_settings(cluster)})
+        cluster = with_address(replace(cluster, sandbox=False, node_name=name))
+        new_settings = Settings(BOTH, {**previous.values, **cluster.settings})
     else:
         new_settings = _settings_for(cluster, previous)
     arguments = service_settings.checked_arguments(new_settings, has_token=settings.TOKEN_FILE.exists())
@@ -73,27 +70,9 @@ def _settings_for(cluster: UpOptions, previous: Settings) -> Settings:
     """
     last_port = saved_options.load_options(cluster.data_dir).port
     if up.check_start(cluster) is None:
-        saved_options.save_options(cluster)
+        # Without a sandbox, the settings file is the only place for the settings.
+        saved_options.save_options(cluster if cluster.sandbox else replace(cluster, settings={}))
     if cluster.sandbox:
         return Settings(SANDBOX, {"cluster": cluster.name})
-    _, pods, _, services = family_flags(cluster.families)
-    defaults = {
-        "cluster": cluster.name,
-        "node-name": cluster.node_name,
-        "cgroup-root": up.cgroup_of(cluster),
-        "port": cluster.port,
-        "cluster-cidr": pods,
-        "service-cidr": services,
-        "network": cluster.network,
-    }
     port = {} if cluster.port == last_port else {"port": cluster.port}
-    disable = {"disable": list(cluster.disable)} if cluster.disable else {}
-    return Settings(BOTH, {**defaults, **previous.values, **port, **disable, **_agent_settings(cluster)})
-
-
-def _agent_settings(cluster: UpOptions) -> dict[str, Any]:
-    parser = Parser(prog="edgekube agent", add_help=False)
-    service_flags.add(parser)
-    return service_flags.settings_from_flags(
-        parser.parse(["--verbose" if flag == "-v" else flag for flag in cluster.agent_flags])
-    )
+    return Settings(BOTH, {**up.own_settings(cluster), **previous.values, **port, **cluster.settings})

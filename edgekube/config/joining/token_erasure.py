@@ -50,7 +50,7 @@ def erase_secret(file: Path | None) -> None:
     except OSError as error:
         log.warning(
             "cannot erase the secret of the join token: %s. "
-            "Remove the token with: sudo edgekube install --unset token-file",
+            "Remove the token with: sudo edgekube config unset token-file",
             error,
         )
 

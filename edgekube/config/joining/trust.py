@@ -117,7 +117,7 @@ def hash_mismatch(token: JoinToken, stored: str, *, data_dir: Path) -> Preflight
         f"the join token is for the cluster with the CA hash {token.authority[:12]}, "
         f"but this machine belongs to the cluster with the CA hash {stored[:12]}",
         f"{_how_to_leave(data_dir)} To stay in the current cluster, omit the token. "
-        "`sudo edgekube install --unset token-file` removes a stored one. "
+        "`sudo edgekube config unset token-file` removes a stored one. "
         "A node that has missed a CA rotation needs no new token either.",
         fatal=True,
         reason="TokenForAnotherCluster",

@@ -17,7 +17,7 @@ from edgekube.host.board.facts import serial_number
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.install import fixed_settings, systemd, units
 from edgekube.install.install import DesiredInstallation, ObservedServices, fingerprint
-from edgekube.install.settings import AGENT, BOTH, SANDBOX, SERVER, Settings, below, local_url
+from edgekube.install.settings import AGENT, BOTH, SANDBOX, SERVER, Settings, as_text, below, local_url
 from edgekube.install.steps import ProvisionError, content_of
 from edgekube.lib.filesystem.files import write_unsynced
 
@@ -170,16 +170,12 @@ def _check_cluster(before: Settings, after: Settings) -> None:
     for key in fixed_settings.OF_CLUSTER:
         name = key.replace("-", "_")
         default = (state.settings if state else {}).get(name, getattr(ServerOptions(), name))
-        old, new = (_as_flag(each.values.get(key, default)) for each in (before, after))
+        old, new = (as_text(each.values.get(key, default)) for each in (before, after))
         if old != new:
             raise ProvisionError(
                 f"{key}: this cluster uses {old}, which cannot be changed; {START_OVER}",
                 problem_reason="SettingsPending",
             )
-
-
-def _as_flag(value: object) -> str:
-    return ",".join(map(str, value)) if isinstance(value, list) else str(value)
 
 
 def is_api_ready(settings: Settings) -> bool:

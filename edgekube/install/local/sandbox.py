@@ -303,6 +303,11 @@ def running_log_dirs() -> set[Path]:
     return set(filter(None, map(log_dir_of, _supervisors(Path("/")))))
 
 
+def is_inside() -> bool:
+    """Return whether this process runs in a sandbox, such as a machine of a lab."""
+    return log_dir_of(1) is not None
+
+
 def log_dir_of(pid: int) -> Path | None:
     """Return the log directory of the supervisor with this PID, or None if it is not a supervisor."""
     try:

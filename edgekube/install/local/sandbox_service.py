@@ -3,13 +3,11 @@
 import contextlib
 import signal
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 from edgekube.agent.kubelet.shutdown import MARKER
 from edgekube.client import kubeconfig
 from edgekube.client.errors import KubeconfigError
-from edgekube.config import saved_options
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import NODE_RUN, ServerPaths
 from edgekube.host.service.service_notify import ServiceNotifier
@@ -27,8 +25,6 @@ def run(options: UpOptions) -> int:
     notifier = ServiceNotifier.from_environment()
     stopping = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-    saved = saved_options.load_options(options.data_dir)
-    options = replace(options, disable=saved.disable, agent_flags=saved.agent_flags)
     up.start_supervisor(options)
     notifier.send("READY=1", f"STATUS=logs are in {options.data_dir / 'logs'}")
     while (machine := sandbox.find(options.run_dir, options.name)) and not stopping.wait(notifier.period):

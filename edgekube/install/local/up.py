@@ -12,7 +12,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl
@@ -29,9 +29,10 @@ from edgekube.config.cluster_name import check_name, stored_name
 from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.options import UpOptions, family_flags
 from edgekube.config.paths import AgentPaths, ServerPaths
+from edgekube.install import fixed_settings, service_settings
 from edgekube.install.local import health, host_network, sandbox
 from edgekube.install.local.sandbox import MachineRef
-from edgekube.install.settings import BOTH, Settings
+from edgekube.install.settings import AGENT, BOTH, SERVER, Settings
 from edgekube.install.systemd import RestartUnit
 from edgekube.install.units import unit_name
 from edgekube.lib.errors import EdgekubeError
@@ -44,6 +45,8 @@ REQUEST_TIMEOUT_SECONDS = 10.0
 POLL_SECONDS = 0.1
 MAX_POLL_SECONDS = 5.0
 """The maximum interval between readiness checks."""
+RESERVED_SETTINGS = ("port", "bind", "advertise", "published-address", "network", "server", "token-file")
+"""The settings that connect the server, the agent and the host."""
 AGENT_CMDLINE = b"\0edgekube.cli.main\0agent\0"
 
 
@@ -178,7 +181,7 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
         *family_flags(options.families),
         "--network",
         options.network,
-        *(f"--disable={name}" for name in options.disable),
+        *_flags(options, SERVER),
     ]
     agent = [
         *program,
@@ -196,7 +199,7 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
         "--cgroup-root",
         cgroup_of(options),
         *(SHARED_DISK_FLAGS if options.sandbox else ()),
-        *options.agent_flags,
+        *_flags(options, AGENT),
     ]
     if is_online:
         agent.append(host_network.AGENT_FLAG)
@@ -219,6 +222,42 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
         else (),
         isolated=options.sandbox,
     )
+
+
+def _flags(options: UpOptions, service: str) -> list[str]:
+    known = service_settings.keys_of(service)
+    return [
+        flag
+        for key, value in options.settings.items()
+        if key in known
+        for flag in known[key].arguments(value)
+    ]
+
+
+def own_settings(options: UpOptions) -> dict[str, Any]:
+    """Return the settings that follow from the options of `edgekube up`."""
+    _, pods, _, services = family_flags(options.families)
+    return {
+        "cluster": options.name,
+        "node-name": options.node_name,
+        "cgroup-root": cgroup_of(options),
+        "port": options.port,
+        "cluster-cidr": pods,
+        "service-cidr": services,
+        "network": options.network,
+    }
+
+
+def check_settings(options: UpOptions, changed: Iterable[str]) -> None:
+    """Raise EdgekubeError if the settings are invalid, or if a key in `changed` is reserved for `up`."""
+    for key in changed:
+        if key in {*fixed_settings.KEYS, *RESERVED_SETTINGS}:
+            raise UpError(
+                f"{key} cannot be changed here, because `edgekube up` chooses it. For the options that "
+                "affect it, see: edgekube up --help"
+            )
+    values = {**own_settings(options), **options.settings}
+    service_settings.checked_arguments(Settings(BOTH, values), has_token=False)
 
 
 def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool = True) -> None:

@@ -80,12 +80,10 @@ def test_up_command_rejects_changes_to_options_fixed_at_cluster_creation(tmp_pat
     ("change", "flag"),
     [
         ({"port": 7000}, "--port=7000"),
-        ({"disable": ("traefik",)}, "--disable=traefik"),
         ({"sandbox": False}, "--no-sandbox"),
         ({"run_dir": DEFAULT}, f"--run-dir={DEFAULT}"),
         ({"offline": False}, "--no-offline"),
         ({"publish_address": "127.0.0.2"}, "--publish-address=127.0.0.2"),
-        ({"agent_flags": ("--max-pods=3",)}, "--agent-flag=--max-pods=3"),
     ],
 )
 def test_up_command_rejects_option_changes_while_the_cluster_is_running(tmp_path, change, flag):
@@ -101,4 +99,5 @@ def test_up_command_rejects_option_changes_while_the_cluster_is_running(tmp_path
     saved_options.save_options(desired)
     saved = saved_options.load_options(tmp_path)
     saved_options.check_options(desired, saved, is_running=True)
-    saved_options.check_options(replace(desired, disable=(), agent_flags=()), saved, is_running=True)
+    with pytest.raises(EdgekubeError, match="edgekube config set"):
+        saved_options.check_options(replace(desired, settings={"max-pods": 3}), saved, is_running=True)

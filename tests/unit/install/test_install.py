@@ -44,8 +44,8 @@ def test_install_dry_run_matches_the_real_run_and_a_second_run_changes_nothing(i
 
 
 def test_install_flags_extend_the_settings_and_a_config_file_replaces_them(install, root, tmp_path):
-    install("both", "--max-pods=20", "--port=7443", "--node-name=007")
-    install("--bind=::1", "--bind=10.0.0.1", "--unset=port", "--verbose")
+    install("both", "--max-pods=20", "--node-name=007")
+    install("--bind=::1", "--bind=10.0.0.1", "--verbose")
     assert settings.load(root) == Settings(
         "both", {"max-pods": 20, "node-name": "007", "bind": ["::1", "10.0.0.1"], "verbose": True}
     )
@@ -62,7 +62,7 @@ def test_install_flags_extend_the_settings_and_a_config_file_replaces_them(insta
     ("text", "message"),
     [
         ("max-pod: 3", "did you mean max-pods"),
-        ("port: 0", "--port: '0' is not a port number"),
+        ("port: 0", "port: '0' is not a port number"),
         ("verbose: 3", "true or false"),
         ("cluster-cidr: 10/8", "--cluster-cidr"),
         ("node-name: {a: b}", "setting node-name"),
@@ -125,8 +125,8 @@ def test_install_bundle_detects_missing_or_damaged_files_and_never_overwrites_ot
 
 def test_reinstalling_an_agent_as_both_server_and_agent_drops_the_old_server_url(install, root):
     install("agent", "--server=https://pi1:6443", "--max-pods=9", "--insecure-join")
-    install("both", "--unset=insecure-join")
-    assert settings.load(root) == Settings("both", {"max-pods": 9})
+    install("both")
+    assert settings.load(root) == Settings("both", {"max-pods": 9, "insecure-join": True})
 
 
 @pytest.fixture
@@ -178,7 +178,7 @@ def test_admin_commands_fail_on_an_agent_only_node_and_use_the_custom_data_direc
             main.run(command.split())
     (server_data / "admin.kubeconfig").write_text("the server's")
     assert session.kubeconfig_files("", {"HOME": str(root)}) == (server_data / "admin.kubeconfig",)
-    assert main.run(["kubeconfig"]) == 0
+    assert main.run(["user", "kubeconfig"]) == 0
     assert capsys.readouterr().out == "the server's"
 
 

@@ -54,7 +54,7 @@ def cluster(tmp_path_factory):
     write_image(images, "cr.fluentbit.io/fluent/fluent-bit:3.2", LOG_COLLECTOR_SCRIPT)
     write_image(images, "mainframe:1", "true", architecture="s390x")
     with running_cluster(
-        folder, name="home", has_own_disk=True, agent_flags=("--allowed-unsafe-sysctls=net.ipv4.ip_forward",)
+        folder, name="home", has_own_disk=True, settings={"allowed-unsafe-sysctls": "net.ipv4.ip_forward"}
     ) as cluster:
         yield cluster
 

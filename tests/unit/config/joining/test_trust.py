@@ -210,15 +210,16 @@ def test_install_can_remove_a_stored_join_token_of_another_cluster(install, root
     stored = token_file(root / "etc/edgekube", OTHER)
     with pytest.raises(EdgekubeError, match=MISMATCH):
         install()
-    install("--unset=token-file")
+    main.run(["config", "unset", "token-file", f"--root={root}"])
     assert not stored.exists()
 
 
-def test_stored_join_token_does_not_silently_override_the_insecure_join_flag(install, tmp_path):
+def test_stored_join_token_does_not_silently_override_the_insecure_join_flag(install, root, tmp_path):
     install("agent", "--token-file", token_file(tmp_path, OWN))
-    with pytest.raises(EdgekubeError, match="--unset token-file"):
+    with pytest.raises(EdgekubeError, match="config set insecure-join=true token-file="):
         install("--insecure-join")
-    assert install("--insecure-join", "--unset=token-file")["changed"]
+    main.run(["config", "set", "insecure-join=true", "token-file=", f"--root={root}"])
+    assert not (root / "etc/edgekube/token").exists()
 
 
 def test_installing_a_server_with_a_join_token_requires_the_url_of_an_existing_server(install, tmp_path):
