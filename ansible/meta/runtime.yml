@@ -6,7 +6,6 @@ plugin_routing:
     board_facts: &untrusted {redirect: edgekube.fleet.untrusted}
     command: *untrusted
     copy: *untrusted
-    fetch: *untrusted
     file: *untrusted
     prepare: *untrusted
     reboot: *untrusted
@@ -14,6 +13,5 @@ plugin_routing:
     shell: *untrusted
     slurp: *untrusted
     systemd_service: *untrusted
-    tempfile: *untrusted
     upgrade_result: *untrusted
     wait: *untrusted

@@ -7,7 +7,9 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from edgekube.api.edge import node_ssh
+from edgekube.api.edge.local_volumes import ARCHIVE_SUBRESOURCE
 from edgekube.api.errors import BadRequest, StatusError, Timeout
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.aggregation.controller import ApiServiceController, TrackedExtension
 from edgekube.apiserver.aggregation.extension_server import FrontProxy
@@ -61,6 +63,7 @@ class UpstreamRouter:
         self._streaming = PodStreamHandler(handler, gateway)
         self._subresources: dict[tuple[str, str, str, str], Upstream] = {}
         self._body_readers: set[Upstream] = set()
+        self.add_subresource(LOCAL_VOLUMES, ARCHIVE_SUBRESOURCE, upstream=self._serve_archive)
 
     def add_subresource(
         self, resource: AnyResource, subresource: str, *, upstream: Upstream, reads_body: bool = False
@@ -136,6 +139,11 @@ class UpstreamRouter:
         from edgekube.apiserver.kubelet.ssh_streams import serve_ssh  # noqa: PLC0415 - lazy import
 
         return await serve_ssh(raw, request, handler=self._handler, gateway=self._gateway)
+
+    async def _serve_archive(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
+        from edgekube.apiserver.kubelet.volume_streams import serve_archive  # noqa: PLC0415 - lazy import
+
+        return await serve_archive(raw, request, handler=self._handler, gateway=self._gateway)
 
     async def _serve_proxy(self, raw: web.BaseRequest, request: Request, *, hold: Hold) -> web.StreamResponse:
         from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints  # noqa: PLC0415

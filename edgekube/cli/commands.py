@@ -79,7 +79,7 @@ FIRST_PAGE = {
         Command("kubectl", "deploy and inspect apps: apply, get, logs, exec, scale, drain", "kubectl"),
         Command("image", "push, list and remove your own images, without a registry", "image"),
         Command("rollout", "restart an app, or follow, pause and undo its update", "rollout"),
-        Command("volume", "list, move, recover, import and export the data of apps", "cluster.volume"),
+        Command("volume", "list, move, recover, import and export the data of apps", "volume"),
     ),
     "Cluster": (
         Command(
@@ -91,7 +91,6 @@ FIRST_PAGE = {
         Command("token", "add, list and remove the tokens with which new nodes join", "token"),
         Command("user", "give people access, or get the kubeconfig for your laptop", "user"),
         Command("backup", "back up and restore volumes and the cluster's state", "backup"),
-        Command("snapshot", "save the cluster's state to a file, or restore it", "machine.snapshot"),
         Command(
             "admin",
             "check or rotate certificates and the key of Secrets, manage etcd servers, "

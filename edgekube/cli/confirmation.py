@@ -1,9 +1,15 @@
 """Request the user's confirmation before a command deletes or abandons data."""
 
+import argparse
 import sys
 
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.terminal import escape_controls
+
+
+def add_yes(parser: argparse.ArgumentParser) -> None:
+    """Add the option that replaces the prompt."""
+    parser.add_argument("-y", "--yes", action="store_true", help="do not prompt for confirmation")
 
 
 def confirm(warning: str, *, hint: str = "Add --yes to confirm.") -> bool:

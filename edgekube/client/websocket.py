@@ -10,6 +10,7 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from threading import Semaphore
 
 from wsproto import ConnectionType, WSConnection
@@ -65,6 +66,11 @@ class CommandStream:
         """Close the WebSocket connection of the exec or attach session."""
         for each in (self._socket, self._wake, self._waker):
             each.close()
+
+    def interrupt(self) -> None:
+        """Break the connection from another thread, without closing the standard input first."""
+        with suppress(OSError):
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # The TLS method is not thread-safe.
 
     def write(self, data: bytes) -> None:
         """Send data to the container's standard input, or close that input if `data` is empty.

@@ -98,8 +98,6 @@ class ServerOptions:
     etcd_port: int = ETCD
     is_replicated: bool = False
     """Whether other servers can share the store. The server determines this at startup."""
-    snapshot_schedule_cron: str = "0 */6 * * *"
-    snapshot_retention: int = 5
     cluster_cidr: str = _POD_CIDRS["IPv4"]
     service_cidr: str = "10.96.0.0/16"
     service_node_port_range: str = "30000-32767"
@@ -139,11 +137,6 @@ class ServerOptions:
     def peer_port(self) -> int:
         """The port on which servers communicate with each other."""
         return self.port + 1
-
-    @property
-    def snapshot_schedule(self) -> str:
-        """The cron schedule for snapshots of the cluster's data, or "" if they are disabled."""
-        return "" if self.snapshot_schedule_cron == "off" else self.snapshot_schedule_cron
 
     @property
     def broker_urls(self) -> tuple[str, ...]:

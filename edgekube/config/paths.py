@@ -19,12 +19,6 @@ LAB_STATE = "lab.json"
 """The name of a lab's state file, which is beside the data directories of its machines."""
 INSTALLED_TOKEN = Path("/etc/edgekube/token")
 """The copy of a join token that `edgekube install` makes. Its secret is erased after joining."""
-SNAPSHOT_PATH = "/edgekube/v1/snapshot"
-"""The API route that returns a snapshot of the cluster (GET), or saves one on the server (POST)."""
-SNAPSHOT_KEY_PATH = "/edgekube/v1/snapshot-key"
-"""The API route that returns the key with which snapshots are encrypted."""
-SCHEDULED_SNAPSHOTS_PATH = "/edgekube/v1/scheduled-snapshots"
-"""The API route that lists (GET) and prunes (POST) a server's scheduled snapshots."""
 SERVERS_PATH = "/edgekube/v1/servers"
 """The API route that lists the servers' etcd members. Its subpaths are `tokens`, `join` and `leave`."""
 DASHBOARD_LINK_PATH = "/edgekube/v1/dashboard-link"
@@ -129,9 +123,9 @@ class ServerPaths:
         return self.root / "encryption-config.json"
 
     @property
-    def snapshot_key(self) -> Path:
+    def backup_key(self) -> Path:
         """The file that holds the encryption key for snapshots of the cluster's data."""
-        return self.root / "snapshot.key"
+        return self.root / "backup.key"
 
     @property
     def name(self) -> Path:

@@ -182,7 +182,7 @@ def test_snapshot_restore_recovers_deleted_objects_after_key_rotation(crash_clus
     options = crash_cluster.options
     crash_cluster.kubectl("create", "configmap", "kept", "--from-literal=a=1")
     crash_cluster.kubectl("create", "secret", "generic", "kept", "--from-literal=a=secret")
-    assert "saved" in crash_cluster.edgekube("snapshot", "save", str(tmp_path / "backup")).stdout
+    assert "saved" in crash_cluster.edgekube("backup", "export", str(tmp_path / "backup")).stdout
     crash_cluster.kubectl("delete", "configmap/kept", "secret/kept")
     assert (
         "are encrypted with a new key"
@@ -191,7 +191,7 @@ def test_snapshot_restore_recovers_deleted_objects_after_key_rotation(crash_clus
     assert "AES-GCM" in crash_cluster.edgekube("admin", "secrets-encrypt", "status").stdout
     down(options, print)
     folder = str(options.data_dir / "server")
-    result = crash_cluster.edgekube("snapshot", "restore", str(tmp_path / "backup"), "--data-dir", folder)
+    result = crash_cluster.edgekube("backup", "restore", str(tmp_path / "backup"), "--data-dir", folder)
     assert "restored" in result.stdout, result.stderr
     up(options, print)
     assert crash_cluster.kubectl("get", "configmap", "kept", "-o", "jsonpath={.data.a}") == "1"

@@ -77,7 +77,7 @@ class MemoryDestination(Rclone):
         self.errors = {}
         self.restic = AsyncMock(side_effect=self._run_restic)
         self.repositories = Repositories(self, KEY)
-        self.settings = Mock(current=lambda: CONFIGURATION, save=AsyncMock())
+        self.settings = Mock(current=lambda: CONFIGURATION, stored=lambda: CONFIGURATION, save=AsyncMock())
         self.connection = DestinationConnection(self.settings)
         self.connection._rclone = Mock(use=lambda: contextlib.nullcontext(self.repositories))
         self.add("server/keys", b"key")
@@ -148,6 +148,9 @@ class _Response:
 
     async def json(self, **_options):
         return [{"name": path.rpartition("/")[2]} for path in self._files if path.startswith(self._path)]
+
+    async def readexactly(self, _size):
+        return self._files[self._path]
 
     async def iter_any(self):
         yield self._files[self._path]

@@ -149,7 +149,6 @@ async def server_starter(folder, monkeypatch):
         broker_port=free_port(),
         dashboard_port=free_port(),
         token_auth_file=folder / "tokens",
-        snapshot_schedule_cron="off",
         discovery=False,
         disable=("traefik",),
     )

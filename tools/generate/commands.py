@@ -30,7 +30,7 @@ GUIDES = {
     "mqtt": ("Connect Home Assistant", "../../how-to/home-assistant.md"),
     "server": ("Configuration file", "../configuration.md"),
     "service": ("Services", "../services.md"),
-    "snapshot": ("Back up and restore", "../../how-to/back-up-and-restore.md"),
+    "backup": ("Back up and restore", "../../how-to/back-up-and-restore.md"),
     "status": ("Check the status", "../../how-to/check-status.md"),
     "token": ("Add a board", "../../how-to/add-a-board.md"),
     "uninstall": ("Uninstall edgekube", "../../how-to/uninstall.md"),

@@ -31,8 +31,6 @@ RENAMED = {
     "advertise-address": "advertise",
     "bind-address": "bind",
     "debug": "verbose",
-    "etcd-snapshot-retention": "snapshot-retention",
-    "etcd-snapshot-schedule-cron": "snapshot-schedule-cron",
     "flannel-iface": "node-interface",
     "https-listen-port": "port",
     "node-label": "node-labels",
@@ -48,6 +46,7 @@ REPLACED = {
 IGNORED = re.compile(
     r"disable-(agent|cloud-controller|helm-controller)|write-kubeconfig.*|secrets-encryption|snapshotter"
     r"|prefer-bundled-bin|etcd-expose-metrics|kube-(controller-manager|scheduler|proxy)-arg|(agent-)?token"
+    r"|etcd-snapshot-(retention|schedule-cron)"
 )
 WRAPPERS = {"kubelet-arg", "kube-apiserver-arg"}
 IGNORED_COMPONENTS = {"coredns", "runtimes"}

@@ -633,6 +633,7 @@ class KubeletAssembly:
             network=self._network,
             status_checkpoint=self._status_checkpoint,
             metrics=self._new_metrics_reporter().report,
+            archives=lambda request, stream: self._local_volumes.load().serve_archive(request, stream),
             clock=self._clock,
         )
 

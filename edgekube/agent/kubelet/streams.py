@@ -43,8 +43,10 @@ from edgekube.protocol.base import (
     STDERR,
     STDIN,
     STDOUT,
+    VOLUME_ARCHIVE,
     Stream,
     StreamClosed,
+    StreamHandler,
     StreamRequest,
 )
 
@@ -85,9 +87,10 @@ class StreamServer:
         find_pod: Takes a pod's key and UID, and returns the local pod that serves the request, or None.
         system_log: Returns the log file of a pod that represents an agent component, or None for other pods.
         metrics: Takes a page such as `metrics/cadvisor`, and returns the statistics that it needs.
+        archives: Serves the exports and imports of volumes.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - each kind of stream has its own source
         self,
         *,
         config: KubeletConfig,
@@ -98,9 +101,11 @@ class StreamServer:
         network: NetworkState,
         status_checkpoint: StatusCheckpoint,
         metrics: Callable[[str], Awaitable[JsonObject]],
+        archives: StreamHandler,
         clock: Clock,
     ) -> None:
         self._metrics = metrics
+        self._archives = archives
         self._config = config
         self._find_pod = find_pod
         self._system_log = system_log
@@ -141,6 +146,8 @@ class StreamServer:
                 from edgekube.agent.kubelet.ssh import serve_ssh  # noqa: PLC0415 - rarely used
 
                 await serve_ssh(request, stream, config=self._config)
+            elif request.kind == VOLUME_ARCHIVE:
+                await self._archives(request, stream)
             elif handler is None:
                 raise BadRequest(f"unknown stream type {request.kind}")
             else:

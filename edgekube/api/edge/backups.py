@@ -26,9 +26,15 @@ PACK_SIZE_MIB = 4
 BACKUPS_PATH = "/edgekube/v1/backups"
 """GET returns a BackupList."""
 CONFIGURATION_PATH = f"{BACKUPS_PATH}/configuration"
-"""GET and PUT return a BackupConfiguration. PUT takes one, and tests it first. DELETE turns backups off."""
+"""GET and PUT return a BackupConfiguration. PUT takes one, and tests it first."""
 SERVER_BACKUP_PATH = f"{BACKUPS_PATH}/server"
-"""POST uploads a new snapshot of the server, and returns the Backup."""
+"""GET returns a new snapshot of the server. POST saves and uploads one, and returns a BackupList."""
+KEY_PATH = f"{BACKUPS_PATH}/key"
+"""GET returns the backup key as text."""
+DELETE_SNAPSHOTS_PATH = f"{BACKUPS_PATH}/delete-snapshots"
+"""POST takes IDs of local snapshots, and returns the deleted ones. The newest intact snapshot is kept."""
+SNAPSHOT_MAGIC = b"edgekube snapshot 1\n"
+"""The start of a snapshot file."""
 VERIFY_PATH = f"{BACKUPS_PATH}/verify"
 """POST takes a RepositoryName, reads all data of that repository, and returns a Verification."""
 DELETE_PATH = f"{BACKUPS_PATH}/delete"
@@ -66,7 +72,8 @@ class Destination(_Value, frozen=True, kw_only=True):
 class Retention(_Value, frozen=True, kw_only=True):
     """The backups to keep of each volume and of the server. The fields work like restic's `--keep-*`."""
 
-    last: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 3
+    last: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 5
+    """This is also the number of local snapshots that each server keeps."""
     daily: _Count = 7
     weekly: _Count = 4
     monthly: _Count = 6
@@ -75,11 +82,15 @@ class Retention(_Value, frozen=True, kw_only=True):
 class BackupConfiguration(_Value, frozen=True, kw_only=True):
     """The backup settings of a cluster."""
 
-    destination: Destination
+    destination: Destination = Destination(url="")
+    """Without a URL, the servers take only local snapshots."""
     key: str = ""
-    """The master key. If a request omits it, the server keeps the current key or creates the first one."""
-    schedule: str = "0 3 * * *"
-    """The cron schedule of backups, in UTC."""
+    """The master key, which is the backup key from the time when the destination was first used.
+
+    A request needs a key only to take over the backups of another cluster.
+    """
+    schedule: str = "0 */6 * * *"
+    """The cron schedule of backups and local snapshots, in UTC."""
     verify_schedule: str = "0 5 * * 0"
     """The cron schedule, in UTC, on which the server reads all data and then applies the retention."""
     retention: Retention = Retention()
@@ -89,7 +100,7 @@ class Backup(_Value, frozen=True, kw_only=True):
     """One backup of a volume or of the server."""
 
     id: str
-    """The full ID of the restic snapshot. A restore also accepts a unique prefix."""
+    """The full ID of the restic snapshot, or the file name of a local snapshot."""
     time: str
     """The time at which the server recorded the backup, in RFC 3339 format."""
     volume: str = ""
@@ -98,12 +109,16 @@ class Backup(_Value, frozen=True, kw_only=True):
     claim_name: str = ""
     node: str = ""
     size_bytes: int | None = None
+    path: str = ""
+    """The file of a local snapshot. It is empty for a backup at the destination."""
 
 
 class BackupList(_Value, frozen=True, kw_only=True):
-    """All backups at the destination. Those of each volume are in order, with the oldest first."""
+    """Local snapshots and backups. Those of each volume are in order, with the oldest first."""
 
     items: tuple[Backup, ...] = ()
+    error: str = ""
+    """The reason why the list is incomplete."""
 
 
 class RepositoryName(_Value, frozen=True, kw_only=True):

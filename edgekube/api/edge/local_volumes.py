@@ -14,6 +14,15 @@ import msgspec
 from edgekube.api.types import meta_v1
 
 LOCAL_VOLUMES_PATH = "edgekube.io/v1/localvolumes"
+ARCHIVE_SUBRESOURCE = "archive"
+"""A WebSocket with the protocol of `kubectl exec`, whose standard output is a tar archive of the volume.
+
+With the query `import=ID`, its standard input takes the archive for that request instead. The client must end
+that input only after a complete archive. The node sends the following two messages on standard error.
+"""
+ARCHIVE_READY = b"ready"
+ARCHIVE_CHANGED = b"changed"
+"""Files have changed during the export."""
 
 VolumeRole = Literal["Primary", "Standby", "Retired", "Deleted"]
 
@@ -39,7 +48,7 @@ class VolumePlacement(_Value, frozen=True, kw_only=True):
 class VolumeSource(_Value, frozen=True, kw_only=True):
     """The origin of the data with which the primary node starts an epoch."""
 
-    type: Literal["Empty", "Existing", "Standby", "Backup"]
+    type: Literal["Empty", "Existing", "Standby", "Backup", "Import"]
     """Standby is the node's own copy.
 
     Existing is the volume's directory, even if the node has set it aside.
@@ -48,6 +57,8 @@ class VolumeSource(_Value, frozen=True, kw_only=True):
     """The ID of the backup to restore. If it is empty, the newest backup is restored."""
     volume: str = ""
     """The volume that the backup was taken from, if it is another volume."""
+    request: str = ""
+    """The ID of the request whose archive the source Import accepts."""
     epoch: int = 0
     """The oldest epoch whose data the source Existing accepts. With 0, it accepts any directory.
 
@@ -60,7 +71,7 @@ class VolumeRequest(_Value, frozen=True, kw_only=True):
 
     id: str
     """A unique text, which `status.result` repeats."""
-    action: Literal["Move", "UseStandby", "Restore", "StartEmpty"]
+    action: Literal["Move", "UseStandby", "Restore", "Import", "StartEmpty"]
     """The action to perform."""
     node: str = ""
     """The node that becomes the primary. If it is empty, the controller selects one."""
@@ -77,7 +88,7 @@ class VolumeTransition(_Value, frozen=True, kw_only=True):
 
     id: str = ""
     """The ID under which `status.result` shows the progress. A failover has none."""
-    action: Literal["Move", "Failover", "UseStandby", "Restore", "StartEmpty"]
+    action: Literal["Move", "Failover", "UseStandby", "Restore", "Import", "StartEmpty"]
     """The kind of change."""
     from_node: str
     """The previous primary, to which the volume returns after a failure."""
@@ -120,7 +131,7 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     A node creates data only while this field is set, so lost data is never replaced by an empty directory.
     """
     restored_at: str = ""
-    """The time at which a restore or an empty start last replaced the data."""
+    """The time at which a restore, an import or an empty start last replaced the data."""
     copies: int = 1
     """The desired number of copies, including that on the primary."""
     copy_interval_seconds: int = 0

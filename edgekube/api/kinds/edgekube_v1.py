@@ -312,7 +312,7 @@ LOCAL_VOLUMES = Resource(
     "localvolumes",
     LocalVolume,
     scope=Scope.CLUSTER,
-    subresources=("status", "backups"),
+    subresources=("status", "archive", "backups"),
 )
 
 RESOURCES = (BOARDS, INTERRUPTIONS, LOCAL_VOLUMES, PUSHED_IMAGES, VOLUME_SUMMARIES, WORKLOAD_PROBLEMS)

@@ -45,6 +45,7 @@ SUBRESOURCES: Mapping[str, Subresource] = {
     "proxy": Subresource(("create", "delete", "get", "patch", "update"), "", "v1", "ProxyOptions"),
     "ssh": Subresource(("create", "get"), "", "v1", "NodeProxyOptions"),
     "registry": Subresource(("create", "delete", "get", "patch", "update")),
+    "archive": Subresource(("create", "get")),
     "backups": Subresource(("create", "delete", "get")),
     "binding": Subresource(("create",), "", "v1", "Binding"),
     "eviction": Subresource(("create",), "policy", "v1", "Eviction"),

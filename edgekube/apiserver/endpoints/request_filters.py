@@ -32,7 +32,9 @@ from edgekube.lib.problems import expected_if
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-LONG_RUNNING = frozenset({"attach", "backups", "exec", "log", "portforward", "proxy", "registry", "ssh"})
+LONG_RUNNING = frozenset(
+    {"archive", "attach", "backups", "exec", "log", "portforward", "proxy", "registry", "ssh"}
+)
 """The long-running subresources. They have no timeout and need no flow control seat."""
 REQUEST_TIMEOUT_SECONDS = 60.0
 """The timeout for all other requests (--request-timeout in kube-apiserver)."""

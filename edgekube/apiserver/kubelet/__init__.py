@@ -2,5 +2,5 @@
 
 Read `endpoints` first. It requests a node's statistics with `reports`, and `metrics` converts them to
 Prometheus metrics. `node_streams` and `pod_streams` handle the requests whose response is streamed from the
-node. `ssh_streams` serves `nodes/ssh`, which Kubernetes does not have.
+node. `ssh_streams` and `volume_streams` serve two subresources that Kubernetes does not have.
 """

@@ -223,13 +223,14 @@ def _is_long_running(head: RequestHead) -> bool:
 def action_of(head: RequestHead) -> AccessRequest:
     """Return the authorization attributes of an API request, apart from its user.
 
-    Exec, attach, port-forward and SSH require the verb `create`, even with the HTTP method GET.
+    Exec, attach, port-forward, SSH and archives require the verb `create`, even with the HTTP method GET.
 
     Raises:
         MethodNotAllowed: The HTTP method is not valid for the URL path.
     """
     request = head.to_request(ANONYMOUS)
     access = access_of(request, parse_path(head.path))
-    if not access.group and (access.plural, access.subresource) in _SHELLS:
+    stream = (access.plural, access.subresource)
+    if (not access.group and stream in _SHELLS) or stream == ("localvolumes", "archive"):
         return replace(access, verb="create")
     return access

@@ -13,7 +13,7 @@ from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, EXPIRY_ANN
 from edgekube.api.errors import Conflict
 from edgekube.cli.commands import Command
 from edgekube.cli.hints import repeat_with_sudo
-from edgekube.cli.machine.snapshot import server_directory
+from edgekube.cli.machine.server_directory import server_directory
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.cli.session import open_server_session
@@ -261,7 +261,8 @@ def run_rotate_ca(options: argparse.Namespace) -> int:
         print("The rotation is complete. The old certificates and tokens are refused.")
     _print_waiting(status["waitingNodes"])
     print("Replace each copy of the kubeconfig with the output of: sudo edgekube user kubeconfig")
-    print("Store the new snapshot key in a separate place: sudo edgekube snapshot key")
+    print("The backup key has changed. Keep the old one for earlier backups of the server.")
+    print("Store the new key outside the cluster: sudo edgekube backup key")
     return 0
 
 

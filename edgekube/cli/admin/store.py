@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 
 from edgekube.cli.commands import NOTHING, Command
-from edgekube.cli.machine.snapshot import server_directory
+from edgekube.cli.machine.server_directory import server_directory
 from edgekube.cli.parsing import describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import local_data_dir

@@ -1,26 +1,28 @@
 """Implement `edgekube backup`, which configures, takes and restores backups of volumes and of the server.
 
 The servers and the nodes do the work. `configure` sends the settings, `manage` lists, starts, verifies and
-deletes backups, and `restore` selects the backup for each claim.
+deletes backups, and `restore` selects the backup for each claim. `server` restores the server.
 """
 
 import argparse
 
-from edgekube.cli.commands import LINUX, Command
+from edgekube.cli.commands import Command
 from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
+    Command("list", "list the local snapshots and the backups", "backup.manage"),
+    Command("add", "take backups now", "backup.manage", aliases=("run", "now")),
+    Command("restore", "return volumes or the server to a backup", "backup.restore"),
+    Command("undo", "undo the last restore of the server", "backup.server"),
     Command(
-        "configure", "set the destination, the schedule and the retention of backups", "backup.configure"
+        "export", "save the server's state in a file on this computer", "backup.server", aliases=("save",)
     ),
-    Command("key", "print the key that encrypts the backups", "backup.configure"),
-    Command("disable", "stop taking backups", "backup.configure"),
-    Command("list", "list the backups", "backup.manage"),
-    Command("run", "take backups now", "backup.manage"),
     Command("verify", "check that the backups are intact", "backup.manage"),
-    Command("remove", "delete the backups of a deleted volume", "backup.manage"),
-    Command("restore", "replace the data of volumes with their backups", "backup.restore"),
-    Command("restore-server", "restore the server on a new machine", "backup.restore_server", needs=LINUX),
+    Command("remove", "delete local snapshots, or the backups of a deleted volume", "backup.manage"),
+    Command("configure", "set the destination, the schedule and the retention", "backup.configure"),
+    Command("disable", "stop sending backups to the destination", "backup.configure"),
+    Command("key", "print the key that encrypts the backups", "backup.configure"),
+    Command("new-key", "replace a key that the server has lost", "backup.server"),
 )
 
 
@@ -29,11 +31,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        edgekube backs up all local-path volumes and the server's state on a schedule. restic encrypts the
-        backups, and stores them in a directory of the server, on an SFTP server or in an S3 bucket.
+        Each server keeps snapshots of the cluster's objects and keys on its own disk. If you configure a
+        destination, edgekube also backs up that state and all local-path volumes there. One key opens
+        everything.
         """,
         examples="""
-        # Back up every night to the disk of another board
+        # Back up to the disk of another board
         edgekube backup configure sftp://pi@192.168.1.23/mnt/usb/backups --ssh-key backup-ssh
 
         # Return the volume of the claim notes to its newest backup

@@ -5,15 +5,21 @@ import argparse
 import msgspec
 from msgspec.structs import asdict, replace
 
-from edgekube.api.edge.backups import CONFIGURATION_PATH, BackupConfiguration, Retention
-from edgekube.api.errors import NotFound
-from edgekube.cli.backup.catalog import allow_long_requests
+from edgekube.api.edge.backups import (
+    CONFIGURATION_PATH,
+    KEY_PATH,
+    BackupConfiguration,
+    Destination,
+    Retention,
+)
+from edgekube.cli.backup.catalog import open_backup_session
 from edgekube.cli.backup.destination import add_destination_options, read_destination, read_secret
-from edgekube.cli.confirmation import confirm
+from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session, open_server_session
 
+KEY_REMINDER = "Keep the output of `edgekube backup key` outside the cluster. No backup opens without it."
 RETENTION_HELP = {
     "last": "the number of newest backups to keep",
     "daily": "the number of days of which to keep the last backup",
@@ -27,9 +33,8 @@ def add_configure(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        The server tests the destination before it saves the settings. The first time, it also creates the key
-        that encrypts all backups. Keep that key outside the cluster, because no backup can be read without
-        it.
+        The server tests the destination before it saves the settings. The schedule and `--keep-last` also
+        apply to the local snapshots, which need no destination.
 
         A setting that you omit keeps its value. Without arguments, the command prints the settings.
         """,
@@ -37,27 +42,19 @@ def add_configure(parser: argparse.ArgumentParser) -> None:
         # Back up to the disk of another board
         edgekube backup configure sftp://pi@192.168.1.23/mnt/usb/backups --ssh-key backup-ssh
 
-        # Back up every six hours from now on
-        edgekube backup configure --schedule '0 */6 * * *'
+        # Back up only at night from now on
+        edgekube backup configure --schedule '0 3 * * *'
         """,
     )
-    add_destination_options(parser, is_required=False)
-    defaults = {each.name: each.default for each in msgspec.structs.fields(BackupConfiguration)}
+    add_destination_options(parser)
+    defaults = BackupConfiguration()
     parser.add_argument(
-        "--key-file",
-        metavar="FILE",
-        help=(
-            "a file with the key of backups that already exist, or `-` for standard input "
-            "(default: the current key, or a new one)"
-        ),
-    )
-    parser.add_argument(
-        "--schedule", metavar="CRON", help=f"when to take backups, in UTC (default: `{defaults['schedule']}`)"
+        "--schedule", metavar="CRON", help=f"when to take backups, in UTC (default: `{defaults.schedule}`)"
     )
     parser.add_argument(
         "--verify-schedule",
         metavar="CRON",
-        help=f"when to verify backups and delete old ones, in UTC (default: `{defaults['verify_schedule']}`)",
+        help=f"when to verify backups and delete old ones, in UTC (default: `{defaults.verify_schedule}`)",
     )
     for name, count in asdict(Retention()).items():
         parser.add_argument(
@@ -71,7 +68,7 @@ def add_key(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         You need the key to restore a cluster whose servers are lost. Anyone who has the key and the backups
-        can read all volumes and Secrets.
+        can read all volumes and Secrets. A CA rotation replaces the key.
         """,
         examples="""
         # Print the key, to copy it into a password manager
@@ -85,85 +82,74 @@ def add_disable(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        The server deletes its backup settings, including the key. The backups stay at the destination.
+        The existing backups stay at the destination, and the servers keep taking local snapshots.
         """,
         examples="""
         # Stop taking backups
         edgekube backup disable
         """,
     )
-    parser.add_argument("-y", "--yes", action="store_true", help="do not prompt for confirmation")
+    add_yes(parser)
 
 
 def run_configure(options: argparse.Namespace) -> int:
     """Change the backup settings, and print them."""
-    with open_server_session(allow_long_requests(options)) as session:
-        try:
-            current = read_configuration(session)
-        except NotFound:
-            current = None
+    with open_backup_session(options) as session:
+        current = read_configuration(session)
         settings = _with_options(current, options)
-        has_new_key = not settings.key
-        if options.destination or settings != current:
+        if options.destination or settings != replace(current, key=""):
             with Progress("Testing the destination"):
-                saved = session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))
-            settings = msgspec.convert(saved, BackupConfiguration)
-    print(f"Destination:   {settings.destination.url}")
+                session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))
+    print(f"Destination:   {settings.destination.url or 'none, so volumes have no backups'}")
     print(f"Backups:       {settings.schedule} (UTC)")
     print(f"Verification:  {settings.verify_schedule} (UTC)")
     print(
         f"Retention:     {', '.join(f'{name} {count}' for name, count in asdict(settings.retention).items())}"
     )
-    if has_new_key:
-        print(f"Key:           {settings.key}")
-        print("Store the key outside the cluster now. Without it, you cannot read the backups.")
+    if options.destination:
+        print(KEY_REMINDER)
     return 0
 
 
 def run_key(options: argparse.Namespace) -> int:
     """Print the key of the backups."""
     with open_server_session(options) as session:
-        print(read_configuration(session).key)
+        print(session.client.request("GET", KEY_PATH).decode().strip())
     return 0
 
 
 def run_disable(options: argparse.Namespace) -> int:
     """Turn backups off."""
     with open_server_session(options) as session:
-        url = read_configuration(session).destination.url
-        warning = (
-            f"The server will delete the key of the backups in {url}. Save it with `edgekube backup key`."
-        )
-        if not options.yes and not confirm(warning):
+        current = read_configuration(session)
+        if not options.yes and not confirm("Volumes will no longer be backed up."):
             return 1
-        session.client.request("DELETE", CONFIGURATION_PATH)
-    print(f"Backups are turned off. The existing backups stay in {url}.")
+        settings = replace(current, destination=Destination(url=""))
+        session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))
+    print("The servers now take only local snapshots. The existing backups stay at the destination.")
     return 0
 
 
 def read_configuration(session: Session) -> BackupConfiguration:
-    """Return the backup settings. Raise NotFound if backups are not configured."""
+    """Return the backup settings."""
     return msgspec.convert(session.get(CONFIGURATION_PATH), BackupConfiguration)
 
 
-def _with_options(current: BackupConfiguration | None, options: argparse.Namespace) -> BackupConfiguration:
+def _with_options(current: BackupConfiguration, options: argparse.Namespace) -> BackupConfiguration:
     if options.destination:
         destination = read_destination(options)
-    elif current is None:
-        raise UsageError("backups are not configured yet. Specify a destination, such as /mnt/usb/backups")
     elif options.ssh_key or options.known_hosts or options.region:
         raise UsageError("to change --ssh-key, --known-hosts or --region, specify the destination too")
     else:
         destination = current.destination
-    base = current or BackupConfiguration(destination=destination)
     counts = {
         name: count for name in RETENTION_HELP if (count := getattr(options, f"keep_{name}")) is not None
     }
     return replace(
-        base,
+        current,
         destination=destination,
-        key=read_secret(options.key_file) if options.key_file else base.key,
-        schedule=options.schedule or base.schedule,
-        verify_schedule=options.verify_schedule or base.verify_schedule,
-        retention=replace(base.retention, **counts),
+        key=read_secret(options.key_file) if options.key_file else "",
+        schedule=options.schedule or current.schedule,
+        verify_schedule=options.verify_schedule or current.verify_schedule,
+        retention=replace(current.retention, **counts),
     )

@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 from edgekube.api.edge.backups import Destination
@@ -15,16 +16,17 @@ SSH_PORT = 22
 S3_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 
 
-def add_destination_options(parser: argparse.ArgumentParser, *, is_required: bool = True) -> None:
-    """Add the argument DESTINATION and the options for its credentials."""
+def add_destination_options(parser: argparse.ArgumentParser, name: str = "destination") -> None:
+    """Add the argument or the option `name` for a destination, and the options for its keys."""
+    form: dict[str, Any] = {"dest": "destination"} if name.startswith("-") else {"nargs": "?"}
     parser.add_argument(
-        "destination",
-        nargs=None if is_required else "?",
+        name,
+        **form,
         metavar="DESTINATION",
         help=(
             "`/DIRECTORY` on the server, `sftp://USER@HOST[:PORT]/DIRECTORY` or "
             "`s3:https://HOST[:PORT]/BUCKET[/PREFIX]`. For S3, set the environment variables "
-            "`AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`"
+            "`AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` (default: the configured destination)"
         ),
     )
     parser.add_argument(
@@ -36,6 +38,11 @@ def add_destination_options(parser: argparse.ArgumentParser, *, is_required: boo
         "--known-hosts",
         metavar="FILE",
         help="the file with the SFTP server's host key (default: `~/.ssh/known_hosts`)",
+    )
+    parser.add_argument(
+        "--key-file",
+        metavar="FILE",
+        help="a file with the key of existing backups, or `-` for standard input (default: the server's key)",
     )
     parser.add_argument("--region", default="", metavar="NAME", help="the S3 region (default: none)")
 

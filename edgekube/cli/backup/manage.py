@@ -1,38 +1,38 @@
-"""Implement `edgekube backup list`, `run`, `verify` and `delete`."""
+"""Implement `edgekube backup list`, `add`, `verify` and `remove`."""
 
 import argparse
 import time
 import uuid
+from collections.abc import Collection, Sequence
+from contextlib import nullcontext, suppress
 
 import msgspec
 
 from edgekube.api.edge.backups import (
     DELETE_PATH,
+    DELETE_SNAPSHOTS_PATH,
     SERVER_BACKUP_PATH,
     VERIFY_PATH,
     Backup,
+    BackupList,
     Verification,
     is_backup_requested,
 )
 from edgekube.api.edge.local_volumes import LocalVolume, primary_of, report_of
-from edgekube.api.errors import StatusError
+from edgekube.api.errors import ServiceUnavailable, StatusError
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
-from edgekube.cli.backup.catalog import (
-    SHORT_ID_LENGTH,
-    Scope,
-    allow_long_requests,
-    bound_volumes,
-    claim_of,
-    list_backups,
-)
+from edgekube.cli.backup import catalog, server
+from edgekube.cli.backup.catalog import SERVER, SHORT_ID_LENGTH, short_id, source_of
 from edgekube.cli.backup.configure import read_configuration
-from edgekube.cli.cluster.volume_requests import VolumeError, list_volumes
-from edgekube.cli.confirmation import confirm
-from edgekube.cli.output import as_json, print_table
-from edgekube.cli.parsing import UsageError, add_namespace, deadline_after, describe, duration
+from edgekube.cli.confirmation import add_yes, confirm
+from edgekube.cli.names import select
+from edgekube.cli.output import add_output, print_listing
+from edgekube.cli.parsing import UsageError, deadline_after, describe, duration
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
+from edgekube.cli.volume.requests import VolumeError, claim_of, list_volumes
+from edgekube.client.errors import Unreachable
 
 POLL_SECONDS = 1.0
 
@@ -43,20 +43,21 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The list includes the backups of deleted claims. A claim that was created again has a new volume.
+
+        Without a running server, `--from` reads a destination, and `--data-dir` reads the local snapshots.
         """,
         examples="""
         # List the backups of one claim
-        edgekube backup list db --namespace shop
+        edgekube backup list shop/db
         """,
     )
-    _add_scope(parser)
-    parser.add_argument(
-        "-o", "--output", choices=("json",), help="another format to print (default: a table)"
-    )
+    catalog.add_selection(parser)
+    server.add_sources(parser)
+    add_output(parser)
 
 
-def add_run(parser: argparse.ArgumentParser) -> None:
-    """Describe `edgekube backup run` and add its arguments."""
+def add_add(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube backup add` and add its arguments."""
     describe(
         parser,
         """
@@ -66,13 +67,13 @@ def add_run(parser: argparse.ArgumentParser) -> None:
         """,
         examples="""
         # Back up all volumes and the server
-        edgekube backup run
+        edgekube backup add
 
         # Back up the volumes of one namespace
-        edgekube backup run --namespace shop
+        edgekube backup add --namespace shop
         """,
     )
-    _add_scope(parser)
+    catalog.add_selection(parser)
     parser.add_argument(
         "--timeout",
         type=duration,
@@ -95,7 +96,7 @@ def add_verify(parser: argparse.ArgumentParser) -> None:
         edgekube backup verify
         """,
     )
-    _add_scope(parser)
+    catalog.add_selection(parser)
 
 
 def add_remove(parser: argparse.ArgumentParser) -> None:
@@ -104,66 +105,80 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The backups of a deleted volume stay at the destination until you run this command. It refuses a
-        volume that still exists.
+        volume that still exists. `server` selects all local snapshots, but the newest intact one is kept.
         """,
         examples="""
-        # Delete the backups of a volume that `edgekube backup list` shows
-        edgekube backup remove pvc-0b6f3c1e-52a7-4d0c-9a41-7c2e8f5d1b93
+        # Delete the backups of a deleted claim
+        edgekube backup remove shop/db
         """,
     )
-    parser.add_argument("volume", metavar="VOLUME", help="the name of the deleted volume")
-    parser.add_argument("-y", "--yes", action="store_true", help="do not prompt for confirmation")
-
-
-def _add_scope(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "claim", nargs="?", metavar="CLAIM", help="the name of a PersistentVolumeClaim (default: all claims)"
+        "names", nargs="+", metavar="NAME", help="a claim, a volume, a local snapshot or `server`"
     )
-    add_namespace(
-        parser,
-        "the namespace of the claims (default: the one in the context for a CLAIM, and otherwise all "
-        "namespaces and the server)",
-    )
-
-
-def _scope(session: Session, options: argparse.Namespace) -> Scope:
-    return Scope(session.namespace, options.claim) if options.claim else Scope(options.namespace)
+    add_yes(parser)
 
 
 def run_list(options: argparse.Namespace) -> int:
-    """Print the backups."""
-    with open_server_session(allow_long_requests(options)) as session:
-        backups = list(filter(_scope(session, options).includes, list_backups(session)))
-    backups.sort(key=lambda each: (each.claim_namespace, each.claim_name, each.time))
-    if options.output == "json":
-        print(as_json({"items": msgspec.to_builtins(backups)}), end="")
-    elif backups:
-        rows = [
-            [claim_of(each), each.id[:SHORT_ID_LENGTH], each.time, each.volume or "<none>"]
-            for each in backups
-        ]
-        print_table(["SOURCE", "ID", "TIME", "VOLUME"], rows)
+    """Print the backups. If the list is incomplete, fail after printing the known ones."""
+    unreachable = ""
+    if not (options.destination or options.data_dir):
+        try:
+            with catalog.open_backup_session(options) as session:
+                listed = catalog.list_backups(session)
+                selection = catalog.read_selection(
+                    session, listed, name=options.name, namespace=options.namespace
+                )
+            return _print_backups(options, listed, backups=selection.backups)
+        except (Unreachable, ServiceUnavailable) as error:
+            unreachable = f"{error}\n{server.FROM_HINT}"
+    listed = BackupList(error=unreachable)
+    with suppress(UsageError, OSError) if unreachable else nullcontext():
+        listed = BackupList(items=tuple(server.read_without_server(options)), error=unreachable)
+    if options.name:
+        backups = catalog.select_named(options.name, listed, namespace=options.namespace or "default").backups
     else:
-        print("No backups found. To take one, run: edgekube backup run")
+        select("namespace", options.namespace, {"", *(each.claim_namespace for each in listed.items)})
+        backups = [each for each in listed.items if options.namespace in {"", each.claim_namespace}]
+    return _print_backups(options, listed, backups=backups)
+
+
+def _print_backups(options: argparse.Namespace, listed: BackupList, *, backups: Sequence[Backup]) -> int:
+    backups = sorted(backups, key=lambda each: (each.claim_namespace, each.claim_name, each.time))
+    rows = [
+        [source_of(each), short_id(each), each.time, "local" if each.path else "destination", each.volume]
+        for each in backups
+    ]
+    if rows or not listed.error:
+        header = ["SOURCE", "ID", "TIME", "STORED", "VOLUME"]
+        empty = "There is no backup yet. To take one, run: edgekube backup add"
+        print_listing(options, msgspec.to_builtins(backups), header, rows, empty=empty)
+    catalog.require_complete(listed)
     return 0
 
 
-def run_run(options: argparse.Namespace) -> int:
+def run_add(options: argparse.Namespace) -> int:
     """Take backups now."""
-    with open_server_session(allow_long_requests(options)) as session:
-        read_configuration(session)
-        scope = _scope(session, options)
-        volumes = bound_volumes(session, scope)
-        if scope.namespace and not volumes:
-            raise UsageError(f"no claim in the namespace {scope.namespace} has a local-path volume")
-        failures = _back_up_volumes(session, volumes, timeout_seconds=options.timeout)
-        if not scope.namespace:
-            try:
-                with Progress("Backing up the server"):
-                    backup = msgspec.convert(session.client.send("POST", SERVER_BACKUP_PATH, {}), Backup)
-                print(f"server: backed up as {backup.id[:SHORT_ID_LENGTH]}")
-            except StatusError as error:
-                failures.append(f"server: {error}")
+    with catalog.open_backup_session(options) as session:
+        is_selective = options.name not in {"", SERVER}
+        listed = catalog.list_backups(session) if is_selective else BackupList()
+        selection = catalog.read_selection(session, listed, name=options.name, namespace=options.namespace)
+        has_server = not (options.name or options.namespace) or SERVER in {
+            options.name,
+            *map(source_of, selection.backups),
+        }
+        volumes = catalog.selected_volumes(session, selection)
+        if not (volumes or has_server):
+            raise UsageError(f"{options.name or options.namespace} has no local-path volume to back up")
+        if volumes and not read_configuration(session).destination.url:
+            failures = ["volumes need a destination. To set one, run: edgekube backup configure DESTINATION"]
+        else:
+            failures = _back_up_volumes(session, volumes, timeout_seconds=options.timeout)
+        if has_server:
+            with Progress("Backing up the server"):
+                taken = msgspec.convert(session.client.send("POST", SERVER_BACKUP_PATH, {}), BackupList)
+            for each in taken.items:
+                print(f"server: {'saved locally' if each.path else 'backed up'} as {short_id(each)}")
+            failures += [f"server: {taken.error}"] if taken.error else []
     if failures:
         raise VolumeError("\n".join(("not everything was backed up", *failures)))
     return 0
@@ -218,11 +233,14 @@ def _progress_of(volume: LocalVolume) -> str:
 def run_verify(options: argparse.Namespace) -> int:
     """Read all data of the selected backups."""
     failures = []
-    with open_server_session(allow_long_requests(options)) as session:
-        backups = filter(_scope(session, options).includes, list_backups(session))
-        repositories = sorted({(claim_of(each), each.volume) for each in backups})
+    with catalog.open_backup_session(options) as session:
+        catalog.require_complete(listed := catalog.list_backups(session))
+        backups = catalog.read_selection(
+            session, listed, name=options.name, namespace=options.namespace
+        ).backups
+        repositories = sorted({(source_of(each), each.volume) for each in backups})
         if not repositories:
-            raise UsageError("there are no backups to verify. To take one, run: edgekube backup run")
+            raise UsageError("there are no backups to verify. To take one, run: edgekube backup add")
         for claim, volume in repositories:
             name = f"{claim} ({volume})" if volume else claim
             if error := _verify(session, volume, name=name):
@@ -244,14 +262,35 @@ def _verify(session: Session, volume: str, *, name: str) -> str:
 
 
 def run_remove(options: argparse.Namespace) -> int:
-    """Delete the backups of a deleted volume."""
-    with open_server_session(allow_long_requests(options)) as session:
-        backups = [each for each in list_backups(session) if each.volume and each.volume == options.volume]
-        if not backups:
-            raise UsageError(f'there is no backup of a volume "{options.volume}". Run: edgekube backup list')
-        warning = f"All backups of this volume of {claim_of(backups[-1])} will be deleted permanently."
-        if not options.yes and not confirm(warning):
+    """Delete local snapshots, or the backups of deleted volumes."""
+    with catalog.open_backup_session(options) as session:
+        listed = catalog.list_backups(session)
+        in_use = {each.metadata.name for each in list_volumes(session) if primary_of(each)}
+        backups = [
+            each
+            for name in filter(None, ",".join(options.names).split(","))
+            for each in removable(catalog.read_selection(session, listed, name=name), listed, in_use=in_use)
+        ]
+        sources = ", ".join(sorted(set(map(source_of, backups))))
+        if not options.yes and not confirm(f"The selected backups of {sources} will be deleted permanently."):
             return 1
-        session.client.request("POST", DELETE_PATH, body=msgspec.json.encode({"volume": options.volume}))
-    print(f"The backups of {options.volume} were deleted.")
+        if snapshots := [each.id for each in backups if each.path]:
+            deleted = session.client.send("POST", DELETE_SNAPSHOTS_PATH, snapshots)
+            for name in snapshots:
+                print(name, "was deleted." if name in deleted else "is kept as the newest intact snapshot.")
+        for volume in sorted({each.volume for each in backups if each.volume}):
+            session.client.send("POST", DELETE_PATH, {"volume": volume})
+            print(f"The backups of {volume} were deleted.")
     return 0
+
+
+def removable(selection: catalog.Selection, listed: BackupList, *, in_use: Collection[str]) -> list[Backup]:
+    """Return the selected backups that can be deleted. A volume's backups can only be deleted together."""
+    kept = {"", *in_use, *(each.volume for each in set(listed.items).difference(selection.backups))}
+    if found := [each for each in selection.backups if each.path or each.volume not in kept]:
+        return found
+    catalog.require_complete(listed)
+    raise UsageError(
+        f"{selection.name} has no backup that can be removed. Only the retention deletes single backups at "
+        "the destination, and those of a volume that still exists"
+    )

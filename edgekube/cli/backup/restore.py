@@ -1,33 +1,24 @@
-"""Implement `edgekube backup restore`, which replaces the data of volumes with backups."""
+"""Implement `edgekube backup restore`, which replaces the data of volumes or of the server with backups."""
 
 import argparse
+import re
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 
-from edgekube.api.edge.backups import Backup
+from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, BackupList
 from edgekube.api.edge.local_volumes import LocalVolume
-from edgekube.cli.backup.catalog import (
-    SHORT_ID_LENGTH,
-    Scope,
-    allow_long_requests,
-    bound_volumes,
-    claim_of,
-    list_backups,
-)
-from edgekube.cli.cluster.volume_requests import (
-    POLL_SECONDS,
-    VolumeError,
-    add_discard_standby,
-    send_request,
-    wait_for_result,
-)
+from edgekube.cli.backup import catalog, server
+from edgekube.cli.backup.catalog import SERVER, short_id, source_of
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.output import print_table
-from edgekube.cli.parsing import UsageError, add_namespace, argument_type, deadline_after, describe, duration
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.parsing import UsageError, deadline_after, describe
+from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
-from edgekube.config.values import node_name
+from edgekube.cli.volume import requests
+from edgekube.cli.volume.requests import POLL_SECONDS, VolumeError, claim_of
 from edgekube.lib.clock import parse_datetime, parse_time
 
 WARNING = "The pods of these claims will stop, and the backups will replace their data and standby copies."
@@ -44,22 +35,25 @@ def add(parser: argparse.ArgumentParser) -> None:
         If the data is lost but a standby node has a copy of it, the restore requires `--discard-standby`.
         That copy is usually newer than the backup, so consider `edgekube volume use-standby` first.
 
-        To restore a deleted claim, first create the claim and its workload again with the same names. Then
-        select a backup from before the deletion with `--backup` or `--before`.
+        Restore the server with sudo on the server itself. NAME can then also be a file from `edgekube backup
+        export`. Pods keep running, volumes do not change, and `edgekube backup undo` returns to the previous
+        state. On a new machine, restore before `edgekube install`.
         """,
         examples="""
         # Restore the newest backup of a claim
-        edgekube backup restore db --namespace shop
+        edgekube backup restore shop/db
 
         # Return all volumes of a namespace to an earlier day
         edgekube backup restore --all --namespace shop --before 2026-05-04T12:00:00Z
 
-        # Restore all volumes of the cluster
-        edgekube backup restore --all-namespaces
+        # Restore the newest backup of the server
+        sudo edgekube backup restore server --restart
+
+        # Restore the server on a new machine
+        sudo edgekube backup restore --from /mnt/usb --key-file backup.key --data-dir /var/lib/edgekube
         """,
     )
-    parser.add_argument("claim", nargs="?", metavar="CLAIM", help="the name of the PersistentVolumeClaim")
-    add_namespace(parser, "the namespace of the claims (default: the one in the context)")
+    catalog.add_selection(parser)
     parser.add_argument("--all", action="store_true", help="restore all claims in the namespace")
     parser.add_argument(
         "-A", "--all-namespaces", action="store_true", help="restore all claims in the cluster"
@@ -76,22 +70,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="TIME",
         help="ignore the backups after this time, such as 2026-05-04T12:00:00Z (default: none)",
     )
-    parser.add_argument(
-        "--to",
-        type=argument_type(node_name),
-        default="",
-        metavar="NODE",
-        help="the node on which pods use the volumes afterward (default: the server selects one)",
-    )
-    parser.add_argument(
-        "--timeout",
-        type=duration,
-        default=0.0,
-        metavar="DURATION",
-        help="how long to wait for the result, or 0 for no limit",
-    )
-    add_discard_standby(parser)
-    parser.add_argument("-y", "--yes", action="store_true", help="do not prompt for confirmation")
+    requests.add_replacement_options(parser)
+    server.add_restore_options(parser)
 
 
 def _moment(text: str) -> float:
@@ -102,31 +82,22 @@ def _moment(text: str) -> float:
 
 
 def select_backup(
-    volume: LocalVolume, backups: Sequence[Backup], *, backup_id: str = "", before: float | None = None
+    volume: LocalVolume, backups: Sequence[Backup], *, before: float | None = None
 ) -> Backup | None:
     """Return the backup to restore into a volume, or None if its claim has none.
 
     Args:
         backups: All backups. Those of each volume are in order, with the oldest first.
-        backup_id: A prefix of the ID that the user has selected.
         before: The time after which backups are ignored.
 
     Raises:
-        UsageError: The selection is unknown or ambiguous.
+        UsageError: The selection is ambiguous.
     """
-    if backup_id:
-        found = {
-            (each.volume, each.id): each for each in backups if each.volume and each.id.startswith(backup_id)
-        }
-        if len(found) != 1:
-            problem = "matches several backups" if found else "is not the ID of a volume's backup"
-            raise UsageError(f'--backup "{backup_id}" {problem}. To see the IDs, run: edgekube backup list')
-        return found.popitem()[1]
     claim = claim_of(volume)
     newest = {
         each.volume: each
         for each in backups
-        if (each.volume == volume.metadata.name or claim_of(each) == claim)
+        if (each.volume == volume.metadata.name or source_of(each) == claim)
         and (before is None or parse_time(each.time) <= before)
     }
     own = newest.pop(volume.metadata.name, None)
@@ -136,36 +107,57 @@ def select_backup(
     if own and earlier and before is None and not 0 < restored_at <= parse_time(own.time):
         raise UsageError(
             f"the claim {claim} was deleted and created again. Choose its data with --backup or --before.\n"
-            f"The last backup of the deleted volume is {earlier.id[:SHORT_ID_LENGTH]} from {earlier.time}.\n"
-            f"The last backup of the present volume is {own.id[:SHORT_ID_LENGTH]} from {own.time}."
+            f"The last backup of the deleted volume is {short_id(earlier)} from {earlier.time}.\n"
+            f"The last backup of the present volume is {short_id(own)} from {own.time}."
         )
     return own or earlier
 
 
+def select_source(name: str, listed: BackupList, *, volume: LocalVolume) -> Backup:
+    """Return the newest backup that a name selects, which can be from another claim than `volume`."""
+    named = catalog.select_named(name, listed, namespace=volume.spec.claim_namespace).backups
+    found = [each for each in named if source_of(each) == claim_of(volume)] or [
+        each for each in named if each.volume
+    ]
+    if len({each.volume for each in found}) != 1:
+        raise UsageError(
+            f'"{name}" must select the backups of one volume. Use an ID from: edgekube backup list'
+        )
+    return found[-1]
+
+
 def run(options: argparse.Namespace) -> int:
-    """Restore the selected volumes."""
-    _check_selection(options)
-    with open_server_session(allow_long_requests(options)) as session:
-        scope = Scope() if options.all_namespaces else Scope(session.namespace, options.claim or "")
-        backups = list_backups(session)
-        volumes = bound_volumes(session, scope)
-        backed_up = {claim_of(each) for each in backups if each.volume and scope.includes(each)}
-        for claim in sorted(backed_up - set(map(claim_of, volumes))):
-            note = f"{claim} has backups but no volume. To restore it, first create the claim and its pod."
-            print(f"Warning: {escape_controls(note)}", file=sys.stderr)
-        if not volumes:
-            raise UsageError("no selected claim has a local-path volume, so there is nothing to restore")
+    """Restore the server or the selected volumes."""
+    is_for_server = _is_for_server(options)
+    _check_selection(options, is_for_server=is_for_server)
+    if is_for_server:
+        return server.restore_server(options)
+    with catalog.open_backup_session(options) as session:
+        listed = catalog.list_backups(session)
+        namespace = "" if options.all_namespaces else session.namespace
+        selection = catalog.read_selection(session, listed, name=options.name, namespace=namespace)
+        if options.name and set(map(source_of, selection.backups)) == {SERVER}:
+            return server.restore_server(options)
+        catalog.require_complete(listed)
         selected = []
         failures = []
-        for volume in volumes:
-            if backup := select_backup(volume, backups, backup_id=options.backup, before=options.before):
+        for volume in _volumes_to_restore(session, selection, node=options.to):
+            backup = (
+                select_source(options.backup, listed, volume=volume)
+                if options.backup
+                else select_backup(
+                    volume,
+                    listed.items if selection.name in {"", claim_of(volume)} else selection.backups,
+                    before=options.before,
+                )
+            )
+            if backup:
                 selected.append((volume, backup))
             else:
                 failures.append(f"{claim_of(volume)} has no matching backup, so it is not restored.")
         if selected:
             rows = [
-                [claim_of(volume), each.id[:SHORT_ID_LENGTH], each.time, claim_of(each)]
-                for volume, each in selected
+                [claim_of(volume), short_id(each), each.time, source_of(each)] for volume, each in selected
             ]
             print_table(["CLAIM", "BACKUP", "TIME", "SOURCE"], rows)
             sys.stdout.flush()
@@ -177,12 +169,48 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-def _check_selection(options: argparse.Namespace) -> None:
-    if bool(options.claim) == (options.all or options.all_namespaces):
-        raise UsageError("specify either one claim, --all for a namespace, or --all-namespaces")
+def _volumes_to_restore(session: Session, selection: catalog.Selection, *, node: str) -> list[LocalVolume]:
+    if selection.name:
+        volumes = [requests.provision(session, each, node=node) for each in selection.claims]
+    else:
+        volumes = catalog.selected_volumes(session, selection)
+    backed_up = {source_of(each) for each in selection.backups if each.volume}
+    notes = [
+        f"{claim} has backups but no volume. Create its namespace and its claim again, and then run: "
+        f"edgekube backup restore {claim}"
+        for claim in sorted(backed_up - set(map(claim_of, volumes)))
+    ]
+    if not volumes:
+        raise UsageError("\n".join(notes) or "no selected claim has a local-path volume to restore")
+    for note in notes:
+        print(f"Warning: {escape_controls(note)}", file=sys.stderr)
+    return volumes
+
+
+def _is_for_server(options: argparse.Namespace) -> bool:
+    """Return whether the arguments select the server. This must work while the server is stopped."""
+    flags = (options.destination, options.data_dir, options.key_file, options.empty, options.restart)
+    if (
+        any(flags)
+        or options.name == SERVER
+        or re.search(r"^[./]|^snapshot-\d+-\d+T|\.snapshot$", options.name)
+    ):
+        return True
+    with suppress(OSError), Path(options.name).open("rb") as file:
+        return file.read(len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC
+    return False
+
+
+def _check_selection(options: argparse.Namespace, *, is_for_server: bool) -> None:
+    has_all = options.all or options.all_namespaces
+    if [bool(options.name or options.destination), has_all, options.empty].count(True) != 1:
+        raise UsageError("specify one claim, `server`, a backup, --all for a namespace, or --all-namespaces")
+    names_claim = options.backup and options.name not in {"", SERVER}
+    if is_for_server and (has_all or names_claim or options.to):
+        raise UsageError("the options for the server cannot be combined with those for volumes")
     if options.all_namespaces and options.namespace:
         raise UsageError("--all-namespaces cannot be combined with --namespace. Use --all for one namespace")
-    if options.backup and (options.before is not None or not options.claim):
+    if options.backup and (options.before is not None or has_all):
         raise UsageError("--backup requires one claim, and cannot be combined with --before")
 
 
@@ -195,11 +223,11 @@ def _restore(
     """
     deadline = deadline_after(options.timeout)
     failures = []
-    requests = []
+    sent = []
     for volume, backup in selected:
         source = "" if backup.volume == volume.metadata.name else backup.volume
         try:
-            request_id = send_request(
+            request_id = requests.send_request(
                 session,
                 volume,
                 action="Restore",
@@ -208,13 +236,13 @@ def _restore(
                 source_volume=source,
                 discard_standby=options.discard_standby,
             )
-            requests.append((volume, request_id))
+            sent.append((volume, request_id))
         except VolumeError as error:
             failures.append(str(error))
-    for volume, request_id in requests:
+    for volume, request_id in sent:
         seconds = max(deadline - time.monotonic(), POLL_SECONDS)
         try:
-            wait_for_result(session, volume, request_id=request_id, timeout_seconds=seconds)
+            requests.wait_for_result(session, volume, request_id=request_id, timeout_seconds=seconds)
             print(f"{claim_of(volume)}: restored", flush=True)
         except VolumeError as error:
             failures.append(str(error))

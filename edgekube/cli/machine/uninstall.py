@@ -24,7 +24,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         """
         The command deletes the cluster's keys, state and volumes on this machine, and all labs. It prompts
         for confirmation first. A node stays listed in its cluster until you run `edgekube node remove`.
-        To keep the data of a volume, first run `edgekube volume move` or `edgekube backup run`.
+        To keep the data of a volume, first run `edgekube volume move` or `edgekube backup add`.
         """,
         examples="""
         # Show what would be removed

@@ -10,9 +10,9 @@ from edgekube.api.errors import Forbidden
 from edgekube.api.helpers.persistent_volumes import is_stored_on_node
 from edgekube.api.kinds.edgekube_v1 import VolumeSummary
 from edgekube.api.types import core_v1
-from edgekube.cli.cluster.volume import describe_protection, list_summaries
 from edgekube.cli.output import plain_table
 from edgekube.cli.session import Session
+from edgekube.cli.volume.manage import describe_protection, list_summaries
 
 
 class StrandedVolume(NamedTuple):

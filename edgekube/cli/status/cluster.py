@@ -19,9 +19,9 @@ from edgekube.api.edge.problems import ListedProblem
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, VolumeSummary, WorkloadProblem
 from edgekube.cli.cluster.doctor_fleet import server_problems
-from edgekube.cli.cluster.volume import list_summaries
 from edgekube.cli.session import Session
 from edgekube.cli.status.report import Count, StatusReport
+from edgekube.cli.volume.manage import list_summaries
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem
 from edgekube.server.health.remedies import AGENT_PROBLEM, STATES

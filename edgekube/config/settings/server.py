@@ -1,4 +1,4 @@
-"""Declare the settings of the server. Those for several servers and snapshots have the names of k3s."""
+"""Declare the settings of the server. Those for several servers have the names of k3s."""
 
 import ipaddress
 from collections.abc import Callable, Mapping
@@ -6,7 +6,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from edgekube.api import cron
 from edgekube.api.quantity import format_binary, parse_size
 from edgekube.config import values
 from edgekube.config.components import parse_components
@@ -268,17 +267,6 @@ _GROUPS = {
             is_flag_only=True,
         ),
     ),
-    "Snapshots": (
-        Setting(
-            "snapshot-schedule-cron",
-            Syntax("SCHEDULE"),
-            help=(
-                "when to take a snapshot if data has changed, as a cron schedule in UTC or `off`. The server "
-                "also checks for changes after each start"
-            ),
-        ),
-        Setting("snapshot-retention", NUMBER, help="the number of intact scheduled snapshots to keep"),
-    ),
 }
 TABLE = Table(ServerOptions(), _GROUPS)
 
@@ -317,7 +305,6 @@ def _check(options: ServerOptions) -> None:
         and not options.server.startswith("https://"),
         "--virtual-ip is this server's own address. Choose one that no machine uses": options.virtual_ip
         == options.advertise,
-        "--snapshot-retention must be at least 1": options.snapshot_retention < 1,
     }
     for message, applies in problems.items():
         if applies:
@@ -326,9 +313,6 @@ def _check(options: ServerOptions) -> None:
     checks: dict[str, Callable[[], object]] = {
         "--virtual-ip": lambda: options.virtual_ip and ipaddress.ip_address(options.virtual_ip),
         "--advertise": lambda: has_peers and ipaddress.ip_address(options.advertise),
-        "--snapshot-schedule-cron": lambda: (
-            options.snapshot_schedule and cron.parse(options.snapshot_schedule)
-        ),
         "--cluster-cidr": lambda: options.cluster_cidrs,
         "--service-cidr": lambda: options.service_cidrs,
         "--external-ip-cidr": lambda: options.external_ip_cidrs,

@@ -34,14 +34,7 @@ from edgekube.config.joining.join_tokens import JoinToken, build_token_secret
 from edgekube.config.listeners import listening_sockets
 from edgekube.config.membership import AUTHORITY_PATH, JOIN_PATH
 from edgekube.config.options import ServerOptions
-from edgekube.config.paths import (
-    ENCRYPTION_PATH,
-    SCHEDULED_SNAPSHOTS_PATH,
-    SNAPSHOT_KEY_PATH,
-    SNAPSHOT_PATH,
-    AgentPaths,
-    ServerPaths,
-)
+from edgekube.config.paths import ENCRYPTION_PATH, AgentPaths, ServerPaths
 from edgekube.config.profiles import with_server_profile
 from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.lib.problems import Problems
@@ -81,7 +74,6 @@ from edgekube.server.security.rotation_service import OtherServers, RotationServ
 from edgekube.server.security.secrets_encryption import SecretsEncryption
 from edgekube.server.snapshots.archive import Snapshots
 from edgekube.server.snapshots.recovery import keep_files_repaired
-from edgekube.server.snapshots.scheduled import ScheduledSnapshots
 
 log = logging.getLogger(__name__)
 
@@ -132,10 +124,6 @@ class ControlPlane:
         self.history_file = HistoryFile(ServerPaths(options.data_dir).history)
         self.leader: Leader | None = None
         """The leader-only components, or None while another server is the leader."""
-        self.snapshots = Snapshots(encryption, paths.snapshot_key)
-        self._scheduled = ScheduledSnapshots(
-            self.snapshots, paths, retention=options.snapshot_retention, problems=problems
-        )
         self.health = health = ServerHealthMonitor(
             encryption.store,
             problems,
@@ -210,7 +198,11 @@ class ControlPlane:
             PUSHED_IMAGES, REGISTRY_SUBRESOURCE, upstream=self.images.gateway.serve
         )
         self.backups = BackupService(
-            self.manager, self.informers, snapshots=self.snapshots, problems=problems
+            self.manager,
+            self.informers,
+            snapshots=Snapshots(encryption, paths.backup_key),
+            paths=paths,
+            problems=problems,
         )
         self.api.routes.add(*self.backups.routes())
         self.api.upstreams.add_subresource(
@@ -223,16 +215,10 @@ class ControlPlane:
 
     def _routes(self, encryption: SecretsEncryption) -> Sequence[Route]:
         """Return the routes that every server has."""
-        scheduled = self._scheduled
         for_administrators = partial(Route, allow=Audience.ADMINISTRATORS)
         return (
             Route("POST", JOIN_PATH, handler=self.joining.route, allow=Audience.EVERYONE),
             Route("GET", AUTHORITY_PATH, handler=self._show_authority, allow=Audience.EVERYONE),
-            for_administrators("GET", SNAPSHOT_PATH, handler=self.snapshots.get),
-            for_administrators("POST", SNAPSHOT_PATH, handler=scheduled.handle_save),
-            for_administrators("GET", SNAPSHOT_KEY_PATH, handler=self.snapshots.get_key),
-            for_administrators("GET", SCHEDULED_SNAPSHOTS_PATH, handler=scheduled.handle_list),
-            for_administrators("POST", SCHEDULED_SNAPSHOTS_PATH, handler=scheduled.handle_prune),
             for_administrators("GET", ENCRYPTION_PATH, handler=encryption.handle_status),
             for_administrators("POST", ENCRYPTION_PATH, handler=encryption.handle_rotation),
         )
@@ -303,10 +289,9 @@ class ControlPlane:
             await revoke_stored_credentials(self.manager)
             await self._encryption.rotate()
         await self.create_default_objects()
-        if self.options.snapshot_schedule:
-            # The scheduled snapshots report a failure, and try again later.
-            with suppress(StoreError, OSError):
-                await self._scheduled.save_if_changed()
+        # The scheduled snapshots report a failure, and try again later.
+        with suppress(StoreError, OSError):
+            await self.backups.local.save_if_changed()
 
     async def _controllers_health(self) -> str:
         return await self.leader.controllers_health() if self.leader else ""
@@ -353,14 +338,14 @@ class ControlPlane:
                 Component("ca-rotation", self.rotation.run),
                 Component("images", self.images.run),
                 Component("backups", self.backups.run),
+                Component("snapshots", partial(self.backups.take_snapshots, lambda: len(self._nodes) > 0)),
                 Component("addons", partial(self._addons.run, self._address_for_users)),
                 Component("file-repair", partial(keep_files_repaired, self.paths, self.problems)),
                 Component("health", partial(self.health.run, self.manager)),
-                # Each of these five returns if its feature is turned off or unavailable.
+                # Each of these four returns if its feature is turned off or unavailable.
                 Component("discovery", self._serve_discovery, restart=Restart.ON_FAILURE),
                 Component(self._page.name, self._page.run, restart=Restart.ON_FAILURE),
                 Component("address", self._follow_address, restart=Restart.ON_FAILURE),
-                Component("snapshots", self._take_snapshots, restart=Restart.ON_FAILURE),
                 Component("heap", single_heap.keep_trimmed, restart=Restart.ON_FAILURE),
                 *additional,
                 self.informers,
@@ -386,10 +371,6 @@ class ControlPlane:
 
     async def _serve_discovery(self) -> None:
         await serve_discovery(self.joining, lambda: self._renewal.options, api=self.api.handler.answer)
-
-    async def _take_snapshots(self) -> None:
-        if schedule := self.options.snapshot_schedule:
-            await self._scheduled.run(schedule, has_node=lambda: len(self._nodes) > 0)
 
     async def _follow_address(self) -> None:
         if not self.options.is_advertise_fixed:

@@ -1,23 +1,23 @@
 """Serves the routes that `edgekube backup` uses. `edgekube.api.edge.backups` describes them."""
 
 import asyncio
-import secrets
 import time
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
 from edgekube.api import cron, names
-from edgekube.api.edge.backups import Backup, BackupConfiguration, BackupList, RepositoryName, Verification
+from edgekube.api.edge.backups import Backup, BackupConfiguration, RepositoryName, Verification
 from edgekube.api.edge.local_volumes import LocalVolume, primary_of
 from edgekube.api.errors import BadRequest, Conflict
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.routes import json_body
 from edgekube.client.control.writer import ObjectWriter
-from edgekube.server.backups.destination import DestinationConnection, Repositories
+from edgekube.server.backups.destination import DestinationConnection, Repositories, master_key
 from edgekube.server.backups.rclone import run_rclone
 from edgekube.server.backups.records import select_record
+from edgekube.server.backups.repository import RECORDS
 from edgekube.server.backups.settings import Settings
 from edgekube.server.backups.volume_schedule import damage_fields, patch_status
 from edgekube.server.snapshots.archive import Snapshots
@@ -29,10 +29,8 @@ MIN_KEY_LENGTH = 20
 def validate(configuration: BackupConfiguration) -> None:
     """Raise BadRequest if the key or a schedule is invalid."""
     key = configuration.key
-    if len(key) < MIN_KEY_LENGTH or not key.isprintable() or key != key.strip():
-        raise BadRequest(
-            f"key must be one line of at least {MIN_KEY_LENGTH} characters. Omit it to get a random key"
-        )
+    if key and (len(key) < MIN_KEY_LENGTH or not key.isprintable() or key != key.strip()):
+        raise BadRequest(f"key must be one line of at least {MIN_KEY_LENGTH} characters")
     for name, schedule in (
         ("schedule", configuration.schedule),
         ("verifySchedule", configuration.verify_schedule),
@@ -67,23 +65,22 @@ class Administration:
     async def configure(self, request: Request) -> BackupConfiguration:
         """Test a configuration, and save it only if it works."""
         configuration = json_body(request, BackupConfiguration)
+        validate(configuration)
         async with self._configuring:
-            if not configuration.key:
-                key = self._settings.current().key if self._settings.encoded() else secrets.token_hex(32)
-                configuration = replace(configuration, key=key)
-            validate(configuration)
-            async with run_rclone(configuration.destination) as files:
-                await Repositories(files, configuration.key).prepare()
+            key = await self._prepare(configuration) if configuration.destination.url else ""
+            configuration = replace(configuration, key=key)
             await self._settings.save(configuration)
         return configuration
 
-    async def list_backups(self) -> BackupList:
-        """List the backups at the destination."""
-        async with self._destination.open() as repositories:
-            items = [
-                await repositories.of(each.volume).describe(each) for each in await repositories.records()
-            ]
-        return BackupList(items=tuple(items))
+    async def _prepare(self, configuration: BackupConfiguration) -> str:
+        """Test the destination, and return its master key. An empty one gets the current backup key."""
+        stored = self._settings.stored()
+        async with run_rclone(configuration.destination) as files:
+            is_in_use = stored.destination.url == files.url and await files.names(RECORDS)
+            key = configuration.key or (stored.key if is_in_use else self._snapshots.key())
+            key = await master_key(files, key)
+            await Repositories(files, key).prepare()
+        return key
 
     async def back_up_server(self) -> Backup:
         """Upload a new snapshot of the server."""

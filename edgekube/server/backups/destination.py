@@ -1,28 +1,35 @@
-"""Gives access to all repositories at the destination, and stores the server's snapshots in one of them."""
+"""Gives access to all repositories at the destination, and stores the server's snapshots in one of them.
+
+The owner keeps only the current backup key, which a CA rotation replaces. The master key of a destination
+never changes. If the two differ, the destination holds the master key in encrypted form below `WRAPPED_KEYS`.
+Each snapshot is also encrypted with the backup key of its time, so an earlier key cannot open a later one.
+"""
 
 import asyncio
-import io
+import hmac
 import json
 import secrets
-import tarfile
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import TypeVar
 
-from edgekube.api.edge.backups import Backup, Destination
+from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, Destination
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.store.base import StoreError
+from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import race
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 from edgekube.server.backups.rclone import Rclone, run_rclone
-from edgekube.server.backups.records import Record, parse_records, select_record
+from edgekube.server.backups.records import Record, parse_records
 from edgekube.server.backups.repository import RECORDS, Repository, ResticFailed
 from edgekube.server.backups.settings import BackupError, Settings
 from edgekube.server.snapshots.archive import Snapshots
 
+T = TypeVar("T")
+
 IDLE_SECONDS = 30.0
-ARCHIVE = "server.tar"
 SNAPSHOT_FILE = "cluster.snapshot"
-KEY_FILE = "snapshot.key"
+WRAPPED_KEYS = "wrapped-keys"
 
 
 class Repositories:
@@ -66,6 +73,17 @@ class Repositories:
         """Return the backups of the server and of all volumes, including deleted ones."""
         return parse_records(await self.files.names(RECORDS))
 
+    async def backups(self) -> list[Backup]:
+        """Return the details of all records. If none can be decrypted, check the key."""
+        found = [await self.of(each.volume).describe(each) for each in await self.records()]
+        if not any(each.claim_name or each.size_bytes for each in found):
+            await self.server.check_key()
+        return found
+
+    async def accepts(self, key: str) -> bool:
+        """Return whether a backup key opens this destination."""
+        return await master_key(self.files, key) == self._key
+
     async def earlier_files(self, volume: str, folder: str, *, attempt: str) -> frozenset[str]:
         """Return the files in a repository's folder that a node must not replace.
 
@@ -81,68 +99,67 @@ class Repositories:
         return cached[1]
 
     async def back_up_server(self, snapshots: Snapshots) -> Record:
-        """Upload a new snapshot of the server together with the snapshot key."""
+        """Upload a new snapshot of the server, and let the current backup key open the destination."""
         server = self.server
         await server.unlock()
         await server.repair_index()
         try:
-            archive = _pack({SNAPSHOT_FILE: await snapshots.take(), KEY_FILE: snapshots.export_key()})
+            key = snapshots.key()
+            archive = await snapshots.take()
         except (StoreError, OSError) as error:
             raise BackupError(f"the server cannot take a snapshot: {error}") from error
         output = await server.restic(
-            "backup", "--json", "--force", "--stdin", f"--stdin-filename={ARCHIVE}", stdin=archive
+            "backup", "--json", "--force", "--stdin", f"--stdin-filename={SNAPSHOT_FILE}", stdin=archive
         )
         # restic 0.14 prints only the start of the ID.
         prefix = json.loads(output.splitlines()[-1])["snapshot_id"]
         snapshot = next((name for name in await server.names("snapshots") if name.startswith(prefix)), prefix)
-        return await server.add_record(
+        record = await server.add_record(
             Backup(id=snapshot, time="", size_bytes=len(archive)), request=snapshot
         )
+        if not await self.accepts(key):
+            name, secret = _wrapping(key)
+            await self.files.write(f"{WRAPPED_KEYS}/{name}", seal_file(secret, self._key.encode(), name))
+            await self.files.sync()
+        return record
 
-
-async def list_server_backups(destination: Destination, key: str) -> list[Record]:
-    """Return the backups of the server, without a running cluster."""
-    async with run_rclone(destination) as files:
-        repositories = Repositories(files, key)
-        await repositories.require_prepared()
-        return await repositories.server.records()
-
-
-async def download_server_backup(
-    destination: Destination, key: str, *, backup: str
-) -> tuple[Record, dict[str, bytes]]:
-    """Return a backup of the server, and the content of its `SNAPSHOT_FILE` and `KEY_FILE`.
-
-    `backup` is a prefix of its ID, or "" for the newest one.
-    """
-    async with run_rclone(destination) as files:
-        repositories = Repositories(files, key)
-        await repositories.require_prepared()
-        server = repositories.server
-        record = select_record(await server.records(), backup, owner=server.owner)
-        await server.check_key()
+    async def download_snapshot(self, backup: str) -> bytes:
+        """Return the snapshot file in the backup of the server that has this full ID."""
+        await self.server.check_key()
         try:
-            await server.repair_index()
-            content = await server.restic("dump", "--no-lock", record.snapshot, f"/{ARCHIVE}")
+            await self.server.repair_index()
+            content = await self.server.restic("dump", "--no-lock", backup, f"/{SNAPSHOT_FILE}")
         except ResticFailed as error:
-            raise BackupError(
-                f"the backup {record.snapshot[:8]} is damaged: {error}. "
-                "Select another one with --list and --backup"
-            ) from error
-    with tarfile.open(fileobj=io.BytesIO(content)) as archive:
-        members = {name: archive.extractfile(name) for name in (SNAPSHOT_FILE, KEY_FILE)}
-        return record, {name: file.read() for name, file in members.items() if file}
+            raise BackupError(f"the backup {backup[:8]} is damaged: {error}. Restore another one") from error
+        # A restore also accepts a plain database, which the holder of an earlier key could forge.
+        if not content.startswith(SNAPSHOT_MAGIC):
+            raise BackupError(f"the backup {backup[:8]} is not an encrypted snapshot. Restore another one")
+        return content
 
 
-def _pack(files: dict[str, bytes]) -> bytes:
-    output = io.BytesIO()
-    with tarfile.open(fileobj=output, mode="w") as archive:
-        for name, content in files.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(content)
-            member.mode = 0o600
-            archive.addfile(member, io.BytesIO(content))
-    return output.getvalue()
+def _wrapping(key: str) -> tuple[str, bytes]:
+    """Return the name of a backup key's file in `WRAPPED_KEYS`, and the secret that encrypts it."""
+    derived = hmac.digest(key.encode(), b"edgekube wrapped key", "sha512")
+    return derived[:8].hex(), derived[32:]
+
+
+async def master_key(files: Rclone, key: str) -> str:
+    """Return the master key that a destination holds for a backup key, or else that key itself."""
+    name, secret = _wrapping(key)
+    if name in await files.names(WRAPPED_KEYS):
+        with suppress(StoreError):
+            return open_file(secret, await files.read(f"{WRAPPED_KEYS}/{name}"), name).decode()
+    return key
+
+
+async def use_destination(
+    destination: Destination, key: str, *, work: Callable[[Repositories], Awaitable[T]]
+) -> T:
+    """Open a destination without a running cluster, and return the result of `work`."""
+    async with run_rclone(destination) as files:
+        repositories = Repositories(files, await master_key(files, key))
+        await repositories.require_prepared()
+        return await work(repositories)
 
 
 class DestinationConnection:

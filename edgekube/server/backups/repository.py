@@ -90,8 +90,8 @@ class Repository:
         output = result.stderr.decode(errors="replace").replace(self.files.local_url, self.files.url)
         if "wrong password" in output:
             raise ResticFailed(
-                f"the key does not open the backups of {self.owner} at {self.files.url}. Use the key that "
-                "`edgekube backup configure` printed when it first used this destination"
+                f"the key does not open the backups of {self.owner} at {self.files.url}. Pass the key of "
+                "the cluster that wrote them with --key-file"
             )
         raise ResticFailed(f"restic {arguments[0]} failed: {' '.join(output.split())[:MAX_MESSAGE_LENGTH]}")
 

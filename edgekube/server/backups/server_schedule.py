@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.api.errors import StatusError
+from edgekube.apiserver.store.base import StoreError
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
@@ -65,7 +66,7 @@ class ServerSchedule:
                     async with self._destination.open() as repositories:
                         last = await self._back_up(repositories, configuration)
                         self._report(await self._maintain(repositories, configuration))
-                except StatusError as error:
+                except (StatusError, StoreError) as error:
                     self._report(f"the backup of the server failed: {error}")
                     await wait_for_event(self._wake, backoff.next(FAILED))
                 else:
@@ -83,6 +84,7 @@ class ServerSchedule:
         last = last_complete_backup(await repositories.records())
         if (
             last
+            and await repositories.accepts(self._snapshots.key())
             and not self._is_outdated
             and seconds_until_due(configuration.schedule, last=last, now=time.time())
         ):

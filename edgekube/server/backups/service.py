@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -9,18 +10,23 @@ from aiohttp import web
 
 from edgekube.api.edge import backups
 from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.errors import StatusError
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.apiserver.base.request import Request, Response
-from edgekube.apiserver.base.routes import Audience, Route, json_response
+from edgekube.apiserver.base.routes import Audience, Route, json_body, json_response
+from edgekube.apiserver.store.base import StoreError
 from edgekube.client.control.informer import Informer, Informers
 from edgekube.client.typed import Client
+from edgekube.config.paths import ServerPaths
+from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Component
-from edgekube.server.backups.settings import Settings
+from edgekube.server.backups.settings import BackupError, Settings
 from edgekube.server.snapshots.archive import Snapshots
+from edgekube.server.snapshots.folder import local_backups
+from edgekube.server.snapshots.scheduled import ScheduledSnapshots
 
 if TYPE_CHECKING:
-    from edgekube.server.backups.administration import Administration
     from edgekube.server.backups.components import Components
 
 Handler = Callable[[Request], Awaitable[object]]
@@ -30,13 +36,23 @@ class BackupService:
     """The backups of one server. The caller must run `informers`, and serve `routes` and `serve_node`."""
 
     def __init__(
-        self, client: Client, informers: Informers, *, snapshots: Snapshots, problems: Problems
+        self,
+        client: Client,
+        informers: Informers,
+        *,
+        snapshots: Snapshots,
+        paths: ServerPaths,
+        problems: Problems,
     ) -> None:
         self._client = client
         self._informers = informers
         self._snapshots = snapshots
         self._problems = problems
         self._settings = Settings(client, informers)
+        self._paths = paths
+        self.local = ScheduledSnapshots(
+            snapshots, paths, retention=lambda: self._local_settings().retention.last, problems=problems
+        )
         self._components: Components | None = None
         self._loaded = asyncio.Event()
 
@@ -63,6 +79,22 @@ class BackupService:
         """Run rclone whenever it is needed, until canceled."""
         await self._loaded.wait()
         await self._load().destination.run()
+
+    async def take_snapshots(self, has_node: Callable[[], bool]) -> None:
+        """Take local snapshots on the schedule of the backups, until canceled."""
+        await self._settings.synced.wait()
+        while True:
+            settings = self._local_settings()
+            await race(
+                self.local.run(settings.schedule, has_node=has_node),
+                self._settings.changed.until_changed(self._local_settings, settings),
+            )
+
+    def _local_settings(self) -> backups.BackupConfiguration:
+        try:
+            return self._settings.stored()
+        except BackupError:
+            return backups.BackupConfiguration()  # The leader reports the invalid Secret.
 
     def leader_part(self, informers: Informers) -> Component:
         """Return the work of the leader, which uses the leader's informers."""
@@ -92,18 +124,18 @@ class BackupService:
 
     def routes(self) -> Sequence[Route]:
         """Return the routes for administrators."""
-
-        def admin() -> "Administration":
-            return self._configured().administration
-
         handlers: dict[tuple[str, str], Handler] = {
             ("GET", backups.CONFIGURATION_PATH): self._show,
             ("PUT", backups.CONFIGURATION_PATH): self._configure,
-            ("DELETE", backups.CONFIGURATION_PATH): self._turn_off,
-            ("GET", backups.BACKUPS_PATH): lambda _: admin().list_backups(),
-            ("POST", backups.SERVER_BACKUP_PATH): lambda _: admin().back_up_server(),
-            ("POST", backups.VERIFY_PATH): lambda request: admin().verify(request),
-            ("POST", backups.DELETE_PATH): lambda request: admin().delete(request),
+            ("GET", backups.KEY_PATH): self._show_key,
+            ("GET", backups.BACKUPS_PATH): self._list,
+            ("GET", backups.SERVER_BACKUP_PATH): lambda _: self._snapshots.take(),
+            ("POST", backups.SERVER_BACKUP_PATH): self._back_up_server,
+            ("POST", backups.DELETE_SNAPSHOTS_PATH): lambda request: self.local.remove(
+                json_body(request, list[str])
+            ),
+            ("POST", backups.VERIFY_PATH): self._verify,
+            ("POST", backups.DELETE_PATH): self._delete,
         }
         return [
             Route(method, path, handler=partial(self._respond, handler), allow=Audience.ADMINISTRATORS)
@@ -111,15 +143,61 @@ class BackupService:
         ]
 
     async def _respond(self, handler: Handler, request: Request) -> Response:
-        await self._settings.refresh()
-        return json_response(await handler(request))
+        # The key and the local snapshots are needed most when the store has failed.
+        with suppress(StatusError):
+            await self._settings.refresh()
+        try:
+            body = await handler(request)
+        except (StoreError, OSError) as error:
+            raise BackupError(str(error)) from error
+        if isinstance(body, bytes):
+            return Response(body=body, content_type="application/octet-stream")
+        return json_response(body)
 
     async def _show(self, _request: Request) -> object:
-        return self._settings.current()
+        return self._settings.stored()
 
     async def _configure(self, request: Request) -> object:
         return await self._load().administration.configure(request)
 
-    async def _turn_off(self, _request: Request) -> object:
-        await self._settings.delete()
-        return {}
+    async def _delete(self, request: Request) -> object:
+        return await self._configured().administration.delete(request)
+
+    async def _show_key(self, _request: Request) -> bytes:
+        return f"{self._snapshots.key()}\n".encode()
+
+    async def _list(self, _request: Request) -> backups.BackupList:
+        items = await asyncio.to_thread(local_backups, self._paths)
+        try:
+            if self._settings.encoded():
+                async with self._load().destination.open() as repositories:
+                    items += await repositories.backups()
+        except BackupError as error:
+            return backups.BackupList(items=tuple(items), error=str(error))
+        return backups.BackupList(items=tuple(items))
+
+    async def _verify(self, request: Request) -> backups.Verification:
+        if not json_body(request, backups.RepositoryName).volume:
+            if damaged := [
+                path.name for path, digest in (await self.local.verify()).items() if digest is None
+            ]:
+                return backups.Verification(error=f"these local snapshots are damaged: {', '.join(damaged)}")
+            if not self._settings.encoded():
+                return backups.Verification()
+        return await self._configured().administration.verify(request)
+
+    async def _back_up_server(self, _request: Request) -> backups.BackupList:
+        """Save and upload a snapshot. A full disk must not prevent the upload, nor the reverse."""
+        items = []
+        errors = []
+        try:
+            saved = await self.local.save_if_changed()
+            items += [each for each in local_backups(self._paths) if each.id == saved.name]
+        except (StoreError, OSError) as error:
+            errors.append(f"cannot save a local snapshot: {error}")
+        try:
+            if self._settings.encoded():
+                items.append(await self._load().administration.back_up_server())
+        except BackupError as error:
+            errors.append(str(error))
+        return backups.BackupList(items=tuple(items), error=". ".join(errors))

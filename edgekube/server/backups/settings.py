@@ -1,6 +1,7 @@
 """Reads and writes the backup configuration, which the servers share through a Secret."""
 
 import base64
+from contextlib import suppress
 
 import msgspec
 
@@ -34,21 +35,28 @@ class Settings:
         self._secrets.subscribe(lambda _old, _new: self.changed.notify())
 
     def encoded(self) -> str:
-        """Return the stored form of the configuration, or "" if backups are off."""
+        """Return the stored form of the configuration, or "" if it has no destination."""
+        with suppress(BackupError):
+            if not self.stored().destination.url:
+                return ""
+        return self._entry()
+
+    def _entry(self) -> str:
         secret = self._secrets.get(BACKUP_SECRET)
         return secret.data.get(ENTRY, "") if secret else ""
 
     def current(self) -> BackupConfiguration:
-        """Return the cached configuration.
+        """Return the result of `stored`. Raise NotFound if it has no destination."""
+        if not self.encoded():
+            raise NotFound(
+                "backups have no destination. To set one, run: edgekube backup configure DESTINATION"
+            )
+        return self.stored()
 
-        Raises:
-            NotFound: Backups are off.
-            BackupError: The Secret is invalid.
-        """
-        if not (encoded := self.encoded()):
-            raise NotFound("backups are not configured. To set them up, run: edgekube backup configure")
+    def stored(self) -> BackupConfiguration:
+        """Return the cached configuration, or the defaults. Raise BackupError if the Secret is invalid."""
         try:
-            return decode_json(base64.b64decode(encoded), BackupConfiguration)
+            return decode_json(base64.b64decode(self._entry()) or b"{}", BackupConfiguration)
         except MalformedData as error:
             raise BackupError(
                 f"the Secret {BACKUP_SECRET} is invalid: {error}. "
@@ -67,8 +75,3 @@ class Settings:
         except NotFound:
             metadata = meta_v1.ObjectMeta(namespace=BACKUP_SECRET.namespace, name=BACKUP_SECRET.name)
             await self._writer.create(core_v1.Secret(metadata=metadata, data=data))
-
-    async def delete(self) -> None:
-        """Turn backups off."""
-        if secret := await self._writer.get_live(BACKUP_SECRET):
-            await self._writer.delete(secret)

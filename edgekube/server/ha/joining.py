@@ -46,7 +46,7 @@ SHARED_FILES = (
     "tls/service-account.key",
     "admin-token",
     "node-token",
-    "snapshot.key",
+    "backup.key",
     "encryption-config.json",
     "mosquitto/boards.json",
 )

@@ -177,7 +177,7 @@ def prepare_restore(paths: ServerPaths, *, force: bool = False) -> bytes:
         if not force:
             raise MembershipError(
                 f"the server in {paths.root} uses an external etcd. To restore a snapshot into it, stop all "
-                "servers, delete the keys under its prefix, and run `edgekube snapshot restore` with --force"
+                "servers, delete the keys under its prefix, and run `edgekube backup restore` with --force"
             )
         return msgspec.json.encode(msgspec.structs.replace(state, phase=Phase.FOUNDING))
     state = _load_local_member(paths)
@@ -228,7 +228,7 @@ def _export(paths: ServerPaths, state: MemberState) -> None:
     if not has_etcd_data(paths):
         raise MembershipError(
             f"cannot export the cluster state from etcd: {paths.etcd} has no data. Use another "
-            "server, or run: sudo edgekube snapshot restore FILE"
+            "server, or run: sudo edgekube backup restore FILE"
         )
     folder = paths.root / "etcd.export"
     with locked(paths.store):

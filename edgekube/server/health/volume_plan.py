@@ -80,7 +80,7 @@ VOLUMES: Mapping[str, VolumeRemedy] = {
     "BackupFailed": VolumeRemedy(
         summary="could not be backed up",
         remedy="Check that the backup destination is reachable and has free space, and try again:",
-        command="edgekube backup run {claim}",
+        command="edgekube backup add {claim}",
     ),
     "BackupOverdue": VolumeRemedy(
         summary="is overdue for a backup",
@@ -89,7 +89,7 @@ VOLUMES: Mapping[str, VolumeRemedy] = {
 }
 """The problems of volumes, with the most severe first."""
 
-_BUSY: Mapping[str, VolumeStatus] = {"Move": "Moving", "Restore": "Restoring"}
+_BUSY: Mapping[str, VolumeStatus] = {"Move": "Moving", "Restore": "Restoring", "Import": "Restoring"}
 """The status of a volume while an action is in progress."""
 
 

@@ -1,6 +1,6 @@
 """Define the phases of a CA rotation, and derive a server's keys from its current phase.
 
-A rotation replaces every CA, the ServiceAccount key, the admin token and the snapshot key. One file holds the
+A rotation replaces every CA, the ServiceAccount key, the admin token and the backup key. One file holds the
 old keys, the new keys and the phase. A server enters a phase by saving that file and restarting its
 components. At each start, `install` writes the keys of the saved phase, so a power cut does no harm.
 

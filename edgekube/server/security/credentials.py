@@ -109,7 +109,7 @@ def prepare(options: ServerOptions, paths: ServerPaths, *, now: datetime | None 
     key = _read_or_create(paths, server_files.SERVICE_ACCOUNT_KEY)
     token = _read_or_create(paths, "admin-token")
     if not stored_name(paths):
-        _read_or_create(paths, server_files.SNAPSHOT_KEY)
+        _read_or_create(paths, server_files.BACKUP_KEY)
         _read_or_create(paths, server_files.ENCRYPTION_CONFIG, create=lambda: encode_configuration(new_key()))
     # The name is written last, so its presence proves that all keys were created.
     claim_name(options.cluster, paths)

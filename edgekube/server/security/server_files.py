@@ -41,18 +41,18 @@ IDENTITY_FILES: Mapping[str, Validator] = {
 }
 """The files by which nodes, pods and users recognize the cluster, relative to the server's directory."""
 ENCRYPTION_CONFIG = "encryption-config.json"
-SNAPSHOT_KEY = "snapshot.key"
+BACKUP_KEY = "backup.key"
 ROTATION = "rotation.json"
 SECRET_FILES: Mapping[str, Callable[[], bytes]] = {
     SERVICE_ACCOUNT_KEY: pki.new_key,
     "admin-token": lambda: secrets.token_urlsafe(32).encode(),
-    SNAPSHOT_KEY: lambda: secrets.token_hex(KEY_BYTES).encode() + b"\n",
+    BACKUP_KEY: lambda: secrets.token_hex(KEY_BYTES).encode() + b"\n",
 }
 """The secrets apart from CAs that a CA rotation replaces, with the function that creates each one."""
 ROTATED_FILES = (*(f"tls/{name}-ca.{part}" for name in AUTHORITIES for part in ("key", "crt")), *SECRET_FILES)
 CONSTANT_FILES: Mapping[str, Validator] = {
     **IDENTITY_FILES,
-    SNAPSHOT_KEY: lambda data: re.fullmatch(rb"\s*[0-9a-fA-F]{64}\s*", data),
+    BACKUP_KEY: lambda data: re.fullmatch(rb"\s*[0-9a-fA-F]{64}\s*", data),
     "admin-token": re.compile(rb"[\w-]{43}\s*").fullmatch,
 }
 """The files that a running server never changes."""

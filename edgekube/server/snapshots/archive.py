@@ -3,8 +3,8 @@
 A snapshot is one encrypted file. It contains the store, the keys that encrypt its Secrets, and the cluster's
 CAs.
 
-The snapshot key is separate from the keys for Secrets. Only a CA rotation replaces it.
-To restore a snapshot on another machine, that machine needs the snapshot key.
+The backup key is separate from the keys for Secrets. Only a CA rotation replaces it.
+To restore a snapshot on another machine, that machine needs the backup key.
 """
 
 import asyncio
@@ -13,8 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from edgekube.api.errors import ServiceUnavailable
-from edgekube.apiserver.base.request import Request, Response
+from edgekube.api.edge.backups import SNAPSHOT_MAGIC
 from edgekube.apiserver.cache.store_keys import ROOT
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import KEY_BYTES, ValueCipher, open_file, seal_file
@@ -24,7 +23,6 @@ from edgekube.server.security.secrets_encryption import SecretsEncryption
 from edgekube.server.security.server_files import read_identity_files
 from edgekube.server.snapshots.digest import DataDigest
 
-MAGIC = b"edgekube snapshot 1\n"
 PURPOSE = "snapshot"
 PAGE_SIZE = 200
 
@@ -44,7 +42,7 @@ class SnapshotContent(msgspec.Struct, frozen=True):
 
 
 def read_key(path: Path) -> bytes:
-    """Read the snapshot key from a file.
+    """Read the backup key from a file.
 
     Raises:
         StoreError: The file is unreadable or does not contain a valid key.
@@ -52,15 +50,15 @@ def read_key(path: Path) -> bytes:
     try:
         key = bytes.fromhex(read_mirrored(path).decode().strip())
     except (ValueError, OSError, DamagedFile) as error:
-        raise StoreError(f"{path}: cannot read the snapshot key: {error}") from error
+        raise StoreError(f"{path}: cannot read the backup key: {error}") from error
     if len(key) != KEY_BYTES:
-        raise StoreError(f"{path}: invalid snapshot key: it must have {2 * KEY_BYTES} hexadecimal digits")
+        raise StoreError(f"{path}: invalid backup key: it must have {2 * KEY_BYTES} hexadecimal digits")
     return key
 
 
 def seal_snapshot(content: SnapshotContent, key: bytes) -> bytes:
     """Encode and encrypt a snapshot."""
-    return MAGIC + seal_file(key, msgspec.msgpack.encode(content), PURPOSE)
+    return SNAPSHOT_MAGIC + seal_file(key, msgspec.msgpack.encode(content), PURPOSE)
 
 
 def open_snapshot(data: bytes, key: bytes) -> SnapshotContent:
@@ -69,13 +67,15 @@ def open_snapshot(data: bytes, key: bytes) -> SnapshotContent:
     Raises:
         StoreError: The key is wrong, or the snapshot is damaged.
     """
-    if not data.startswith(MAGIC):
+    if not data.startswith(SNAPSHOT_MAGIC):
         raise StoreError("the file is not a snapshot, or is damaged")
-    return msgspec.msgpack.decode(open_file(key, data.removeprefix(MAGIC), PURPOSE), type=SnapshotContent)
+    return msgspec.msgpack.decode(
+        open_file(key, data.removeprefix(SNAPSHOT_MAGIC), PURPOSE), type=SnapshotContent
+    )
 
 
 class Snapshots:
-    """Takes snapshots of the store, one at a time, and serves them to administrators."""
+    """Takes snapshots of the store, one at a time."""
 
     def __init__(self, encryption: SecretsEncryption, key: Path) -> None:
         self._encryption = encryption
@@ -83,18 +83,11 @@ class Snapshots:
         self._root = key.parent
         self._lock = asyncio.Lock()
 
-    async def get(self, _request: Request) -> Response:
-        """Handle a request to download a new snapshot."""
-        try:
-            return Response(body=await self.take(), content_type="application/octet-stream")
-        except StoreError as error:
-            raise ServiceUnavailable(str(error)) from error
-
     async def take(self) -> bytes:
         """Take a snapshot and return it as an encrypted file.
 
         Raises:
-            StoreError: The store is damaged or cannot be copied, or the snapshot key is lost.
+            StoreError: The store is damaged or cannot be copied, or the backup key is lost.
         """
         async with self._lock:
             with tempfile.TemporaryDirectory() as folder:
@@ -119,13 +112,9 @@ class Snapshots:
                 return digest.result()
             after = page.records[-1].key
 
-    async def get_key(self, _request: Request) -> Response:
-        """Handle a request for the key that encrypts snapshots, which is returned in hexadecimal."""
-        return Response(body=self.export_key(), content_type="text/plain")
-
-    def export_key(self) -> bytes:
-        """Return the content of a key file for the snapshots. Raise StoreError if the key is lost."""
-        return f"{read_key(self._key_file).hex()}\n".encode()
+    def key(self) -> str:
+        """Return the backup key in hexadecimal. Raise StoreError if it is lost."""
+        return read_key(self._key_file).hex()
 
     def _encrypt(self, path: Path, keys: dict[str, bytes]) -> bytes:
         """Check that a copy of the store can be read and decrypted with `keys`, and return the snapshot."""

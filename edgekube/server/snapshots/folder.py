@@ -5,7 +5,10 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from edgekube.api.edge.backups import Backup
 from edgekube.apiserver.store.base import StoreError
+from edgekube.config.paths import ServerPaths
+from edgekube.lib.clock import format_time
 from edgekube.server.snapshots.archive import SnapshotContent, open_snapshot
 
 NAME = re.compile(r"snapshot-(\d+)-(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z")
@@ -30,6 +33,13 @@ def saved_snapshots(folder: Path) -> list[SavedSnapshot]:
         for file in folder.glob("*")
         if (match := NAME.fullmatch(file.name))
     )
+
+
+def local_backups(paths: ServerPaths) -> list[Backup]:
+    """Return the snapshot from before the last upgrade, followed by the scheduled ones, oldest first."""
+    times = {path: format_time(path.stat().st_mtime) for path in paths.root.glob("before-upgrade.snapshot")}
+    times |= {each.path: each.created for each in saved_snapshots(paths.snapshots)}
+    return [Backup(id=path.name, time=time, path=str(path)) for path, time in times.items()]
 
 
 def read_verified(path: Path, key: bytes) -> SnapshotContent | None:

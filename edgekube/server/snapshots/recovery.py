@@ -15,7 +15,7 @@ from edgekube.server.security import ca_rotation, server_files
 from edgekube.server.security.secrets_encryption import encode_configuration
 from edgekube.server.snapshots.archive import SnapshotContent, read_key, seal_snapshot
 from edgekube.server.snapshots.folder import SavedSnapshot, read_verified, saved_snapshots
-from edgekube.server.snapshots.restore import complete_restore, has_snapshot_key
+from edgekube.server.snapshots.restore import complete_restore, has_backup_key
 
 CHECK_INTERVAL_SECONDS = 600.0
 REPLACEABLE_FILES = {
@@ -68,10 +68,10 @@ def _move_snapshots_to_new_keys(paths: ServerPaths) -> None:
     They then stay usable, and restoring one cannot bring back a key that was stolen.
     """
     rotation = ca_rotation.load(paths.root)
-    if rotation is None or rotation.signing != rotation.new or server_files.SNAPSHOT_KEY not in rotation.old:
+    if rotation is None or rotation.signing != rotation.new or server_files.BACKUP_KEY not in rotation.old:
         return
     old_key, new_key = (
-        bytes.fromhex(files[server_files.SNAPSHOT_KEY].decode()) for files in (rotation.old, rotation.new)
+        bytes.fromhex(files[server_files.BACKUP_KEY].decode()) for files in (rotation.old, rotation.new)
     )
     identity = {name: data for name, data in rotation.new.items() if name in server_files.IDENTITY_FILES}
     for snapshot in saved_snapshots(paths.snapshots):
@@ -123,7 +123,7 @@ def _recover_from_snapshot(paths: ServerPaths, names: list[str], *, problems: Pr
 def _key_lost(paths: ServerPaths, names: list[str]) -> Problem:
     """Return the problem for files that no readable snapshot contains, with a command if one can help."""
     variant = ""
-    if saved_snapshots(paths.snapshots) and not has_snapshot_key(paths):
+    if saved_snapshots(paths.snapshots) and not has_backup_key(paths):
         variant = "SnapshotKeyLost"
     elif names == [server_files.ENCRYPTION_CONFIG] and not paths.member.exists():
         variant = "Empty"
@@ -135,7 +135,7 @@ def _key_lost(paths: ServerPaths, names: list[str]) -> Problem:
         variant=variant,
         values={
             "snapshots": str(paths.snapshots),
-            "key": str(paths.snapshot_key.absolute()),
+            "key": str(paths.backup_key.absolute()),
             "command": _restore_command(paths, "--empty"),
         },
     )
@@ -143,7 +143,7 @@ def _key_lost(paths: ServerPaths, names: list[str]) -> Problem:
 
 def _restore_command(paths: ServerPaths, source: str, *, force: bool = False) -> str:
     flags = ("--data-dir", str(paths.root.absolute()), "--restart", *(["--force"] if force else []))
-    return shlex.join(("sudo", "edgekube", "snapshot", "restore", source, *flags))
+    return shlex.join(("sudo", "edgekube", "backup", "restore", source, *flags))
 
 
 def restore_problem(
@@ -184,10 +184,10 @@ def restore_problem(
 def newest_intact(paths: ServerPaths) -> tuple[SavedSnapshot, SnapshotContent] | None:
     """Return the newest snapshot of this server's cluster that verifies, or None if there is none."""
     try:
-        key = read_key(paths.snapshot_key)
+        key = read_key(paths.backup_key)
     except StoreError:
         return None
-    # After `snapshot restore --force`, the directory also holds snapshots of the previous cluster.
+    # After `backup restore --force`, the directory also holds snapshots of the previous cluster.
     name = "tls/server-ca.crt"
     authority = None
     with suppress(OSError, DamagedFile):

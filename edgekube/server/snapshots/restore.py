@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from edgekube.api.edge import join_tokens
+from edgekube.api.edge.backups import SNAPSHOT_MAGIC
 from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
 from edgekube.api.resource import Key
 from edgekube.apiserver.cache.store_keys import path_of, prefix_of
@@ -39,7 +40,7 @@ from edgekube.server.security.ca_rotation import SERVER_CA
 from edgekube.server.security.revocations import removed_boards, spent_tokens
 from edgekube.server.security.secrets_encryption import Keys, encode_configuration, load_keys, new_key
 from edgekube.server.security.server_files import read_identity_files, write_identity_files
-from edgekube.server.snapshots.archive import MAGIC, open_snapshot, read_key
+from edgekube.server.snapshots.archive import open_snapshot, read_key
 
 KUBE_SYSTEM_KEY = path_of(NAMESPACES, Key("", "kube-system"))
 PRE_RESTORE_IDENTITY_DIR = "identity.before-restore"
@@ -189,26 +190,29 @@ def decrypt_snapshot(
     Args:
         paths: The paths of the server's files.
         file: The snapshot. An unencrypted store file is also accepted and used as it is.
-        key_file: The file with the snapshot key. None means the key in the server's directory.
+        key_file: The file with the backup key. None means the key in the server's directory.
 
     Raises:
         RestoreError: The key file is missing, or the snapshot cannot be decrypted with it.
         StoreError: The key file is invalid.
     """
-    if not file.is_file() or not _starts_with(file, MAGIC):
+    if not file.is_file() or not _starts_with(file, SNAPSHOT_MAGIC):
         yield OpenedSnapshot(file)
         return
-    key_file = key_file or paths.snapshot_key
+    key_file = key_file or paths.backup_key
     if not (key_file.exists() or copy_of(key_file).exists()):
         raise RestoreError(
             f"{file} is encrypted, and {key_file} does not exist. Use --key-file FILE with the "
-            "key that `edgekube snapshot key` printed on the old server"
+            "key that `edgekube backup key` printed on the old server"
         )
     key = read_key(key_file)
     try:
         content = open_snapshot(file.read_bytes(), key)
     except StoreError as error:
-        raise RestoreError(f"{file} cannot be read with {key_file}: {error}") from error
+        raise RestoreError(
+            f"{file} cannot be read with {key_file}: {error}. If the key has changed since, as in a CA "
+            "rotation, pass the earlier key with --key-file"
+        ) from error
     private_folder(paths.root)
     state = paths.root / "snapshot.opened"
     write_atomic(state, content.state)
@@ -278,8 +282,8 @@ def restore_snapshot(
     known = _encryption_keys(paths)
     if snapshot.keys:
         files[server_files.ENCRYPTION_CONFIG] = encode_configuration({**known, **snapshot.keys})
-    if snapshot.key and not has_snapshot_key(paths):
-        files[server_files.SNAPSHOT_KEY] = f"{snapshot.key.hex()}\n".encode()
+    if snapshot.key and not has_backup_key(paths):
+        files[server_files.BACKUP_KEY] = f"{snapshot.key.hex()}\n".encode()
     if member:
         files[paths.member.name] = member
     journal = _Journal(state=backup.serialize(snapshot.state), files=files, revoked=revoked)
@@ -287,10 +291,10 @@ def restore_snapshot(
     complete_restore(paths)
 
 
-def has_snapshot_key(paths: ServerPaths) -> bool:
-    """Return whether the server's snapshot key or its second copy is intact."""
+def has_backup_key(paths: ServerPaths) -> bool:
+    """Return whether the server's backup key or its second copy is intact."""
     try:
-        server_files.read_file(paths.root, server_files.SNAPSHOT_KEY)
+        server_files.read_file(paths.root, server_files.BACKUP_KEY)
     except (FileNotFoundError, DamagedFile):
         return False
     return True

@@ -10,20 +10,11 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated
-
-import msgspec
 
 from edgekube.api import cron
-from edgekube.api.errors import ServiceUnavailable
-from edgekube.apiserver.base.request import Request, Response
-from edgekube.apiserver.base.routes import (
-    json_body,
-    json_response,
-)
 from edgekube.apiserver.store.base import StoreError
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import race
@@ -32,7 +23,7 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.files import sync_folder, write_atomic
 from edgekube.lib.problems import Problem, Problems
 from edgekube.server.snapshots.archive import Snapshots, read_key
-from edgekube.server.snapshots.folder import read_verified, saved_snapshots
+from edgekube.server.snapshots.folder import local_backups, read_verified, saved_snapshots
 
 log = logging.getLogger(__name__)
 
@@ -47,10 +38,6 @@ DAMAGED = "SnapshotDamaged"
 
 Digests = dict[Path, bytes | None]
 """The digest of the data in each snapshot file, oldest first. None means that the file is damaged."""
-
-
-class _PruneRequest(msgspec.Struct):
-    retention: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
 def plan_pruning(digests: Digests, retention: int) -> list[Path]:
@@ -70,7 +57,7 @@ class ScheduledSnapshots:
     Args:
         snapshots: The source of new snapshots.
         paths: The paths of the server's files.
-        retention: The number of intact snapshots to keep.
+        retention: Returns the number of intact snapshots to keep.
         problems: Receives failures and damaged snapshots.
         clock: Returns the Unix time in seconds.
     """
@@ -80,7 +67,7 @@ class ScheduledSnapshots:
         snapshots: Snapshots,
         paths: ServerPaths,
         *,
-        retention: int,
+        retention: Callable[[], int],
         problems: Problems,
         clock: Clock = time.time,
     ) -> None:
@@ -99,7 +86,7 @@ class ScheduledSnapshots:
             schedule: The cron schedule in UTC.
             has_node: Returns whether the cluster has a node. A snapshot without nodes is of little use.
         """
-        await self._repeat_until_success(self._verify)
+        await self._repeat_until_success(self.verify)
         await asyncio.sleep(SETTLE_SECONDS)
         while True:
             had_node = has_node()
@@ -135,14 +122,14 @@ class ScheduledSnapshots:
         kubeconfig = str(paths.kubeconfig.absolute())
         message = f"the server cannot take a snapshot: {error}"
         try:
-            read_key(paths.snapshot_key)
+            read_key(paths.backup_key)
         except StoreError:
             root = str(paths.root.absolute())
             return Problem(
                 reason=FAILED,
                 message=message,
                 variant="KeyLost",
-                values={"key": str(paths.snapshot_key), "root": root, "kubeconfig": kubeconfig},
+                values={"key": str(paths.backup_key), "root": root, "kubeconfig": kubeconfig},
             )
         return Problem(
             reason=FAILED,
@@ -158,13 +145,13 @@ class ScheduledSnapshots:
             OSError: The snapshot cannot be written.
         """
         async with self._lock:
-            digests = await self._verify()
+            digests = await self.verify()
             newest = next((path for path in reversed(digests) if digests[path] is not None), None)
             if newest is None or digests[newest] != await self._snapshots.digest():
                 newest, digest = await asyncio.to_thread(self._write, await self._snapshots.take())
                 log.info("saved %s", newest)
                 digests[newest] = digest
-                await self._delete(digests, plan_pruning(digests, self._retention))
+                await self._delete(digests, plan_pruning(digests, self._retention()))
             self._problems.clear(FAILED)
             self._retry_now.set()
             return newest
@@ -178,20 +165,20 @@ class ScheduledSnapshots:
         path = folder / f"snapshot-{number}-{datetime.fromtimestamp(self._clock(), UTC):%Y%m%dT%H%M%SZ}"
         write_atomic(path, data)
         sync_folder(self._paths.root)
-        content = read_verified(path, read_key(self._paths.snapshot_key))
+        content = read_verified(path, read_key(self._paths.backup_key))
         if content is None:
             path.unlink()
             raise StoreError(f"a new snapshot in {folder} was damaged when it was read back from the disk")
         return path, content.digest
 
-    async def _verify(self) -> Digests:
+    async def verify(self) -> Digests:
         """Read all snapshots from the disk, and report the damaged ones."""
         digests = await asyncio.to_thread(self._read_digests)
         self._report_damage(digests)
         return digests
 
     def _read_digests(self) -> Digests:
-        key = read_key(self._paths.snapshot_key)
+        key = read_key(self._paths.backup_key)
         return {
             each.path: content.digest if (content := read_verified(each.path, key)) else None
             for each in saved_snapshots(self._paths.snapshots)
@@ -204,7 +191,7 @@ class ScheduledSnapshots:
                     reason=DAMAGED,
                     message=f"these snapshots in {self._paths.snapshots} are damaged or have another key: "
                     f"{', '.join(damaged)}",
-                    values={"kubeconfig": str(self._paths.kubeconfig.absolute())},
+                    values={"names": ",".join(damaged), "kubeconfig": str(self._paths.kubeconfig.absolute())},
                 )
             )
         else:
@@ -215,46 +202,15 @@ class ScheduledSnapshots:
             await asyncio.to_thread(path.unlink)
         self._report_damage({path: digest for path, digest in digests.items() if path not in surplus})
 
-    async def handle_save(self, _request: Request) -> Response:
-        """Handle an administrator's request to bring the server's snapshots up to date now."""
-        try:
-            newest = await self.save_if_changed()
-        except (StoreError, OSError) as error:
-            raise ServiceUnavailable(str(error)) from error
-        return json_response({"location": str(newest)})
-
-    async def handle_list(self, _request: Request) -> Response:
-        """Handle an administrator's request to list the scheduled snapshots, oldest first."""
-        entries = [
-            {
-                "name": each.path.name,
-                "location": str(each.path),
-                "size": each.path.stat().st_size,
-                "created": each.created,
-            }
-            for each in saved_snapshots(self._paths.snapshots)
-        ]
-        return json_response({"snapshots": entries})
-
-    async def handle_prune(self, request: Request) -> Response:
-        """Handle an administrator's request to delete the damaged and the oldest scheduled snapshots.
-
-        The body is a JSON object whose optional `retention` field is the number of snapshots to keep. Without
-        that field, the configured retention applies.
-
-        Raises:
-            BadRequest: The request body is malformed.
-        """
-        retention = json_body(request, _PruneRequest).retention
+    async def remove(self, names: Collection[str]) -> list[str]:
+        """Delete the named snapshots except for the newest intact one, and return the deleted names."""
         async with self._lock:
-            try:
-                digests = await self._verify()
-            except StoreError as error:
-                raise ServiceUnavailable(str(error)) from error
-            old = plan_pruning(digests, self._retention if retention is None else retention)
-            surplus = [path for path, digest in digests.items() if digest is None or path in old]
+            digests = await self.verify()
+            kept = [path for path, digest in digests.items() if digest is not None][-1:]
+            named = (Path(each.path) for each in local_backups(self._paths) if each.id in names)
+            surplus = [path for path in named if path not in kept]
             await self._delete(digests, surplus)
-        return json_response({"deleted": [path.name for path in surplus]})
+        return [path.name for path in surplus]
 
 
 async def _settle_after(condition: Callable[[], bool]) -> None:

@@ -41,7 +41,7 @@ def exclusive_use(paths: ServerPaths, *, stop_server: bool = False) -> Iterator[
         if not (_try_lock(handle) or (stop_server and _take_over(handle))):
             raise StoreUnavailable(
                 f"{paths.root} is in use by a server or a restore. Stop the server first. "
-                "`edgekube snapshot restore` does that if you add --restart"
+                "`edgekube backup restore` does that if you add --restart"
             )
         yield
     finally:

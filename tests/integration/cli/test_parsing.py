@@ -68,7 +68,7 @@ def test_completion_command_prints_a_script_for_each_shell(shell):
     assert result.returncode == 0
 
 
-@pytest.mark.parametrize(("typed", "command"), [("sna", "snapshot"), ("port-", "port-forward")])
+@pytest.mark.parametrize(("typed", "command"), [("bac", "backup"), ("port-", "port-forward")])
 def test_shell_completion_completes_command_names(typed, command, tmp_path):
     line = f"edgekube --context x {typed}"
     output_file = tmp_path / "answer"

@@ -18,10 +18,10 @@ def files():
 def test_bash_completes_the_options_of_a_subcommand_with_the_packaged_script(files):
     script = files["usr/share/bash-completion/completions/edgekube"].decode()
     script += """
-    COMP_LINE='edgekube snapshot restore --re' COMP_POINT=30 COMP_TYPE=9
+    COMP_LINE='edgekube backup restore --res' COMP_POINT=29 COMP_TYPE=9
     $(complete -p edgekube | grep -o '_python_argcomplete[a-z_]*') edgekube
     echo "${COMPREPLY[@]}"
     """
     env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
     output = subprocess.check_output(["bash", "-c", script], env=env, text=True)
-    assert set(output.split()) == {"--restart", "--remove-node"}
+    assert set(output.split()) == {"--restart"}

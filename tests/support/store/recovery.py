@@ -22,7 +22,7 @@ async def paths(tmp_path):
         paths.snapshots.mkdir()
         for name in (OLDER, NEWER):
             await put(encryption.store, SECRET, name.encode())
-            (paths.snapshots / name).write_bytes(await Snapshots(encryption, paths.snapshot_key).take())
+            (paths.snapshots / name).write_bytes(await Snapshots(encryption, paths.backup_key).take())
         await put(encryption.store, SECRET, b"current")
     return paths
 

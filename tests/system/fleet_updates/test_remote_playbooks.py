@@ -98,11 +98,6 @@ def test_reboot_playbook_waits_for_a_board_behind_nat(laptop):
     assert SHOP1.run(f"cat {BOOT_ID}") != before
 
 
-def test_backup_playbook_fetches_the_volumes_of_boards_behind_nat(laptop):
-    laptop.play("backup", "--limit=pi0,shop2", backup_volumes=True)
-    assert list(laptop.home.glob("backups/*/latest/volumes-shop2.tar.gz"))
-
-
 def test_remove_node_playbook_uninstalls_a_board_behind_nat(laptop):
     laptop.play("remove_node", node="shop2")
     assert laptop.nodes().keys() == {"pi0", "shop1"}

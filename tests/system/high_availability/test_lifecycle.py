@@ -265,7 +265,7 @@ def test_cluster_reset_flag_recovers_from_losing_two_of_three_servers_and_both_c
 
 def test_snapshot_restored_on_one_server_takes_effect_on_all_servers(control_plane):
     file = str(control_plane.lab.options.directory / "snapshot")
-    checked_stdout(control_plane.edgekube("server2", "snapshot", "save", file))
+    checked_stdout(control_plane.edgekube("server2", "backup", "export", file))
     later = create(control_plane, "server2", "after-snapshot")
     spec = control_plane.call("", f"{CORE}/pods/node1")["spec"] | {"terminationGracePeriodSeconds": 1}
     spec["containers"][0]["command"] = command = ["sleep", str(10**6 + os.getpid())]
@@ -281,7 +281,7 @@ def test_snapshot_restored_on_one_server_takes_effect_on_all_servers(control_pla
         connection.stream(watch) as events,
     ):
         control_plane.lab.power("server1", "off")
-        control_plane.offline("server1", "snapshot", "restore", file)
+        control_plane.offline("server1", "backup", "restore", file)
         control_plane.lab.power("server1", "on")
         assert_cluster_intact(control_plane)
         with contextlib.suppress(ConnectionError):
@@ -295,7 +295,7 @@ def test_servers_that_each_restore_same_snapshot_form_one_cluster(control_plane)
     for name in control_plane.names:
         control_plane.lab.power(name, "off")
         control_plane.offline(
-            name, "snapshot", "restore", str(control_plane.lab.options.directory / "snapshot")
+            name, "backup", "restore", str(control_plane.lab.options.directory / "snapshot")
         )
     control_plane.lab.power("server2", "on")
     control_plane.wait_healthy("server2")
@@ -348,19 +348,20 @@ def test_migration_from_etcd_to_sqlite_and_back_keeps_data_and_containers(contro
         *flags,
     )
     for store in ("sqlite", "etcd"):
-        lab._machines.start("server2", (("server", (*argv, "--snapshot-schedule-cron", "@every 5s")),))
+        lab._machines.start("server2", (("server", argv),))
         lab.plug("server2")
         control_plane.wait_logs("server2")
         assert (root / "state.db").exists() == (store == "sqlite")
         assert control_plane.containers("server2") == control_plane.first_containers
         assert control_plane.call("server2", f"{CORE}/secrets/kept")["data"] == {"password": PASSWORD}
         revisions.append(revision_of(create(control_plane, "server2", f"on-{store}")))
+        checked_stdout(control_plane.edgekube("server2", "backup", "add", "server"))
         eventually(
-            lambda: "snapshot-" in control_plane.edgekube("server2", "snapshot", "ls").stdout,
+            lambda: "snapshot-" in control_plane.edgekube("server2", "backup", "list").stdout,
             "a snapshot is taken",
         )
-        checked_stdout(control_plane.edgekube("server2", "snapshot", "prune", "--snapshot-retention", "0"))
-        assert "snapshot-" in control_plane.edgekube("server2", "snapshot", "ls").stdout
+        checked_stdout(control_plane.edgekube("server2", "backup", "remove", "server", "--yes"))
+        assert "snapshot-" in control_plane.edgekube("server2", "backup", "list").stdout
         lab.power("server2", "off")
         control_plane.offline("server2", "admin", "store", "migrate", "--to", "etcd")
     assert revisions == sorted(set(revisions))

@@ -214,11 +214,11 @@ def test_deleted_node_stays_locked_out_despite_finalizers_and_snapshot_restore(
         )
 
     def snapshot(action, *flags):
-        args = ("snapshot", action, tmp_path / "snapshot", *flags)
+        args = ("backup", action, tmp_path / "snapshot", *flags)
         subprocess.run([sys.executable, "-m", "edgekube.cli.main", *args], check=True, timeout=60)
 
     server = cluster.lab.options.directory / "server1" / "server"
-    snapshot("save", "--kubeconfig", server / "admin.kubeconfig")
+    snapshot("export", "--kubeconfig", server / "admin.kubeconfig")
     finalizer_patch = {"metadata": {"finalizers": ["example.com/stay"]}}
     assert call("PATCH", "/api/v1/nodes/node1", finalizer_patch)[0] == 403
     cluster.kubectl("patch", "node", "node1", "-p", json.dumps(finalizer_patch))

@@ -49,10 +49,10 @@ def destination(tmp_path_factory):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, destination):
     with running_lab(tmp_path_factory.mktemp("backup") / "lab", name="backup", nodes=2, sites=1) as running:
-        assert "edgekube backup configure" in backup(running, "run", fails=True)
+        assert "server: saved locally" in backup(running, "add")
         rarely = ("--schedule=0 0 29 2 *", "--verify-schedule=0 0 29 2 *")
         printed = backup(running, "configure", str(destination), *rarely)
-        assert backup(running, "key").strip() in printed.split()
+        assert "edgekube backup key" in printed
         yield running
 
 
@@ -141,7 +141,7 @@ def status_for_node(cluster, node, method, path):
 def test_changing_one_setting_keeps_the_others_and_hides_the_key(cluster):
     key = backup(cluster, "key").strip()
     printed = backup(cluster, "configure", "--keep-daily=0")
-    assert "last 3, daily 0, weekly 4" in printed
+    assert "last 5, daily 0, weekly 4" in printed
     assert "0 0 29 2 *" in printed
     assert key not in printed
     assert "cron schedule" in backup(cluster, "configure", "--schedule=nightly", fails=True)
@@ -152,7 +152,7 @@ def test_database_that_is_written_during_its_backup_is_restored_consistently(clu
     app = App(cluster, "bank", script=WRITER)
     wait(lambda: len(app.log()) > 1, "the writer commits transactions")
     before = int(app.log()[-1])
-    backup(cluster, "run", "bank")
+    backup(cluster, "add", "bank")
     after = int(app.log()[-1]) + 50
     wait(lambda: int(app.log()[-1]) > after, "the writer continues after the freeze")
 
@@ -173,7 +173,7 @@ def test_namespace_is_restored_including_a_claim_that_was_created_again(cluster)
     outside = App(cluster, "orders", node="node2")
     for app in (kept, deleted, outside):
         app.write(f"old {app.name}")
-    assert "server: backed up" in backup(cluster, "run")
+    assert "server: backed up" in backup(cluster, "add")
     moment = max(each["time"] for each in json.loads(backup(cluster, "list", "-o", "json"))["items"])
     deleted.kubectl("delete", "pod/pictures", "pvc/pictures")
     created = App(cluster, "pictures", namespace="shop", node="node2")
@@ -188,8 +188,8 @@ def test_namespace_is_restored_including_a_claim_that_was_created_again(cluster)
     created.expect("old pictures")
     outside.expect("new")
 
-    assert "still exists" in backup(cluster, "delete", kept.volume, "--yes", fails=True)
-    backup(cluster, "delete", deleted.volume, "--yes")
+    assert "still exists" in backup(cluster, "remove", kept.volume, "--yes", fails=True)
+    backup(cluster, "remove", deleted.volume, "--yes")
     listed = backup(cluster, "list", "--namespace=shop")
     assert [each.volume in listed for each in (kept, deleted, outside)] == [True, False, False]
 
@@ -197,7 +197,7 @@ def test_namespace_is_restored_including_a_claim_that_was_created_again(cluster)
 def test_restore_of_a_damaged_backup_keeps_the_present_data(cluster, destination):
     app = App(cluster, "damaged")
     app.write("old")
-    backup(cluster, "run", "damaged")
+    backup(cluster, "add", "damaged")
     assert "intact" in backup(cluster, "verify", "damaged")
     app.write("new")
     for pack in destination.glob(f"**/{app.volume}/data/*/*"):
@@ -216,7 +216,7 @@ def postponed(cluster):
     app.newest_backup()
     cluster.kubectl("annotate", "node/node1", "edgekube.io/data-budget=1k")
     app.kubectl("wait", "node/node1", "--for=condition=OverBudget", "--timeout=5m")
-    assert "stays requested" in backup(cluster, "run", "metered", "--timeout=2s", fails=True)
+    assert "stays requested" in backup(cluster, "add", "metered", "--timeout=2s", fails=True)
     wait(lambda: "spent today's edgekube.io/data-budget" in str(app.status()), "the backup waits")
     yield app
     cluster.kubectl("annotate", "node/node1", "edgekube.io/data-budget-")

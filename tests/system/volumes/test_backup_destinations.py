@@ -81,7 +81,8 @@ def remote(request):
 
 async def test_backup_survives_wrong_credentials_and_an_outage(remote, server):
     async def succeeds(method, path, **body):
-        return (await server.request(method, path, **body))[0] == 200
+        code, result = await server.request(method, path, **body)
+        return code == 200 and "error" not in result
 
     port, command, destination, mistakes = remote
     content = random.Random(0).randbytes(5 << 20)
@@ -103,7 +104,7 @@ async def test_backup_survives_wrong_credentials_and_an_outage(remote, server):
     assert f"cannot use the backup destination {destination['url']}" in status.error
     # rclone 1.60 does not log why it cannot list an S3 bucket.
     _, failure = await server.request("GET", BACKUPS_PATH)
-    assert re.search("connection refused|Check the connection", failure["message"])
+    assert re.search("connection refused|Check the connection", failure["error"])
 
     async with listening(port, command):
         await until(lambda: succeeds("GET", BACKUPS_PATH), seconds=60, interval=1)

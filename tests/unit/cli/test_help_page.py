@@ -177,10 +177,10 @@ def test_options_may_precede_a_subcommand(line, name, rest):
     ("line", "message"),
     [
         ("token", "specify a subcommand: add, list"),
-        ("snapshot restor x", 'unknown subcommand "restor"; did you mean restore'),
+        ("backup restor x", 'unknown subcommand "restor"; did you mean restore'),
         ("help token nope", 'unknown subcommand "nope"'),
         ("help nope", 'unknown command "nope"'),
-        ("snapshot save --restart", "unknown option: --restart.*\nSee 'edgekube snapshot save --help'"),
+        ("backup add --restart", "unknown option: --restart.*\nSee 'edgekube backup add --help'"),
     ],
 )
 def test_wrong_subcommand_is_explained(line, message):

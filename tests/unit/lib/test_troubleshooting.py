@@ -12,6 +12,7 @@ from edgekube.lib.troubleshooting import (
     with_pointer,
     without_pointer,
 )
+
 from tests.support.paths import REPO_ROOT
 
 

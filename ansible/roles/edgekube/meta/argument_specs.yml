@@ -66,7 +66,7 @@ argument_specs:
         description: The kubeconfig on the control node to which the context is added. The default is the file that kubectl uses.
         type: path
       cluster_context:
-        description: The name of the kubeconfig context and of the cluster's backup directory. The default is C(edgekube).
+        description: The name of the kubeconfig context. The default is C(edgekube).
         type: str
       edgekube_program:
         description: The edgekube executable on the control node. Set it in the inventory or with C(-e).

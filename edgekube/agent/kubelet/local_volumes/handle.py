@@ -19,6 +19,7 @@ from edgekube.api.edge.local_volumes import (
     VolumePlacement,
 )
 from edgekube.lib.aio import DaemonThreads
+from edgekube.protocol.base import Stream
 from edgekube.protocol.wire import LocalVolumeReport
 
 T = TypeVar("T")
@@ -43,6 +44,8 @@ class NodeVolume:
         self.status = VolumeNodeStatus(node=placement.node, epoch=volume.spec.epoch)
         self.needs_check = asyncio.Event()
         """Wakes the worker."""
+        self.upload: asyncio.Future[tuple[Stream, asyncio.Event]] | None = None
+        """While an import waits, this takes the client's stream, and an event to set after its use."""
         self._users = users
         self._send = send
         self._threads = DaemonThreads(limit=1)

@@ -11,7 +11,9 @@ from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.local_volumes.worker import VolumeWorker
+from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.api.edge.local_volumes import LocalVolume, placement_of, primary_of
+from edgekube.api.errors import ServiceUnavailable
 from edgekube.api.resource import Key
 from edgekube.client.control.object_cache import Lister
 from edgekube.config.kubelet import KubeletConfig
@@ -19,6 +21,7 @@ from edgekube.lib.aio import Signal
 from edgekube.lib.filesystem.files import has_content, write_unsynced
 from edgekube.lib.supervisor import Component, Restart, supervise
 from edgekube.lib.tasks import time_limit
+from edgekube.protocol.base import Stream, StreamRequest
 from edgekube.protocol.wire import LocalVolumeReport
 
 CHECK_TIMEOUT_SECONDS = 10.0
@@ -93,6 +96,21 @@ class LocalVolumes:
         if worker is None or Path(primary.path) != path:
             return f"the volume is not yet available at {primary.path}"
         return worker.refusal()
+
+    async def serve_archive(self, request: StreamRequest, stream: Stream) -> None:
+        """Serve a stream of the kind VOLUME_ARCHIVE. Raise ServiceUnavailable if that fails."""
+        from edgekube.agent.kubelet.local_volumes import archives  # noqa: PLC0415 - rarely used
+
+        worker = self._workers.get(request.volume)
+        if worker is None or worker.handle.placement.role != "Primary":
+            raise ServiceUnavailable("the volume is not on this node")
+        try:
+            if request.uid:
+                await archives.offer_archive(worker.handle, stream, request=request.uid)
+            else:
+                await archives.export_archive(worker.handle, stream)
+        except (VolumeError, OSError) as error:
+            raise ServiceUnavailable(str(error)) from error
 
     def _volume_changed(self, old: LocalVolume | None, new: LocalVolume | None) -> None:
         volume = new or old

@@ -252,6 +252,10 @@ class VolumeWorker:
         source = self.handle.volume.spec.source
         if source is None or source.type == "Empty":
             return scratch
+        if source.type == "Import":
+            from edgekube.agent.kubelet.local_volumes import archives  # noqa: PLC0415 - rarely used
+
+            return await archives.import_archive(self.handle, scratch)
         if source.type not in self._features.sources:
             raise VolumeError(f"this node does not support the source {source.type}")
         return await self._features.sources[source.type](self.handle, scratch)

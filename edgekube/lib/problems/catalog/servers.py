@@ -117,7 +117,7 @@ ENTRIES = {
         variants={
             "SnapshotKeyLost": Fix(
                 f"{_COPY_KEYS} The snapshots on this server cannot be read, because their key is lost too. "
-                "If you saved the output of `edgekube snapshot key`, run this command, paste the key, and "
+                "If you saved the output of `edgekube backup key`, run this command, paste the key, and "
                 "press Enter and Ctrl+D:",
                 "sudo install -m 600 /dev/stdin {key}",
             ),
@@ -145,13 +145,13 @@ ENTRIES = {
         summary="cannot take a snapshot",
         remedy="The existing snapshots are kept. Fix any other problem of the store, and make sure that "
         "{snapshots} is writable and has free space. To try again now, run:",
-        command="sudo edgekube snapshot save --kubeconfig {kubeconfig}",
+        command="sudo edgekube backup add server --kubeconfig {kubeconfig}",
         docs="server.md#a-snapshot-fails",
         variants={
             "KeyLost": Fix(
-                "If you saved the output of `edgekube snapshot key`, write it to {key}. Otherwise, the "
+                "If you saved the output of `edgekube backup key`, write it to {key}. Otherwise, the "
                 "existing snapshots are lost. To create a new key, run:",
-                "sudo edgekube snapshot new-key --data-dir {root} && sudo edgekube snapshot save "
+                "sudo edgekube backup new-key --data-dir {root} && sudo edgekube backup add server "
                 "--kubeconfig {kubeconfig}",
             )
         },
@@ -160,14 +160,14 @@ ENTRIES = {
         summary="has a damaged snapshot",
         remedy="The SD card may be failing, so also save a snapshot on another disk. To take a new snapshot "
         "if one is needed and delete the damaged ones, run:",
-        command="sudo edgekube snapshot save --kubeconfig {kubeconfig} && sudo edgekube snapshot prune "
-        "--kubeconfig {kubeconfig}",
+        command="sudo edgekube backup add server --kubeconfig {kubeconfig} && sudo edgekube backup remove "
+        "{names} --yes --kubeconfig {kubeconfig}",
         docs="server.md#a-snapshot-fails",
     ),
     "ServerBackupFailed": Entry(
         summary="could not be backed up",
         remedy="The existing backups are kept. After you have fixed the cause, run:",
-        command="sudo edgekube backup run",
+        command="sudo edgekube backup add",
         docs="server.md#the-backup-of-the-server-fails",
     ),
     "ManifestDamaged": Entry(

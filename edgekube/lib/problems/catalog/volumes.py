@@ -52,7 +52,7 @@ ENTRIES = {
     "BackupFailed": Entry(
         summary="could not be backed up",
         remedy="Check that the backup destination is reachable and has free space, and try again:",
-        command="edgekube backup run {name} -n {namespace}",
+        command="edgekube backup add {name} -n {namespace}",
         docs="volumes.md#a-backup-fails-or-is-overdue",
     ),
     "BackupOverdue": Entry(

@@ -90,7 +90,6 @@ async def start(tmp_path, monkeypatch):
         broker_port=free_port(),
         dashboard_port=free_port(),
         token_auth_file=tmp_path / "tokens",
-        snapshot_schedule_cron="off",
         discovery=False,
         disable=("traefik",),
     )
@@ -164,7 +163,7 @@ async def walk_routes(server):
 @pytest.mark.attack("user", "uses a route that bypasses authorization or the audit log")
 async def test_every_route_of_a_single_server_passes_the_filter_chain(start):
     server = await start()
-    assert await walk_routes(server) > {f"GET {PREFIX}/snapshot", f"POST {PREFIX}/dashboard-link"}
+    assert await walk_routes(server) > {f"GET {PREFIX}/backups/server", f"POST {PREFIX}/dashboard-link"}
 
 
 @pytest.mark.attack("user", "uses a route that bypasses authorization or the audit log")
@@ -207,8 +206,8 @@ async def test_every_route_of_servers_with_etcd_passes_the_filter_chain(etcd, st
 async def test_snapshots_the_web_page_and_nodes_leave_events_without_credentials(start):
     server = await start()
     plane = server.plane
-    key, _ = await server.call(f"GET {PREFIX}/snapshot-key", server.admin)
-    _, event = await server.call(f"GET {PREFIX}/snapshot", server.admin)
+    key, _ = await server.call(f"GET {PREFIX}/backups/key", server.admin)
+    _, event = await server.call(f"GET {PREFIX}/backups/server", server.admin)
     assert event["responseStatus"]["code"] == 200 and "responseObject" not in event
 
     link, _ = await server.call(f"POST {PREFIX}/dashboard-link", server.admin, {})

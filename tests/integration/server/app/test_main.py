@@ -142,9 +142,7 @@ async def test_single_server_works_after_each_loop_was_canceled_and_crashed(
     start, tmp_path, unprovoked_failures
 ):
     foreign = asyncio.all_tasks()
-    server, supervisor = await start(
-        snapshot_schedule_cron="0 0 * * *", disable=(), dashboard_broker_port=free_port()
-    )
+    server, supervisor = await start(disable=(), dashboard_broker_port=free_port())
     await enable_backups_and_mqtt(server, tmp_path)
     await check_workload(server, "before")
     await check_backups_and_mqtt(server, "before")

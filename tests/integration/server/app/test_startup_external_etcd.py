@@ -58,7 +58,7 @@ async def test_server_refuses_an_emptied_etcd_and_its_remedy_restores_a_snapshot
     async with started_server(paths) as encryption:
         await encryption.store.put(KUBE_SYSTEM_KEY, NAMESPACE, expected=0)
         paths.snapshots.mkdir()
-        snapshot = await Snapshots(encryption, paths.snapshot_key).take()
+        snapshot = await Snapshots(encryption, paths.backup_key).take()
         (paths.snapshots / "snapshot-1-20300101T000000Z").write_bytes(snapshot)
     assert [await start("first"), await start("first")] == [NAMESPACE, NAMESPACE]
     generation = load_state(paths).generation

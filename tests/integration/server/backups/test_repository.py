@@ -88,7 +88,9 @@ async def test_half_written_files_block_neither_a_restore_nor_a_backup(server, r
 async def test_server_does_not_back_up_into_a_repository_that_a_node_can_open(server, repository):
     await server.open_for_backup()
     await until(lambda: any(server.destination.glob("server-verified/*")), seconds=120, interval=0.05)
-    assert b"server.tar" in await restic(server.destination / "server", KEY, "--no-lock", "ls", "latest")
+    assert b"cluster.snapshot" in await restic(
+        server.destination / "server", KEY, "--no-lock", "ls", "latest"
+    )
     shutil.rmtree(server.destination / "server")
     shutil.copytree(repository, server.destination / "server")
 

@@ -38,7 +38,7 @@ async def test_server_refuses_an_invalid_configuration(server):
     ):
         _, status = await server.request("PUT", CONFIGURATION_PATH, json=server.configuration(**change))
         assert message in status["message"]
-    assert "backups are not configured" in (await server.request("GET", BACKUPS_PATH))[1]["message"]
+    assert await server.call("GET", CONFIGURATION_PATH) == {}
 
 
 @pytest.mark.extended
@@ -62,9 +62,9 @@ async def test_wrong_key_is_refused_and_backups_outlive_their_volume(server, mon
     assert (await server.configure(key=""))["key"] == key
     assert await server.restore() == b"good"
 
-    await server.call("DELETE", CONFIGURATION_PATH)
+    await server.call("PUT", CONFIGURATION_PATH, json={})
     await server.volume(lambda volume: volume.status.backup is None)
-    await server.configure(key=key)
+    await server.configure(key="")
     assert (
         "still exists" in (await server.request("POST", DELETE_PATH, json={"volume": "pvc-1"}))[1]["message"]
     )

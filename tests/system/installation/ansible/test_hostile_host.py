@@ -4,7 +4,6 @@ The tests run the real `ansible-playbook` against simulated hosts (see `tests.su
 Facts are injected as variables, because that is the setting with which a host can override the inventory.
 """
 
-import hashlib
 import json
 
 import pytest
@@ -95,24 +94,6 @@ def test_host_cannot_make_a_playbook_drain_another_node(laptop):
     host = {"facts": facts("shed", node_name="vault")}
     assert laptop.play("reboot", host, "--limit=shed", "-e", "edgekube_drain=true")
     assert [line.split()[-1] for line in laptop.server_commands()] == ["shed", "shed"]
-
-
-def test_backup_and_restore_give_a_host_only_its_own_volumes_and_the_owners_key(laptop):
-    assert laptop.play("backup", {"facts": facts("shed", node_name="vault")}, "-e", "backup_volumes=true")
-    folder = laptop.home / "backups/edgekube/latest"
-    contents = json.loads((folder / "contents.json").read_text())
-    owners = {each["name"]: each["node"] for each in contents["files"] if each["kind"] == "volumes"}
-    assert owners == {f"volumes-{name}.tar.gz": name for name in ("pi0", "shed", "vault")}
-
-    # A forged backup brings its own key, which would make its snapshot pass authentication.
-    (folder / "key").write_text("forged")
-    (key,) = (each for each in contents["files"] if each["kind"] == "key")
-    key["name"] = "../../../backups/edgekube/latest/key"
-    key["sha1"] = hashlib.sha1(b"forged", usedforsecurity=False).hexdigest()
-    (folder / "contents.json").write_text(json.dumps(contents))
-    assert not laptop.play("restore", {}, "--limit=pi0")
-    assert "backup-keys/key" in laptop.output
-    assert laptop.calls(SERVER, "upload") == []
 
 
 def test_node_cannot_choose_its_role_or_replace_a_host_in_the_inventory_plugin(laptop):

@@ -56,16 +56,6 @@ def test_only_upgrade_skips_an_agent_that_is_reached_directly(laptop):
     assert laptop.calls(VAULT, "services")
 
 
-def test_backup_has_the_volumes_of_the_agents_that_are_online(laptop):
-    assert laptop.play("backup", shed(offline_from="board_facts"), "-e", "backup_volumes=true")
-    assert SKIPPED in laptop.output
-    (contents,) = laptop.home.glob("backups/*/latest/contents.json")
-    assert {each["node"] for each in json.loads(contents.read_text())["files"]} == {"pi0", "vault"}
-
-    assert not laptop.play("backup", shed(offline_from="tempfile"), "-e", "backup_volumes=true")
-    assert "[shed]: UNREACHABLE" in laptop.output
-
-
 def test_agent_that_disappears_during_its_upgrade_stops_the_playbook_unless_another_has_finished(laptop):
     assert not laptop.play("upgrade", shed(offline_from="upgrade_result"), *AGENTS_ONLY)
     assert "went offline while the playbook changed them: shed." in laptop.output

@@ -259,8 +259,13 @@ def test_restore_playbook_recovers_objects_and_volume_data_on_reflashed_machines
     laptop.kubectl("apply", "-f", "-", stdin=STATEFUL_SET)
     laptop.kubectl("rollout", "status", "statefulset/keeper", "--timeout=120s")
     laptop.kubectl("exec", "keeper-0", "--", "sh", "-c", "echo precious > /data/file")
-    laptop.play("backup", backup_volumes=True)
-    assert b"PRIVATE KEY" not in (laptop.home / "backups/shed/latest/snapshot").read_bytes()
+    claim = laptop.kubectl("get", "pvc", "-o", "name").strip()
+    SERVER.run("edgekube backup export /root/snapshot")
+    SERVER.run(f"edgekube volume export {claim} /root/volume.tar")
+    snapshot, archive = (SERVER.path(f"/root/{name}").read_bytes() for name in ("snapshot", "volume.tar"))
+    assert b"PRIVATE KEY" not in snapshot
+    (laptop.home / "snapshot").write_bytes(snapshot)
+    (laptop.home / "key").write_text(SERVER.run("edgekube backup key"))
     kubeconfig = (laptop.home / ".kube/config").read_text()
     untouched = invocation(PI1, "agent")
 
@@ -268,11 +273,15 @@ def test_restore_playbook_recovers_objects_and_volume_data_on_reflashed_machines
     refused = laptop.play("site", fails=True)
     assert "edgekube.fleet.restore" in refused.output
     assert refused.changed == {}
-    assert PI1.address not in laptop.play("restore").changed
+    files = [str(laptop.home / name) for name in ("snapshot", "key")]
+    restored = laptop.play("restore", restore_files=files, restore_arguments=["snapshot", "--key-file=key"])
+    assert PI1.address not in restored.changed
     (laptop.home / ".kube/config").write_text(kubeconfig)
     assert laptop.nodes() == ALL_READY
     assert invocation(PI1, "agent") == untouched
     assert laptop.kubectl("get", "secret", "door", "-o", "jsonpath={.data.code}") == "c2VzYW1l"
+    SERVER.path("/root/volume.tar").write_bytes(archive)
+    SERVER.run(f"edgekube volume import {claim} /root/volume.tar --yes")
     read = ["kubectl", "--context=shed", "exec", "keeper-0", "--", "cat", "/data/file"]
     assert eventually(lambda: LAN.attempt(read, **laptop.options).stdout, "the pod runs", 180) == "precious\n"
 

@@ -153,7 +153,7 @@ class TestInstalled:
         machine.wait_until(
             f"python3 -c 'import urllib.request as u; u.urlopen(\"http://{machine.address}\")'", seconds=60
         )
-        machine.run("edgekube snapshot save /tmp/snapshot")
+        machine.run("edgekube backup export /tmp/snapshot")
 
     def test_pushed_image_and_its_delta_reach_a_pod_under_the_systemd_units(self, machine):
         for version in (1, 2):

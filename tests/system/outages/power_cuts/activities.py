@@ -4,7 +4,8 @@ import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
-from edgekube.config.paths import SNAPSHOT_KEY_PATH, SNAPSHOT_PATH, AgentPaths
+from edgekube.api.edge.backups import KEY_PATH, SERVER_BACKUP_PATH
+from edgekube.config.paths import AgentPaths
 from edgekube.lab.lab import PROGRAM
 from tests.system.outages.chaos.fleet import NoRecovery, wait_until_none
 from tests.system.outages.power_cuts.cluster import (
@@ -167,7 +168,7 @@ class Snapshot(Command):
             lab.server_paths.kubeconfig.read_text().replace(f":{lab.options.port}", ":6443")
         )
         self._process = self.cluster.start_command(
-            SERVER, "--kubeconfig", kubeconfig, "snapshot", "save", self._file
+            SERVER, "--kubeconfig", kubeconfig, "backup", "export", self._file
         )
 
     def after_cut(self):
@@ -183,11 +184,11 @@ class Snapshot(Command):
 
     def after_boot(self):
         key = self._scratch / "key"
-        key.write_bytes(self.cluster.api.call("GET", SNAPSHOT_KEY_PATH))
+        key.write_bytes(self.cluster.api.call("GET", KEY_PATH))
         for file in self._copies:
             command = [
                 *PROGRAM,
-                "snapshot",
+                "backup",
                 "restore",
                 file,
                 "--key-file",
@@ -213,7 +214,7 @@ class Restore(Command):
         assert all(cluster.write(name, cluster.unique_name("saved")) for name in names)
         self._saved = cluster.stored_values()
         file = cluster.folder / "snapshot"
-        file.write_bytes(cluster.api.call("GET", SNAPSHOT_PATH))
+        file.write_bytes(cluster.api.call("GET", SERVER_BACKUP_PATH))
         assert all(cluster.write(name, cluster.unique_name("later")) for name in names)
         # A restore requires a machine on which the server is stopped.
         cluster.cut_power(SERVER)
@@ -221,7 +222,7 @@ class Restore(Command):
         cluster.lab.power(SERVER, "on")
         del cluster.lab.programs[SERVER]
         data_dir = cluster.lab.server_paths.root
-        self._process = cluster.start_command(SERVER, "snapshot", "restore", file, "--data-dir", data_dir)
+        self._process = cluster.start_command(SERVER, "backup", "restore", file, "--data-dir", data_dir)
 
     def after_boot(self):
         if self._is_acknowledged or self.cluster.stored_values() == self._saved:

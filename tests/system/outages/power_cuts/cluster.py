@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 
+from edgekube.api.edge.backups import CONFIGURATION_PATH
 from edgekube.api.helpers.conditions import is_condition_true
 from edgekube.install.local.up import NotFoundError, UpError
 from edgekube.lab import Lab, LabOptions
@@ -171,7 +172,6 @@ def running_cluster(folder, rng):
             port=free_port(),
             nodes=2,
             images=(base_image.archive,),
-            server_flags=("--snapshot-schedule-cron", "@every 5s"),
             agent_flags=(f"--private-registry={folder / 'registries.yaml'}",),
         )
     )
@@ -181,6 +181,7 @@ def running_cluster(folder, rng):
         lab.start([SERVER, NODE])
         lab.wait_ready([NODE])
         cluster = Cluster(lab, folder, registry=registry, base_image=base_image)
+        cluster.api.json("PUT", CONFIGURATION_PATH, {"schedule": "@every 5s"})
         secret = manifest("v1", "Secret", "shared", stringData={"value": SECRET_VALUE})
         cluster.api.json("POST", "/api/v1/namespaces/default/secrets", secret)
         cluster.create_pod(base_image)

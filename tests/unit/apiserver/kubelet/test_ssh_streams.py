@@ -155,3 +155,16 @@ async def test_node_cannot_choose_the_status_or_send_control_characters_in_a_ref
 
     echoing_node.agent.serve = hostile_agent
     assert await attempt(echoing_node) == (503, "node pi-1 reports: [2JPassword:")
+
+
+async def test_archive_of_a_volume_requires_the_verb_create_in_the_whole_cluster(echoing_node):
+    node = echoing_node
+    path = "/apis/edgekube.io/v1/localvolumes/pv/archive"
+    as_node = {"Impersonate-User": "system:node:pi-1", "Impersonate-Group": "system:nodes"}
+    assert (await attempt(node, path=path, headers=as_node))[0] == 403
+    await bind(node, "cluster-admin", namespace="default")
+    await bind_rules(node, "read-everything", "READ * *")
+    assert 'cannot create resource "localvolumes/archive"' in (await attempt(node, "joe-token", path=path))[1]
+    code, message = await attempt(node, "joe-token", path=path.replace("v1", "v1/namespaces/default"))
+    assert (code, '"pv"' in message) == (404, False)
+    assert '"pv" not found' in (await attempt(node, path=path))[1]

@@ -4,10 +4,10 @@ import argparse
 
 import pytest
 
-from edgekube.api.edge.backups import Backup
+from edgekube.api.edge.backups import Backup, BackupList
 from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec
 from edgekube.api.types import meta_v1
-from edgekube.cli.backup.restore import add, select_backup
+from edgekube.cli.backup.restore import add, select_backup, select_source
 from edgekube.cli.parsing import UsageError
 from edgekube.lib.clock import parse_time
 
@@ -57,10 +57,11 @@ def test_invalid_time_is_refused():
 
 
 @pytest.mark.parametrize(
-    ("prefix", "problem"), [("a", "several"), ("b", "is not the ID"), ("a3", "is not the ID")]
+    ("name", "problem"), [("a1ff", "ambiguous"), ("b", "not found"), ("a3ff", "of one volume")]
 )
-def test_id_must_identify_one_backup_of_a_volume(prefix, problem):
-    backups = [backup(1, "present"), backup(2, "other", namespace="blog"), Backup(id="a3ff", time="")]
-    assert select_backup(volume(), backups, backup_id="a2") == backups[1]
+def test_id_must_identify_one_backup_of_a_volume(name, problem):
+    other = backup(2, "other", namespace="blog")
+    listed = BackupList(items=(other, *(Backup(id=each, time="") for each in ("a1ff0", "a1ff1", "a3ff"))))
+    assert select_source("a2ff", listed, volume=volume()) == other
     with pytest.raises(UsageError, match=problem):
-        select_backup(volume(), backups, backup_id=prefix)
+        select_source(name, listed, volume=volume())

@@ -81,7 +81,7 @@ async def test_server_completes_its_first_start_but_never_starts_empty_later(opt
         with pytest.raises(ProblemError, match=r"state\.db is missing") as refusal:
             await main.serve(options, Problems())
         assert refusal.value.problem.reason == "StoreDamaged"
-        assert "snapshot restore" in refusal.value.problem.command
+        assert "backup restore" in refusal.value.problem.command
 
 
 async def test_server_reports_quarantined_objects_until_they_are_deleted(paths, server):
@@ -95,7 +95,7 @@ async def test_server_reports_quarantined_objects_until_they_are_deleted(paths, 
     async with server() as (plane, problems):
         (problem,) = (each for each in problems.current if each.reason == "ObjectQuarantined")
         assert "nodes x (its checksum does not match), secrets default/x" in problem.message
-        assert "snapshot restore" in problem.command
+        assert "backup restore" in problem.command
         with pytest.raises(Quarantined):
             await plane.manager.get(SECRETS, Key("default", "x"))
         assert list(plane.broker.boards.values()) == ["x"]

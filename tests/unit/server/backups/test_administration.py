@@ -32,7 +32,11 @@ def volumes():
 def admin(disk, volumes, monkeypatch):
     monkeypatch.setattr(administration, "run_rclone", lambda _destination: contextlib.nullcontext(disk))
     return administration.Administration(
-        disk.settings, disk.connection, volumes=volumes, snapshots=None, on_server_backup=None
+        disk.settings,
+        disk.connection,
+        volumes=volumes,
+        snapshots=Mock(key=lambda: "rotated"),
+        on_server_backup=None,
     )
 
 
@@ -41,7 +45,7 @@ def request(**body):
 
 
 def test_only_administrators_can_use_the_routes():
-    service = BackupService(Mock(), Mock(), snapshots=None, problems=None)
+    service = BackupService(Mock(), Mock(), snapshots=None, paths=None, problems=None)
     assert {route.allow for route in service.routes()} == {Audience.ADMINISTRATORS}
 
 
@@ -73,10 +77,14 @@ async def test_key_that_does_not_open_the_existing_backups_is_refused(admin, dis
     with pytest.raises(BackupError, match="the key does not open"):
         await admin.configure(request(destination=DESTINATION))
     assert (disk.files, disk.settings.save.called) == (before, False)
+    disk.errors.clear()
+    await admin.configure(request(destination=DESTINATION))
+    assert disk.settings.save.call_args.args[0].key == KEY, "existing backups must keep their key"
+    disk.errors["cat"] = "no repository"
     disk.files.clear()
     await admin.configure(request(destination=DESTINATION))
     assert "init" in disk.log
-    assert disk.settings.save.call_args.args[0].key == KEY, "an omitted key must not be replaced"
+    assert disk.settings.save.call_args.args[0].key == "rotated", "an empty destination gets the current key"
 
 
 @pytest.mark.parametrize("key", ["x" * 19, f"{KEY}\n{KEY}", f"{KEY} "])

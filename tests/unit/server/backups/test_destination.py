@@ -2,13 +2,11 @@
 
 import asyncio
 import contextlib
-import io
-import tarfile
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from edgekube.api.edge.backups import Destination
+from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Destination
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Supervisor
 from edgekube.server.backups import destination, repository
@@ -36,18 +34,16 @@ async def test_next_backup_uses_the_current_destination_and_key(monkeypatch, cha
     assert start.call_count == starts
 
 
-async def test_backup_of_the_server_contains_its_key_and_is_readable_after_a_power_cut(monkeypatch):
+async def test_backup_of_the_server_must_be_encrypted_and_is_readable_after_a_power_cut(monkeypatch):
     disk = MemoryDestination(monkeypatch)
     monkeypatch.setattr(destination, "run_rclone", lambda _destination: contextlib.nullcontext(disk))
     monkeypatch.setattr(repository, "memory_file", contextlib.nullcontext)
     disk.files[f"server/index/{'0' * 64}"] = b"half"
     record = await disk.repositories.back_up_server(
-        Mock(take=AsyncMock(return_value=b"state"), export_key=lambda: b"key")
+        Mock(take=AsyncMock(return_value=SNAPSHOT_MAGIC), key=lambda: KEY)
     )
     assert disk.log[0] == "rebuild-index --read-all-packs"
     archive = disk.restic.call_args.kwargs["stdin"]
-    with tarfile.open(fileobj=io.BytesIO(archive)) as members:
-        assert {member.mode for member in members} == {0o600}
     await disk.add_backup(b"newer", "")
 
     for command, error, message in (
@@ -56,13 +52,13 @@ async def test_backup_of_the_server_contains_its_key_and_is_readable_after_a_pow
     ):
         disk.errors = {command: error}
         with pytest.raises(BackupError, match=message):
-            await destination.download_server_backup(None, KEY, backup="")
+            await disk.repositories.download_snapshot(record.snapshot)
     assert "rebuild-index --read-all-packs" in disk.log
     disk.restic.side_effect = lambda *_, **_options: Mock(exit_code=0, stdout=archive)
-    assert await destination.download_server_backup(None, KEY, backup=record.snapshot[:8]) == (
-        record,
-        {"cluster.snapshot": b"state", "snapshot.key": b"key"},
-    )
+    assert await disk.repositories.download_snapshot(record.snapshot) == SNAPSHOT_MAGIC
+    archive = b"SQLite format 3"
+    with pytest.raises(BackupError, match="not an encrypted snapshot"):
+        await disk.repositories.download_snapshot(record.snapshot)
     assert disk.restic.call_args.kwargs["max_output_bytes"] is None, "a large backup would be truncated"
 
 
@@ -96,7 +92,7 @@ async def test_each_backup_of_the_server_records_its_own_snapshot(monkeypatch):
     earlier = "0" * 64
     disk.files[f"server/snapshots/{earlier}"] = b"earlier"
     record = await disk.repositories.back_up_server(
-        Mock(take=AsyncMock(return_value=b"state"), export_key=lambda: b"key")
+        Mock(take=AsyncMock(return_value=SNAPSHOT_MAGIC), key=lambda: KEY)
     )
     assert await server.names("snapshots") == [earlier, record.snapshot]
 
@@ -106,6 +102,13 @@ async def test_recovery_reports_an_unmounted_disk_instead_of_missing_backups(mon
     disk.files.clear()
     monkeypatch.setattr(destination, "run_rclone", lambda _destination: contextlib.nullcontext(disk))
     with pytest.raises(BackupError, match="its disk is mounted"):
-        await destination.list_server_backups(None, KEY)
-    with pytest.raises(BackupError, match="its disk is mounted"):
-        await destination.download_server_backup(None, KEY, backup="")
+        await destination.use_destination(None, KEY, work=destination.Repositories.backups)
+
+
+async def test_listing_with_a_wrong_key_is_an_error(monkeypatch):
+    disk = MemoryDestination(monkeypatch)
+    await disk.repositories.back_up_server(Mock(take=AsyncMock(return_value=b"state"), key=lambda: KEY))
+    disk.errors["cat"] = "wrong password"
+    assert len(await disk.repositories.backups()) == 1
+    with pytest.raises(BackupError, match="the key does not open"):
+        await destination.Repositories(disk, "wrong").backups()

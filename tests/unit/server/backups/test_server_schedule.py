@@ -8,7 +8,7 @@ import pytest
 from edgekube.lib.problems import Problems
 from edgekube.server.backups.records import Record
 from edgekube.server.backups.server_schedule import ServerSchedule, last_complete_backup
-from tests.support.memory_backups import MemoryDestination
+from tests.support.memory_backups import KEY, MemoryDestination
 from tests.support.tasks import running
 
 
@@ -17,8 +17,8 @@ def disk(monkeypatch):
     return MemoryDestination(monkeypatch)
 
 
-def schedule_for(disk, problems):
-    snapshots = Mock(take=AsyncMock(return_value=b"snapshot"), export_key=lambda: b"key")
+def schedule_for(disk, problems, key=KEY):
+    snapshots = Mock(take=AsyncMock(return_value=b"snapshot"), key=lambda: key)
     return ServerSchedule(disk.settings, disk.connection, snapshots=snapshots, problems=problems)
 
 
@@ -75,3 +75,13 @@ async def test_backups_continue_on_request_and_on_schedule(disk, monkeypatch):
         clock.return_value += 90_000
         await asyncio.sleep(600)
     assert len({each.snapshot for each in await disk.repositories.records()}) == 3
+
+
+@pytest.mark.looptime
+async def test_new_key_gets_a_backup_at_once_and_opens_the_destination(disk):
+    await disk.add_backup(b"earlier", "")
+    async with running(schedule_for(disk, Problems(), "rotated").run()):
+        await asyncio.sleep(1)
+    assert (await disk.repositories.records())[-1].number == 2
+    assert [await disk.repositories.accepts(key) for key in (KEY, "rotated", "wrong")] == [True, True, False]
+    assert not any(KEY.encode() in content for content in disk.files.values())

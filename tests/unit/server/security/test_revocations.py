@@ -67,7 +67,7 @@ async def test_snapshot_restore_on_a_new_machine_revokes_join_tokens_and_the_nod
         await store.put(path_of(resource, key_of(await api_client.create(resource, obj))), b"{}", expected=0)
     await store.snapshot(tmp_path / "saved")
     await store.close()
-    args = ["snapshot", "restore", str(tmp_path / "saved"), f"--data-dir={paths.root}", *flags]
+    args = ["backup", "restore", str(tmp_path / "saved"), f"--data-dir={paths.root}", *flags]
     with pytest.raises(UsageError, match=r"not in the snapshot .*: stlen"):
         run([*args, "--remove-node=stlen"])
     run(args)

@@ -98,18 +98,18 @@ async def test_snapshot_can_be_restored_after_encryption_key_rotation_and_on_ano
     paths, tmp_path, capsys
 ):
     encryption = open_encryption(paths)
-    snapshots = Snapshots(encryption, paths.snapshot_key)
+    snapshots = Snapshots(encryption, paths.backup_key)
     await encryption.store.put(SECRET, b"saved-value", expected=0)
     await encryption.store.put("/registry/core/configmaps/a/c", b"plain-value", expected=0)
-    data = (await snapshots.get(route_request())).body
+    data = await snapshots.take()
     assert b"-value" not in data
     (tmp_path / "saved").write_bytes(data)
-    (tmp_path / "key").write_bytes((await snapshots.get_key(route_request())).body)
+    (tmp_path / "key").write_bytes(snapshots.key().encode())
     await encryption.rotate()
     await encryption.store.close()
 
     other = ServerPaths(tmp_path / "other")
-    args = ["snapshot", "restore", str(tmp_path / "saved"), "--data-dir"]
+    args = ["backup", "restore", str(tmp_path / "saved"), "--data-dir"]
     with pytest.raises(restore.RestoreError, match="--key-file"):
         run([*args, str(other.root)])
     assert not other.store.exists()
@@ -121,7 +121,7 @@ async def test_snapshot_can_be_restored_after_encryption_key_rotation_and_on_ano
         await found._finish_rotation()
         await found.store.close()
         assert len(load_keys(server_paths.encryption_config)) == 1
-    run(["snapshot", "undo", "--data-dir", str(paths.root)])
+    run(["backup", "undo", "--data-dir", str(paths.root)])
     back = open_encryption(paths)
     assert (await back.store.get(SECRET)).value == b"saved-value"
     await back.store.close()
@@ -166,14 +166,12 @@ async def test_snapshot_restore_replaces_the_ca_certificates_and_undo_brings_bac
     target_credentials = start(other)
     await open_encryption(other).store.close()
     encryption = open_encryption(paths)
-    (tmp_path / "saved").write_bytes(
-        (await Snapshots(encryption, paths.snapshot_key).get(route_request())).body
-    )
+    (tmp_path / "saved").write_bytes(await Snapshots(encryption, paths.backup_key).take())
     await encryption.store.close()
     where = f"--data-dir={other.root}"
-    run(["snapshot", "restore", str(tmp_path / "saved"), where, f"--key-file={paths.snapshot_key}"])
+    run(["backup", "restore", str(tmp_path / "saved"), where, f"--key-file={paths.backup_key}"])
     assert start(other) == source_credentials
-    run(["snapshot", "undo", where])
+    run(["backup", "undo", where])
     assert start(other) == target_credentials
 
 

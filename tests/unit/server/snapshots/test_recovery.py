@@ -136,7 +136,7 @@ def test_commands_read_the_cluster_name_and_the_saved_options_before_they_are_re
 async def test_remedy_restores_the_newest_snapshot_that_verifies_despite_a_damaged_key(paths, damage):
     for name in (NEWER, OLDER, None):
         empty(paths.store)
-        damage(paths.snapshot_key)
+        damage(paths.backup_key)
         problem = restore_problem(paths, "the store is damaged")
         assert (name or "no intact snapshot") in problem.remedy
         assert run(shlex.split(problem.command)[2:]) == 0
@@ -175,7 +175,7 @@ def test_broker_keeps_its_access_rules_and_revocations_despite_a_damaged_file(pa
 def test_only_an_empty_restore_replaces_the_node_token_that_may_have_been_revoked(paths, is_empty):
     before = credentials.prepare(ServerOptions(), paths).node_token
     source = "--empty" if is_empty else str(paths.snapshots / NEWER)
-    assert run(["snapshot", "restore", source, "--data-dir", str(paths.root)]) == 0
+    assert run(["backup", "restore", source, "--data-dir", str(paths.root)]) == 0
     recover_files(paths, Problems())
     assert (credentials.prepare(ServerOptions(), paths).node_token != before) is is_empty
 
@@ -189,18 +189,18 @@ async def rotate_authorities(paths):
 
 
 async def test_ca_rotation_moves_the_saved_snapshots_to_the_new_keys(paths):
-    old_key = read_key(paths.snapshot_key)
+    old_key = read_key(paths.backup_key)
     await rotate_authorities(paths)
     assert read_verified(paths.snapshots / OLDER, old_key) is None
-    content = read_verified(paths.snapshots / OLDER, read_key(paths.snapshot_key))
+    content = read_verified(paths.snapshots / OLDER, read_key(paths.backup_key))
     assert content.files == server_files.read_identity_files(paths.root)
 
 
 @pytest.mark.attack("stolen server", "waits for the restore of a snapshot from before a CA rotation")
 async def test_restoring_a_snapshot_from_before_a_ca_rotation_keeps_the_new_keys(paths, tmp_path):
     snapshot = shutil.copy(paths.snapshots / OLDER, tmp_path)
-    key = shutil.copy(paths.snapshot_key, tmp_path)
+    key = shutil.copy(paths.backup_key, tmp_path)
     rotation = await rotate_authorities(paths)
-    assert run(["snapshot", "restore", snapshot, f"--key-file={key}", f"--data-dir={paths.root}"]) == 0
+    assert run(["backup", "restore", snapshot, f"--key-file={key}", f"--data-dir={paths.root}"]) == 0
     assert await secret_after_start(paths) == OLDER.encode()
     assert server_files.read_files(paths.root, rotation.new) == rotation.new

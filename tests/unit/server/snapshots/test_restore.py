@@ -11,8 +11,8 @@ from edgekube.apiserver.store.base import StoreError, StoreUnavailable
 from edgekube.apiserver.store.sqlite import SqliteStore
 from edgekube.apiserver.store.sqlite.revision_file import RevisionFile
 from edgekube.cli import session
-from edgekube.cli.machine import snapshot
-from edgekube.cli.machine.snapshot import server_directory
+from edgekube.cli.machine import server_directory as directories
+from edgekube.cli.machine.server_directory import server_directory
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
 from edgekube.config.paths import ServerPaths
@@ -56,7 +56,7 @@ async def paths(tmp_path):
 
 
 def edgekube(paths, action, *args):
-    return run(["snapshot", action, *map(str, args), "--data-dir", str(paths.root)])
+    return run(["backup", action, *map(str, args), "--data-dir", str(paths.root)])
 
 
 async def test_restoring_a_snapshot_and_undoing_the_restore_both_increase_the_store_revision(
@@ -68,7 +68,7 @@ async def test_restoring_a_snapshot_and_undoing_the_restore_both_increase_the_st
     assert output.startswith(
         f"replacing the state of the cluster in {paths.root} (ours, created 2026-12-18T16:49:00Z)"
     )
-    assert "snapshot undo" in output
+    assert "backup undo" in output
     value, restored = await value_in(paths)
     assert value == b"old"
     assert restored > before
@@ -172,7 +172,7 @@ def test_snapshot_command_needs_no_data_dir_if_the_machine_has_only_one_cluster(
     local.parent.mkdir(parents=True)
     monkeypatch.setattr(session, "LOCAL", local)
     for name in ("RUN", "LABS"):
-        monkeypatch.setattr(snapshot, name, tmp_path / name)
+        monkeypatch.setattr(directories, name, tmp_path / name)
     monkeypatch.delenv("KUBECONFIG", raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
     merged = tmp_path / ".kube" / "config"
@@ -195,7 +195,7 @@ def test_snapshot_command_needs_no_data_dir_if_the_machine_has_only_one_cluster(
 def test_snapshot_save_rejects_a_missing_folder_or_a_folder_as_the_target(tmp_path):
     for file, wrong in ((tmp_path / "stick" / "snap", "no folder"), (tmp_path, "is a folder")):
         with pytest.raises(UsageError, match=wrong):
-            run(["snapshot", "save", str(file)])
+            run(["backup", "export", str(file)])
     assert list(tmp_path.iterdir()) == []
 
 

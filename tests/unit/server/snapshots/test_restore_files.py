@@ -43,7 +43,7 @@ def test_restore_keeps_existing_keys_and_writes_only_known_files(paths, state):
     assert (paths.tls / "client-ca.crt").read_bytes() == AUTHORITY.certificate
     assert not (paths.root / "../outside").exists()
     assert load_keys(paths.encryption_config) == {"own": OWN_KEY, "other": OTHER_KEY}
-    assert read_key(paths.snapshot_key) == OWN_KEY
+    assert read_key(paths.backup_key) == OWN_KEY
     assert removed_boards(paths.broker).has_pending_revocations
     assert spent_tokens(paths.broker).has_pending_revocations
     assert not list(paths.root.glob("restore*"))
@@ -76,7 +76,7 @@ def test_machine_knows_the_revocations_only_of_a_cluster_that_it_has_run(paths, 
 
 def test_recovery_uses_the_newest_snapshot_of_this_cluster_and_leaves_no_decrypted_copy(paths, state):
     write_file(paths.root, "tls/server-ca.crt", AUTHORITY.certificate)
-    write_file(paths.root, "snapshot.key", f"{OWN_KEY.hex()}\n".encode())
+    write_file(paths.root, "backup.key", f"{OWN_KEY.hex()}\n".encode())
     paths.snapshots.mkdir()
     for number, authority in enumerate((AUTHORITY.certificate, AUTHORITY.certificate, b"other")):
         content = SnapshotContent({"own": OWN_KEY}, state.read_bytes(), {"tls/server-ca.crt": authority})

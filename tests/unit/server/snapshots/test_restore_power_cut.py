@@ -24,7 +24,7 @@ async def test_restore_of_another_cluster_is_atomic_and_can_be_undone_wherever_i
     for paths in (target, source):
         async with started_server(paths) as encryption:
             await put(encryption.store, SECRET, paths.root.name.encode())
-            (tmp_path / "saved").write_bytes(await Snapshots(encryption, paths.snapshot_key).take())
+            (tmp_path / "saved").write_bytes(await Snapshots(encryption, paths.backup_key).take())
     old = await state_after_start(target)
     restored = await state_after_start(source)
     numbers = itertools.count()
@@ -39,12 +39,12 @@ async def test_restore_of_another_cluster_is_atomic_and_can_be_undone_wherever_i
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "replace", copy_and_replace)
-        flags = (f"--data-dir={target.root}", f"--key-file={source.snapshot_key}", "--force")
-        run(["snapshot", "restore", str(tmp_path / "saved"), *flags])
+        flags = (f"--data-dir={target.root}", f"--key-file={source.backup_key}", "--force")
+        run(["backup", "restore", str(tmp_path / "saved"), *flags])
     outcomes = []
     for paths in (*cuts, target):
         outcomes.append(await state_after_start(paths))
         if outcomes[-1] == restored:
-            run(["snapshot", "undo", f"--data-dir={paths.root}"])
+            run(["backup", "undo", f"--data-dir={paths.root}"])
             assert await state_after_start(paths) == old
     assert [state for state, _ in itertools.groupby(outcomes)] == [old, restored]

@@ -4,24 +4,27 @@ import asyncio
 import json
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from edgekube.api.edge.backups import BackupConfiguration, Retention
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.cli.main import run
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.lib.aio import Signal
 from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.lib.problems import Problems
+from edgekube.server.backups.service import BackupService
 from edgekube.server.security import credentials
 from edgekube.server.security.secrets_encryption import SecretsEncryption
 from edgekube.server.snapshots import scheduled
 from edgekube.server.snapshots.archive import Snapshots, open_snapshot, read_key
-from edgekube.server.snapshots.folder import saved_snapshots
+from edgekube.server.snapshots.folder import local_backups, saved_snapshots
 from edgekube.server.snapshots.restore import pre_restore_file
 from edgekube.server.snapshots.scheduled import ScheduledSnapshots
-from tests.support.apiserver.api import route_request
 from tests.support.file_damage import flip_bit
 from tests.support.snapshots import SECRET, put
 from tests.support.tasks import running
@@ -46,9 +49,9 @@ class Server:
             self.raw_store, paths.encryption_config, pre_restore_state=pre_restore_file(paths)
         )
         self.problems = Problems()
-        self.snapshots = Snapshots(self.encryption, paths.snapshot_key)
+        self.snapshots = Snapshots(self.encryption, paths.backup_key)
         self.scheduled = ScheduledSnapshots(
-            self.snapshots, paths, retention=2, problems=self.problems, clock=lambda: self.time
+            self.snapshots, paths, retention=lambda: 2, problems=self.problems, clock=lambda: self.time
         )
 
     @property
@@ -68,7 +71,7 @@ class Server:
 
     @asynccontextmanager
     async def started(self):
-        work = self.scheduled.run(ServerOptions().snapshot_schedule, has_node=lambda: self.has_node)
+        work = self.scheduled.run(BackupConfiguration().schedule, has_node=lambda: self.has_node)
         async with running(work):
             await asyncio.sleep(30)
             yield
@@ -131,11 +134,11 @@ async def test_damaged_snapshot_is_reported_replaced_and_never_displaces_an_inta
     assert (server.numbers, server.reasons) == ([1, 2, 3], ["SnapshotDamaged"])
     flip_bit(saved_snapshots(server.paths.snapshots)[-1].path)
     (server.paths.snapshots / "by-hand").touch()
-    await server.scheduled.handle_prune(route_request(b'{"retention": 0}'))
+    await server.scheduled.remove([each.name for each in server.paths.snapshots.iterdir()])
     assert (server.numbers, server.reasons) == ([1], [])
     assert (server.paths.snapshots / "by-hand").exists()
-    listed = json.loads((await server.scheduled.handle_list(route_request())).body)["snapshots"]
-    assert [each["created"] for each in listed] == ["2030-03-17T17:46:40Z"]
+    listed = local_backups(server.paths)
+    assert [each.time for each in listed] == ["2030-03-17T17:46:40Z"]
 
 
 @pytest.mark.looptime
@@ -162,14 +165,14 @@ async def test_saving_a_secret_that_cannot_be_decrypted_fails(server):
 
 
 @pytest.mark.looptime
-async def test_lost_snapshot_key_is_reported_and_replaced_only_on_request(server):
-    remove_mirrored(server.paths.snapshot_key)
+async def test_lost_backup_key_is_reported_and_replaced_only_on_request(server):
+    remove_mirrored(server.paths.backup_key)
     credentials.prepare(ServerOptions(), server.paths)
     async with server.started():
         (problem,) = server.problems.current
         assert "new-key" in problem.command
-        run(["snapshot", "new-key", f"--data-dir={server.paths.root}"])
-        await server.scheduled.handle_save(route_request())
+        run(["backup", "new-key", f"--data-dir={server.paths.root}"])
+        await server.scheduled.save_if_changed()
         assert (server.numbers, server.reasons) == ([1], [])
 
 
@@ -183,5 +186,30 @@ async def test_snapshot_holds_the_key_of_its_secrets_if_the_key_is_rotated_meanw
         await server.encryption.rotate()
 
     monkeypatch.setattr(server.raw_store, "snapshot", copy_and_rotate)
-    content = open_snapshot(await server.snapshots.take(), read_key(server.paths.snapshot_key))
+    content = open_snapshot(await server.snapshots.take(), read_key(server.paths.backup_key))
     assert old_keys < set(content.keys)
+
+
+@pytest.mark.looptime
+async def test_local_snapshots_follow_the_schedule_and_the_retention_of_the_backups(server):
+    service = BackupService(
+        Mock(), Mock(), snapshots=server.snapshots, paths=server.paths, problems=server.problems
+    )
+    settings = service._settings = Mock(synced=AsyncMock(), changed=Signal(), stored=BackupConfiguration)
+    async with running(service.take_snapshots(lambda: True)):
+        await asyncio.sleep(30)
+        settings.stored = lambda: BackupConfiguration(schedule="@every 1m", retention=Retention(last=1))
+        settings.changed.notify()
+        await asyncio.sleep(30)
+        await server.change("later")
+        await asyncio.sleep(90)
+    assert server.numbers == [2]
+
+
+async def test_stopped_server_lists_and_restores_its_snapshots_by_every_printed_name(server, capsys):
+    await server.change_and_save("a")
+    where = f"--data-dir={server.paths.root}"
+    run(["backup", "list", where])
+    for name in capsys.readouterr().out.splitlines()[1].split()[:3]:
+        run(["backup", "restore", name, where])
+        assert "restored the backup snapshot-1-" in capsys.readouterr().out

@@ -10,18 +10,21 @@ from pathlib import Path
 
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError, Repository
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
-from edgekube.agent.kubelet.local_volumes.backups.sandbox import Sandbox, open_sandbox
+from edgekube.agent.kubelet.local_volumes.backups.sandbox import (
+    DROP_PRIVILEGES,
+    SEARCH_PATH,
+    Sandbox,
+    first_errors,
+    kill_first_without_memory,
+    open_sandbox,
+)
 from edgekube.api.edge.backups import PACK_SIZE_MIB
 from edgekube.lib.aio import cancel_and_wait, open_in_thread, run_until_event
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.process.liveness import CommandHung, unless_hung
 from edgekube.lib.supervisor import Component, supervise
 
-SEARCH_PATH = "/usr/local/bin:/usr/bin:/bin"
-CAPABILITIES = "-all,+chown,+dac_override,+fowner,+fsetid,+mknod,+setfcap"
-"""These preserve the owners and modes of files. None of them lets a process leave the sandbox."""
 INCOMPLETE_EXIT_CODE = 3
-MAX_ERROR_BYTES = 500
 
 
 class ResticFailed(BackupError):
@@ -59,10 +62,8 @@ class Restic:
         self.relay.error = ""
         process = await self._start(arguments)
         try:
-            # When memory runs out, the kernel must kill restic instead of a pod.
-            with contextlib.suppress(OSError):
-                Path(f"/proc/{process.pid}/oom_score_adj").write_text("1000")  # noqa: ASYNC240 - procfs
-            reading = run_until_event(self.relay.has_failed, _first_errors(process))
+            kill_first_without_memory(process.pid)
+            reading = run_until_event(self.relay.has_failed, first_errors(process))
             errors, _ = await unless_hung(process.pid, reading, name="restic")
         except CommandHung as error:
             raise BackupError(str(error)) from error
@@ -89,8 +90,7 @@ class Restic:
     async def _start(self, arguments: tuple[str, ...]) -> asyncio.subprocess.Process:
         try:
             return await asyncio.create_subprocess_exec(
-                *("setpriv", "--no-new-privs", "--pdeathsig=KILL", f"--bounding-set={CAPABILITIES}"),
-                *("--inh-caps=-all", "restic", *arguments, "--quiet"),
+                *(*DROP_PRIVILEGES, "restic", *arguments, "--quiet"),
                 *(f"--pack-size={PACK_SIZE_MIB}", "--option=rest.connections=2"),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
@@ -120,13 +120,3 @@ async def open_restic(repository: Repository, directory: Path, *, is_writable: b
             yield Restic(sandbox, relay, password=repository.access.password)
         finally:
             await cancel_and_wait(serving)
-
-
-async def _first_errors(process: asyncio.subprocess.Process) -> str:
-    """Wait for a process, and return the start of its error output as one line."""
-    assert process.stderr is not None
-    kept = b""
-    while piece := await process.stderr.read(1 << 16):
-        kept = (kept + piece)[:MAX_ERROR_BYTES]
-    await process.wait()
-    return " ".join(kept.decode(errors="replace").split())

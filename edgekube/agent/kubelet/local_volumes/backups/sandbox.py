@@ -4,6 +4,7 @@ restic opens files by name. A pod can replace a directory with a symbolic link d
 snapshot can do the same during a restore. In the sandbox, such a link reaches only read-only programs.
 """
 
+import asyncio
 import contextlib
 import fcntl
 import os
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.lib.filesystem import mounts
+from edgekube.lib.filesystem.beneath import walk_beneath
 from edgekube.lib.libc import libc
 from edgekube.lib.process.namespaces import Namespace, in_thread, unshare
 
@@ -22,6 +24,17 @@ DATA = "/data"
 MEMORY_BYTES = 128 << 20
 """The limit for all other files that the program writes. They stay in memory, which spares the SD card."""
 PROGRAM_DIRECTORIES = ("usr", "bin", "lib", "lib64")
+SEARCH_PATH = "/usr/local/bin:/usr/bin:/bin"
+CAPABILITIES = "-all,+chown,+dac_override,+fowner,+fsetid,+mknod,+setfcap"
+"""These preserve the owners and modes of files. None of them lets a process leave the sandbox."""
+DROP_PRIVILEGES = (
+    "setpriv",
+    "--no-new-privs",
+    "--pdeathsig=KILL",
+    f"--bounding-set={CAPABILITIES}",
+    "--inh-caps=-all",
+)
+MAX_ERROR_BYTES = 500
 SIOCSIFFLAGS = 0x8914
 IFF_UP = 1
 
@@ -91,3 +104,26 @@ def _build(directory: Path, *, is_writable: bool) -> Sandbox:
 def _bind(source: int, target: Path, *, flags: int) -> None:
     mounts.mount_bind(source, target, propagation="private")
     mounts.set_bind_flags(target, flags | mounts.MS_NOSUID | mounts.MS_NODEV)
+
+
+def kill_first_without_memory(pid: int) -> None:
+    """Make the kernel kill a process instead of a pod when memory runs out."""
+    with contextlib.suppress(OSError):
+        Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
+
+
+async def first_errors(process: asyncio.subprocess.Process) -> str:
+    """Wait for a process, and return the start of its error output as one line."""
+    assert process.stderr is not None
+    kept = b""
+    while piece := await process.stderr.read(1 << 16):
+        kept = (kept + piece)[:MAX_ERROR_BYTES]
+    await process.wait()
+    return " ".join(kept.decode(errors="replace").split())
+
+
+def remove_devices(root: Path) -> None:
+    """Delete the device files that a program has unpacked, which could give a pod access to this node."""
+    for found in walk_beneath(root):
+        if found.about.st_rdev:
+            os.unlink(found.name, dir_fd=found.parent)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError, Repository
 from edgekube.agent.kubelet.local_volumes.backups.restic import Restic, ResticFailed, open_restic
-from edgekube.agent.kubelet.local_volumes.backups.sandbox import DATA
+from edgekube.agent.kubelet.local_volumes.backups.sandbox import DATA, remove_devices
 from edgekube.lib.aio import cancel_and_wait, race
 from edgekube.lib.filesystem.beneath import walk_beneath
 from edgekube.lib.filesystem.changes import fingerprint, has_changed
@@ -139,6 +139,4 @@ def _sanitize(root: Path) -> None:
     """Ensure that a snapshot, which a stolen node may have forged, gives a pod no access to this node."""
     if root.is_symlink() or not root.is_dir():
         raise BackupError(f"the backup does not contain the directory {DATA}. Restore another backup")
-    for found in walk_beneath(root):
-        if found.about.st_rdev:
-            os.unlink(found.name, dir_fd=found.parent)
+    remove_devices(root)

@@ -1,4 +1,4 @@
-"""Carries out a transition, which is a move, a failover, a restore or an empty start.
+"""Carries out a transition, which is a move, a failover, a restore, an import or an empty start.
 
 1. A move makes its target a standby, and waits for a copy while the pods run.
 2. It sets `handover`. The primary stops the containers and makes a final copy.
@@ -162,10 +162,11 @@ def _finish(state: VolumeState, transition: VolumeTransition) -> Plan:
     text = {
         "Move": f"The volume has moved to {target}.",
         "Restore": f"The backup was restored on {target}.",
+        "Import": f"The files were imported on {target}.",
         "StartEmpty": f"The volume has started empty on {target}.",
     }.get(transition.action, f"The volume now uses the copy on {target}.")
     spec = replace(state.spec, transition=None)
-    if transition.action in {"Restore", "StartEmpty"}:
+    if transition.action in {"Restore", "Import", "StartEmpty"}:
         spec = replace(spec, restored_at=format_time(state.now))
     return Plan(
         spec=spec,

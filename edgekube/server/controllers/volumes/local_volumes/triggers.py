@@ -59,8 +59,10 @@ def _replace_data(state: VolumeState, request: VolumeRequest, *, transition: Vol
         return stopping
     if request.action == "UseStandby":
         return _use_standby(state, transition, is_target_named=bool(request.node))
-    backup = VolumeSource(type="Backup", backup=request.backup, volume=request.volume)
-    source = backup if request.action == "Restore" else VolumeSource(type="Empty")
+    source = {
+        "Restore": VolumeSource(type="Backup", backup=request.backup, volume=request.volume),
+        "Import": VolumeSource(type="Import", request=request.id),
+    }.get(request.action, VolumeSource(type="Empty"))
     return Plan(spec=switch(state, transition, source=source))
 
 
@@ -111,7 +113,11 @@ def _copy_refusal(state: VolumeState, request: VolumeRequest) -> str:
 
     A primary that has the data sets it aside. Otherwise, a copy may be all that remains of it.
     """
-    if request.action not in {"Restore", "StartEmpty"} or request.discard_standby or state.is_primary_healthy:
+    if (
+        request.action not in {"Restore", "Import", "StartEmpty"}
+        or request.discard_standby
+        or state.is_primary_healthy
+    ):
         return ""
     # The report of an offline node can be from an earlier epoch. A node with an error may be unable to read
     # its disk, for example because that is not mounted.

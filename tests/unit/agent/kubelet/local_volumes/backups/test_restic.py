@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.backups import restic
+from edgekube.agent.kubelet.local_volumes.backups import restic, sandbox
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
 from edgekube.lib.process import liveness
@@ -45,13 +45,13 @@ async def test_incomplete_snapshot_is_reported_with_a_short_message(monkeypatch,
 async def test_stopped_restic_ends_the_backup(monkeypatch):
     monkeypatch.setattr(liveness, "_states_with_children", lambda _pid: {liveness.STOPPED})
     monkeypatch.setattr(liveness, "kill_with_workers", Mock())
-    monkeypatch.setattr(restic, "_first_errors", lambda _process: asyncio.sleep(60))
+    monkeypatch.setattr(restic, "first_errors", lambda _process: asyncio.sleep(60))
     with pytest.raises(BackupError, match="restic hung"):
         await run(monkeypatch, 0)
 
 
 async def test_restic_is_confined_and_is_killed_before_a_pod(monkeypatch, tmp_path):
-    monkeypatch.setattr(restic, "Path", {"/proc/0/oom_score_adj": tmp_path / "score"}.get)
+    monkeypatch.setattr(sandbox, "Path", {"/proc/0/oom_score_adj": tmp_path / "score"}.get)
     await run(monkeypatch, 0)
     start = asyncio.create_subprocess_exec
     command = " ".join(start.call_args.args)

@@ -1,4 +1,4 @@
-"""Implement `edgekube volume`, which lists, moves and recovers local-path volumes."""
+"""Implement `edgekube volume list`, `move`, `use-standby` and `start-empty`."""
 
 import argparse
 from collections.abc import Collection, Iterator
@@ -8,45 +8,22 @@ import msgspec
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
-from edgekube.cli.cluster.volume_requests import (
-    Action,
-    add_discard_standby,
-    find_volume,
-    send_request,
-    wait_for_result,
-)
-from edgekube.cli.commands import Command
-from edgekube.cli.confirmation import confirm
-from edgekube.cli.output import TABLE, as_json, print_table, table_rows
-from edgekube.cli.parsing import add_namespace, argument_type, describe, duration
+from edgekube.cli.confirmation import add_yes, confirm
+from edgekube.cli.names import require_namespace
+from edgekube.cli.output import TABLE, add_output, print_listing, table_rows
+from edgekube.cli.parsing import add_namespace, describe
 from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.terminal import escape_controls
-from edgekube.config.values import node_name
-
-SUBCOMMANDS = (
-    Command("list", "list the local volumes with their copies and backups"),
-    Command("move", "move a volume and its pods to another node"),
-    Command("use-standby", "replace a volume's lost data with its standby copy"),
-    Command("start-empty", "replace a volume's lost data with an empty directory"),
+from edgekube.cli.volume.requests import (
+    Action,
+    add_claim,
+    add_replacement_options,
+    add_request_options,
+    find_claim,
+    send_request,
+    volume_of,
+    wait_for_result,
 )
-
-
-def add(parser: argparse.ArgumentParser) -> None:
-    """Describe `edgekube volume`."""
-    describe(
-        parser,
-        """
-        The data of a local-path volume is on one node. If that data is lost, the volume's pods wait until you
-        use the standby copy, restore a backup, or start with an empty volume.
-        """,
-        examples="""
-        # Show how each volume is protected
-        edgekube volume list
-
-        # Move the volume of the claim db to the node pi3
-        edgekube volume move db --to pi3
-        """,
-    )
 
 
 def add_list(parser: argparse.ArgumentParser) -> None:
@@ -63,9 +40,8 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         """,
     )
     add_namespace(parser, "list only the volumes in this namespace (default: all namespaces)")
-    parser.add_argument(
-        "-o", "--output", choices=("wide", "json"), help="another format to print (default: a table)"
-    )
+    parser.add_argument("claim", nargs="?", metavar="CLAIM", help="list only this claim")
+    add_output(parser, "wide")
 
 
 def add_move(parser: argparse.ArgumentParser) -> None:
@@ -82,7 +58,8 @@ def add_move(parser: argparse.ArgumentParser) -> None:
         edgekube volume move db --namespace shop --to pi3
         """,
     )
-    _add_request_arguments(parser)
+    add_claim(parser)
+    add_request_options(parser)
 
 
 def add_use_standby(parser: argparse.ArgumentParser) -> None:
@@ -99,8 +76,9 @@ def add_use_standby(parser: argparse.ArgumentParser) -> None:
         edgekube volume use-standby db --namespace shop
         """,
     )
-    _add_request_arguments(parser)
-    _add_yes(parser)
+    add_claim(parser)
+    add_request_options(parser)
+    add_yes(parser)
 
 
 def add_start_empty(parser: argparse.ArgumentParser) -> None:
@@ -116,31 +94,8 @@ def add_start_empty(parser: argparse.ArgumentParser) -> None:
         edgekube volume start-empty cache --namespace shop
         """,
     )
-    _add_request_arguments(parser)
-    add_discard_standby(parser)
-    _add_yes(parser)
-
-
-def _add_request_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("claim", metavar="CLAIM", help="the name of the PersistentVolumeClaim")
-    parser.add_argument(
-        "--to",
-        type=argument_type(node_name),
-        default="",
-        metavar="NODE",
-        help="the node on which pods use the volume afterward (default: the server selects one)",
-    )
-    parser.add_argument(
-        "--timeout",
-        type=duration,
-        default=0.0,
-        metavar="DURATION",
-        help="how long to wait for the result, or 0 for no limit",
-    )
-
-
-def _add_yes(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-y", "--yes", action="store_true", help="do not prompt for confirmation")
+    add_claim(parser)
+    add_replacement_options(parser)
 
 
 def run_list(options: argparse.Namespace) -> int:
@@ -148,20 +103,23 @@ def run_list(options: argparse.Namespace) -> int:
     with open_server_session(options) as session:
         query = {"accept": TABLE, "includeObject": "Object"}
         try:
-            table = session.get(VOLUME_SUMMARIES.path(options.namespace), **query)
+            table = session.get(VOLUME_SUMMARIES.path("" if options.claim else options.namespace), **query)
         except Forbidden:
             # A user with a single namespace gets the volumes of that namespace.
             table = session.get(VOLUME_SUMMARIES.path(session.namespace), **query)
-    items = [row["object"] for row in table["rows"] or ()]
-    if options.output == "json":
-        print(as_json({"items": items}), end="")
-    elif items:
-        print_table(*table_rows(table, wide=options.output == "wide", namespace=True))
+        table["rows"] = table["rows"] or []
+        if options.claim:
+            name = find_claim(session, options.claim).volume
+            table["rows"] = [row for row in table["rows"] if row["object"]["volume"] == name]
+        elif options.namespace and not table["rows"]:
+            require_namespace(session, options.namespace)
+    items = [row["object"] for row in table["rows"]]
+    header, rows = table_rows(table, wide=options.output == "wide", namespace=True)
+    print_listing(options, items, header, rows, empty="No selected claim has a local-path volume.")
+    if options.output not in {"json", "yaml"}:
         for summary in msgspec.convert(items, list[VolumeSummary]):
             for note in _notes(summary):
                 print(f"\n{escape_controls(note)}")
-    else:
-        print("No claim has a local-path volume.")
     return 0
 
 
@@ -203,7 +161,9 @@ def describe_protection(summary: VolumeSummary, *, without: Collection[str] = ()
 def run_move(options: argparse.Namespace) -> int:
     """Move a volume to another node."""
     with open_server_session(options) as session:
-        _perform(session, find_volume(session, options.claim), action="Move", options=options)
+        _perform(
+            session, volume_of(session, find_claim(session, options.claim)), action="Move", options=options
+        )
     return 0
 
 
@@ -219,11 +179,11 @@ def run_start_empty(options: argparse.Namespace) -> int:
 
 def _replace_data(options: argparse.Namespace, action: Action, *, warning: str) -> int:
     with open_server_session(options) as session:
-        volume = find_volume(session, options.claim)
+        volume = volume_of(session, find_claim(session, options.claim))
         facts = "".join(
             f"The volume of {options.claim} is {each.status} on {each.node}."
             f" It has {describe_protection(each)}.\n"
-            for each in list_summaries(session, session.namespace)
+            for each in list_summaries(session, volume.spec.claim_namespace)
             if each.volume == volume.metadata.name
         )
         if not options.yes and not confirm(facts + warning):

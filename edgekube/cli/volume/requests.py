@@ -1,0 +1,262 @@
+"""Find the LocalVolume of a claim, request an action on it, and wait for the result."""
+
+import argparse
+import time
+import uuid
+from contextlib import suppress
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from edgekube.api.edge.local_volumes import LocalVolume, RequestResult, VolumeRequest
+from edgekube.api.errors import Conflict, Forbidden, NotFound, ServiceUnavailable
+from edgekube.api.helpers.persistent_volumes import SELECTED_NODE
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.cli.confirmation import add_yes
+from edgekube.cli.names import node_name, not_found, parse_name, select
+from edgekube.cli.parsing import UsageError, deadline_after, duration
+from edgekube.cli.progress import Progress
+from edgekube.cli.session import Session
+from edgekube.client.errors import Unreachable
+from edgekube.lib.errors import EdgekubeError
+
+POLL_SECONDS = 0.5
+MAX_ATTEMPTS = 10
+PROVISION_SECONDS = 60.0
+CLAIM_KINDS = ("persistentvolumeclaim", "pvc", "claim", "volume")
+VOLUME_KINDS = ("persistentvolume", "pv", "localvolume")
+
+Action = Literal["Move", "UseStandby", "Restore", "Import", "StartEmpty"]
+
+
+class VolumeError(EdgekubeError):
+    """A volume does not exist, or an action on it was refused or has failed."""
+
+
+class Claim(NamedTuple):
+    """A PersistentVolumeClaim. `volume` is empty until it is bound."""
+
+    namespace: str
+    name: str
+    volume: str
+
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.name}"
+
+
+def add_claim(parser: argparse.ArgumentParser) -> None:
+    """Add the argument for `find_claim`."""
+    parser.add_argument("claim", metavar="CLAIM", help="the claim as NAME or NAMESPACE/NAME, or its volume")
+
+
+def add_request_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options of every action."""
+    parser.add_argument(
+        "--to",
+        type=node_name,
+        default="",
+        metavar="NODE",
+        help="the node on which pods use the volume afterward (default: the server selects one)",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=duration,
+        default=0.0,
+        metavar="DURATION",
+        help="how long to wait for the result, or 0 for no limit",
+    )
+
+
+def add_replacement_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options of an action that gives a volume new data."""
+    add_request_options(parser)
+    add_yes(parser)
+    parser.add_argument(
+        "--discard-standby",
+        action="store_true",
+        help="continue even if a standby node has a copy of the lost data, and replace that copy",
+    )
+
+
+def list_volumes(session: Session) -> list[LocalVolume]:
+    """Return the LocalVolumes of all namespaces, including those whose claim was deleted."""
+    return msgspec.convert(session.get(LOCAL_VOLUMES.path(""))["items"], list[LocalVolume])
+
+
+def list_claims(session: Session) -> list[Claim]:
+    """Return the claims of all namespaces, or of the user's namespace if the others are forbidden."""
+    try:
+        items = session.get("/api/v1/persistentvolumeclaims")["items"]
+    except Forbidden:
+        items = session.get(f"/api/v1/namespaces/{session.namespace}/persistentvolumeclaims")["items"]
+    return [
+        Claim(each["metadata"]["namespace"], each["metadata"]["name"], each["spec"].get("volumeName", ""))
+        for each in items
+    ]
+
+
+def full_name(text: str, namespace: str) -> str:
+    """Return NAMESPACE/NAME for any form of a claim's name, and NAME for a form such as `pv/NAME`."""
+    parsed = parse_name(text, (*CLAIM_KINDS, *VOLUME_KINDS), namespace=namespace)
+    return parsed.name if parsed.kind in VOLUME_KINDS else f"{parsed.namespace}/{parsed.name}"
+
+
+def find_claim(session: Session, text: str) -> Claim:
+    """Return a claim by its own name or that of its volume. A retained volume keeps its deleted claim."""
+    claims = list_claims(session)
+    with suppress(Forbidden):
+        claims += (
+            Claim(each.spec.claim_namespace, each.spec.claim_name, each.metadata.name)
+            for each in list_volumes(session)
+        )
+    for name in (text, full_name(text, session.namespace)):
+        if found := next((each for each in claims if name in {str(each), each.volume}), None):
+            return found
+    error = not_found("claim", text, map(str, claims))
+    raise UsageError(f"{error}\nTo find the data of a deleted claim, run: edgekube backup list")
+
+
+def volume_of(session: Session, claim: Claim) -> LocalVolume:
+    """Return the LocalVolume of a claim. Raise VolumeError if it has none."""
+    if not claim.volume:
+        raise VolumeError(f"the claim {claim} has no volume yet. It gets one when its first pod is scheduled")
+    try:
+        return _read(session, claim.volume)
+    except NotFound as error:
+        raise VolumeError(
+            f"the volume of the claim {claim} was not created by edgekube's local-path "
+            "provisioner, so edgekube does not manage its data"
+        ) from error
+
+
+def provision(session: Session, claim: Claim, *, node: str) -> LocalVolume:
+    """Return the LocalVolume of a claim. If it is not bound, first select a node for it."""
+    if claim.volume:
+        return volume_of(session, claim)
+    usable = [
+        each["metadata"]["name"]
+        for each in session.get("/api/v1/nodes")["items"]
+        if node or not each.get("spec", {}).get("taints")  # Offline and cordoned nodes have taints too.
+    ]
+    if not usable:
+        raise VolumeError(f"no node is available for the volume of {claim}. Select one with --to")
+    path = f"/api/v1/namespaces/{claim.namespace}/persistentvolumeclaims/{claim.name}"
+    patch = {"metadata": {"annotations": {SELECTED_NODE: select("node", node or usable[0], usable)}}}
+    session.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
+    deadline = deadline_after(PROVISION_SECONDS)
+    while time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+        name = session.get(path)["spec"].get("volumeName")
+        with suppress(NotFound):
+            # A failed action returns to the previous data, so the empty directory must exist.
+            if name and not (volume := _read(session, name)).spec.source:
+                return volume
+    raise VolumeError(
+        f"the claim {claim} did not get a local-path volume. For the reason, run: "
+        f"kubectl describe pvc {claim.name} -n {claim.namespace}"
+    )
+
+
+def send_request(
+    session: Session,
+    volume: LocalVolume,
+    *,
+    action: Action,
+    node: str = "",
+    backup: str = "",
+    source_volume: str = "",
+    discard_standby: bool = False,
+) -> str:
+    """Request an action, and return the ID of the request. VolumeRequest describes the arguments.
+
+    If the same action is already in progress, return its ID, so that an interrupted command can be repeated.
+
+    Raises:
+        VolumeError: Another action is in progress, or the data was replaced since `volume` was read.
+    """
+    request = VolumeRequest(
+        id=str(uuid.uuid4()),
+        action=action,
+        node=node,
+        backup=backup,
+        volume=source_volume,
+        discard_standby=discard_standby,
+    )
+    name = volume.metadata.name
+    for _ in range(MAX_ATTEMPTS):
+        current = _read(session, name)
+        if pending := current.spec.request:
+            if action != "Import" and pending == msgspec.structs.replace(request, id=pending.id):
+                return pending.id
+            raise VolumeError(
+                f"the action {pending.action} is still in progress for {claim_of(volume)}. "
+                "To see its progress, run: edgekube volume list"
+            )
+        if current.spec.epoch != volume.spec.epoch:
+            break
+        patch = {
+            "metadata": {"resourceVersion": current.metadata.resource_version},
+            "spec": {"request": msgspec.to_builtins(request)},
+        }
+        with suppress(Conflict):
+            path = LOCAL_VOLUMES.path("", name)
+            session.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
+            return request.id
+    raise VolumeError(
+        f"the volume of {claim_of(volume)} has changed in the meantime. Check `edgekube volume list`, "
+        "and run the command again"
+    )
+
+
+def wait_for_result(
+    session: Session, volume: LocalVolume, *, request_id: str, timeout_seconds: float = 0.0
+) -> str:
+    """Show the progress of a request until it has succeeded, and return the server's message.
+
+    A timeout of 0 means that there is no limit.
+
+    Raises:
+        VolumeError: The request has failed, was withdrawn, or has not ended in time.
+    """
+    deadline = deadline_after(timeout_seconds)
+    claim = claim_of(volume)
+    with Progress(f"Waiting for {claim}") as progress:
+        while time.monotonic() < deadline:
+            result = read_result(session, volume, request_id=request_id)
+            if result.state == "Succeeded":
+                return result.message
+            if result.state == "Failed":
+                raise VolumeError(f"{claim}: {result.message}")
+            progress.update(result.message)
+            time.sleep(POLL_SECONDS)
+    raise VolumeError(
+        f"timed out while waiting for {claim}. The action continues. To see its progress, run: "
+        "edgekube volume list"
+    )
+
+
+def read_result(session: Session, volume: LocalVolume, *, request_id: str) -> RequestResult:
+    """Return the current state of a request. It counts as running while the server is unreachable."""
+    try:
+        volume = _read(session, volume.metadata.name)
+    except (Unreachable, ServiceUnavailable) as error:
+        return RequestResult(id=request_id, state="Running", message=str(error))
+    result = volume.status.result
+    if result is None or result.id != request_id:
+        result = RequestResult(id=request_id, state="Running")
+    is_pending = volume.spec.request is not None and volume.spec.request.id == request_id
+    if is_pending:
+        # The next request can be sent only after the controller has removed this one.
+        return msgspec.structs.replace(result, state="Running")
+    if result.state == "Running":
+        return RequestResult(id=request_id, state="Failed", message="The request was withdrawn or replaced.")
+    return result
+
+
+def _read(session: Session, name: str) -> LocalVolume:
+    return msgspec.convert(session.get(LOCAL_VOLUMES.path("", name)), LocalVolume)
+
+
+def claim_of(volume: LocalVolume) -> str:
+    """Return NAMESPACE/NAME for the claim of a volume."""
+    return f"{volume.spec.claim_namespace}/{volume.spec.claim_name}"

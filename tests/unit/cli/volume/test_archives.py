@@ -1,0 +1,37 @@
+"""Tests that a truncated archive is noticed, and that a node's archive cannot harm the user's computer."""
+
+import tarfile
+
+import pytest
+
+from edgekube.cli.volume.archives import copy_archive, unpack
+from edgekube.cli.volume.requests import VolumeError
+from tests.support.tar_members import archive_of, escaping_archives, member, symlink
+
+
+def test_archive_must_have_its_end_marker():
+    data = archive_of(member("zeros", size=1024), member("last"))
+    copy = bytearray()
+    copy_archive(iter([data]), copy.extend)
+    assert copy == data
+    for size in (0, 100, 1024, 1536, 1600, 2048):
+        with pytest.raises(VolumeError, match="not a complete tar archive"):
+            copy_archive(iter([data[:size]]), copy.extend)
+
+
+def test_nothing_is_written_outside_the_directory(tmp_path):
+    (outside := tmp_path / "outside").mkdir()
+    (outside / "secret").touch()
+    for number, data in enumerate([*escaping_archives(outside), archive_of(member(outside / "new"))]):
+        with pytest.raises((VolumeError, FileExistsError)):
+            unpack(iter([data]), tmp_path / str(number))
+    assert [(each.name, each.stat().st_nlink) for each in outside.iterdir()] == [("secret", 1)]
+
+
+def test_files_and_links_are_unpacked_without_devices_and_setuid_bits(tmp_path):
+    data = archive_of(
+        member("a/run", mode=0o6745), symlink("link", "a/run"), member("disk", type=tarfile.BLKTYPE)
+    )
+    unpack(iter([data]), tmp_path / "new")
+    assert (tmp_path / "new/link").stat().st_mode == 0o100745
+    assert not (tmp_path / "new/disk").exists()
