@@ -9,7 +9,6 @@ import contextlib
 import logging
 import os
 import random
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -29,6 +28,7 @@ from edgekube.lib.errors import FatalError
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
 from edgekube.lib.net.hosts import is_loopback, url_host
 from edgekube.lib.process.children import die_with_parent
+from edgekube.lib.process.liveness import unless_hung
 from edgekube.protocol.base import ConnectionState
 from edgekube.protocol.mqtt import MqttTransport
 
@@ -70,7 +70,7 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
         command += ["--token-file", str(options.token_file)]
     if options.await_token_file:
         command.append("--await-token-file")
-    if subprocess.run(command, check=False, preexec_fn=die_with_parent(os.getpid())).returncode:  # noqa: S603 - our own program
+    if not asyncio.run(_run(command)):
         raise NotJoined("joining the cluster failed. See the messages above")
     member = membership.load(paths.membership)
     log.info("joined the cluster %s as node %s", member.facts.cluster, member.node_name)
@@ -299,14 +299,18 @@ class ServerSearch:
         return command
 
     async def _enroll(self, server: str) -> bool:
-        command = await asyncio.to_thread(self._prepare_command, server)
-        process = await asyncio.create_subprocess_exec(*command, preexec_fn=die_with_parent(os.getpid()))
-        try:
-            return await process.wait() == 0
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+        return await _run(await asyncio.to_thread(self._prepare_command, server))
+
+
+async def _run(command: list[str]) -> bool:
+    """Return whether the subprocess succeeds. It has no deadline, because an approval can take days."""
+    process = await asyncio.create_subprocess_exec(*command, preexec_fn=die_with_parent(os.getpid()))
+    try:
+        return await unless_hung(process.pid, process.wait(), name="the enrollment") == 0
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
 
 
 def _known_servers(options: AgentOptions, member: Membership) -> list[str]:

@@ -14,7 +14,11 @@ from edgekube.api.edge.board_annotations import REBOOT_ANNOTATION, REBOOT_TIME_A
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.process.programs import run_program
+from edgekube.lib.tasks import time_limit
 from edgekube.protocol.wire import MAX_MESSAGE_LENGTH
+
+TIMEOUT_SECONDS = 90.0
 
 
 def reboot_command() -> Sequence[str]:
@@ -103,12 +107,8 @@ class Rebooter:
 async def _run(command: Sequence[str]) -> str:
     """Run a command. Return its error message, or "" if it succeeded."""
     try:
-        process = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.PIPE)
+        async with time_limit(TIMEOUT_SECONDS):
+            code, _, stderr = await run_program(*command)
     except OSError as error:
-        return str(error)
-    _, stderr = await process.communicate()
-    return (
-        stderr.decode(errors="replace").strip() or f"exit code {process.returncode}"
-        if process.returncode
-        else ""
-    )
+        return str(error) or f"{command[0]} did not finish within {TIMEOUT_SECONDS:.0f} s"
+    return (stderr.decode(errors="replace").strip() or f"exit code {code}") if code else ""

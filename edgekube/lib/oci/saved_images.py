@@ -12,6 +12,7 @@ import hashlib
 import lzma
 import posixpath
 import re
+import socket
 import subprocess
 import tarfile
 import zlib
@@ -31,6 +32,7 @@ from edgekube.lib.oci.manifests import ImageConfiguration
 CHUNK_BYTES = 1 << 20
 MAX_MANIFEST_BYTES = 4 << 20
 """The maximum size of a manifest. Registries have the same limit."""
+MAX_SILENCE_SECONDS = 120.0
 MAX_METADATA_BYTES = 32 << 20
 """The maximum total size of the JSON files in an archive, which are held in memory."""
 MAX_MANIFESTS = 1000
@@ -141,20 +143,24 @@ def _open(path: Path) -> Iterator[tuple[IO[bytes], bool]]:
 
 @contextmanager
 def _decompress_with(program: str, file: IO[bytes], *, path: Path) -> Iterator[IO[bytes]]:
-    try:
-        process = subprocess.Popen(  # noqa: S603 - the program is one of PROGRAMS
-            (program, "-dcq"), stdin=file, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-        )
-    except FileNotFoundError as error:
-        raise MissingDecompressor(program) from error
-    assert process.stdout is not None
-    assert process.stderr is not None
-    # If the caller stops early, leaving this block closes the pipe, which terminates the program.
-    with process:
-        yield process.stdout
-        while process.stdout.read(CHUNK_BYTES):
-            pass
-        message = " ".join(process.stderr.read().decode(errors="replace").split())
+    reader, writer = socket.socketpair()  # Unlike a pipe, a socket can have a timeout.
+    reader.settimeout(MAX_SILENCE_SECONDS)
+    with reader, writer, reader.makefile("rb") as output:
+        try:
+            process = subprocess.Popen(  # noqa: S603 - the program is one of PROGRAMS
+                (program, "-dcq"), stdin=file, stdout=writer.fileno(), stderr=subprocess.PIPE
+            )
+        except FileNotFoundError as error:
+            raise MissingDecompressor(program) from error
+        writer.close()
+        with process:
+            try:
+                yield output
+                while output.read(CHUNK_BYTES):
+                    pass
+                message = " ".join(process.communicate()[1].decode(errors="replace").split())
+            finally:
+                process.kill()
     if process.returncode < 0:
         raise OSError(errno.EINTR, f"{program} was terminated by signal {-process.returncode}")
     if process.returncode:

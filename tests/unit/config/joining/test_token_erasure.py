@@ -1,7 +1,6 @@
 """Tests that a machine keeps the secret of its join token only until it has joined."""
 
 import json
-import subprocess
 from datetime import UTC, datetime
 
 import pytest
@@ -57,12 +56,12 @@ def join(paths):
 
 
 def test_agent_overwrites_the_secret_of_its_installed_token_after_joining(installed, agent, monkeypatch):
-    def enroll(command, **_):
+    async def enroll(command):
         assert installed.read_text() == TOKEN
         join(agent)
-        return subprocess.CompletedProcess(command, 0)
+        return True
 
-    monkeypatch.setattr(subprocess, "run", enroll)
+    monkeypatch.setattr("edgekube.agent.joining.enroll_process._run", enroll)
     installed.with_name(".token.x1y2").write_text(TOKEN)
     with installed.open() as old_blocks:
         ensure_member(AgentOptions(token_file=installed), agent)

@@ -3,7 +3,6 @@
 import json
 import socket
 import ssl
-import subprocess
 import threading
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -102,11 +101,11 @@ def test_agent_contacts_no_server_without_a_join_token_or_the_insecure_join_flag
 ):
     started = []
 
-    def record(command, **_):
+    async def record(command):
         started.append(command)
-        return subprocess.CompletedProcess(command, 1)
+        return False
 
-    monkeypatch.setattr(subprocess, "run", record)
+    monkeypatch.setattr("edgekube.agent.joining.enroll_process._run", record)
     with pytest.raises(NotJoined, match=r"needs a join token.* --insecure-join"):
         ensure_member(AgentOptions(server=server), AgentPaths(tmp_path))
     assert started == []

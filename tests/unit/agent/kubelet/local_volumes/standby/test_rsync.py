@@ -8,6 +8,7 @@ import pytest
 
 from edgekube.agent.kubelet.local_volumes.standby import rsync
 from edgekube.agent.kubelet.local_volumes.standby.protocol import Exited
+from edgekube.lib.process import liveness
 from tests.support.kubelet.copy_channel import ScriptedChannel
 
 ISOLATED = {"--pdeathsig=KILL", "unshare", "--net", "--pid", "--kill-child", "--inh-caps=-all"}
@@ -50,3 +51,13 @@ async def test_receiver_can_only_write_ordinary_files_into_the_copy(start, tmp_p
     config = (tmp_path / "rsyncd.conf").read_text()
     assert all(rule in config for rule in ("use chroot = yes", "write only = yes", "refuse options = * !"))
     assert not re.search("!(devices|keep-dirlinks|temp-dir|usermap)", config)
+
+
+@pytest.mark.looptime
+async def test_hung_rsync_is_killed(start, tmp_path, monkeypatch):
+    start.return_value.stderr = asyncio.StreamReader()
+    monkeypatch.setattr(liveness, "thread_states", lambda _: {liveness.STOPPED})
+    monkeypatch.setattr(liveness, "kill_with_workers", kill := Mock())
+    with pytest.raises(OSError, match="rsync hung and was killed"):
+        await asyncio.wait_for(rsync.send(ScriptedChannel(Exited(0, "")), tmp_path), 60)
+    kill.assert_called_once_with(start.return_value.pid)
