@@ -30,7 +30,7 @@ from edgekube.apiserver.store.peers import PeerConnection, PeerMethods
 from edgekube.apiserver.store.replicated import ReplicatedStore
 
 READS = frozenset({"get", "list", "watch"})
-HEALTH_RESOURCES = frozenset({"componentstatuses", "serverproblems"})
+HEALTH_RESOURCES = frozenset({("", "componentstatuses"), ("edgekube.io", "problems")})
 """The resources that must also be readable while etcd is unavailable."""
 DEFINITION_TRIES = 20
 DEFINITION_SECONDS = 0.05
@@ -176,7 +176,10 @@ def _must_catch_up(request: Request, access: AccessRequest) -> bool:
     a range was deleted, and a request can call webhooks or issue a token without writing to etcd at all.
     """
     if access.verb in READS:
-        return request.query.get("resourceVersion") != "0" and access.plural not in HEALTH_RESOURCES
+        return (
+            request.query.get("resourceVersion") != "0"
+            and (access.group, access.plural) not in HEALTH_RESOURCES
+        )
     return not request.is_in_process
 
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import IPv4Network, IPv6Network
 
+from edgekube.api.edge.problems import ProblemList
 from edgekube.api.kinds.core_v1 import SERVICES
-from edgekube.api.kinds.edgekube_v1 import ServerProblem
 from edgekube.api.podsecurity.policy import Policy
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
@@ -126,8 +126,8 @@ class Monitoring:
     """Checks for ComponentStatuses, by name. Each returns an error message, or "" if it is healthy."""
     collectors: Sequence[Collector] = ()
     """Sources for /metrics."""
-    server_problems: Callable[[], Awaitable[Sequence[ServerProblem]]] = lambda: asyncio.sleep(0, ())
-    """The source of the ServerProblems resource."""
+    problems: Callable[[], Awaitable[ProblemList]] = lambda: asyncio.sleep(0, ProblemList())
+    """The source of the Problems resource."""
     write_failure: Callable[[], str] = lambda: ""
     """Returns why the store cannot be written, or "" if no fault is known."""
 
@@ -355,7 +355,7 @@ class ApiServer:
             versions=self._versions,
             tokens=tokens,
             components={"etcd-0": self._store_health, **self._monitoring.components},
-            server_problems=self._monitoring.server_problems,
+            problems=self._monitoring.problems,
         )
 
     async def _store_health(self) -> str:

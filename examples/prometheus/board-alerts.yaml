@@ -7,47 +7,22 @@ additionalPrometheusRulesMap:
     groups:
       - name: edgekube-boards
         rules:
-          # The label "type" names the problem, such as Offline, UnderVoltage, FlashWorn or DiskErrors.
-          - alert: BoardProblem
-            expr: max by (node, type, remedy) (edgekube_node_problem{severity="Critical"}) == 1
+          # The label "reason" names the problem, such as Offline, ImageNotFound or BackupFailed.
+          - alert: EdgekubeFailure
+            expr: max by (reason, kind, subject_namespace, name, docs) (edgekube_problem{severity="Critical"})
             for: 5m
             labels:
               severity: critical
             annotations: &problem
-              summary: "Node {{ $labels.node }} has the problem {{ $labels.type }}."
-              description: "{{ $labels.remedy }}"
-          - alert: BoardWarning
-            expr: max by (node, type, remedy) (edgekube_node_problem{severity="Warning"}) == 1
+              summary: "{{ $labels.kind }} {{ $labels.name }} has the problem {{ $labels.reason }}."
+              description: "Run edgekube status to see the remedy, or read {{ $labels.docs }}."
+          - alert: EdgekubeWarning
+            expr: max by (reason, kind, subject_namespace, name, docs) (edgekube_problem{severity="Warning"})
             for: 15m
             labels:
               severity: warning
             annotations: *problem
-          - alert: WorkloadProblem
-            expr: >-
-              max by (workload_namespace, workload, type, remedy)
-              (edgekube_workload_problem{severity!="Autonomous"}) == 1
-            for: 15m
-            labels:
-              severity: warning
-            annotations:
-              summary: "{{ $labels.workload_namespace }}/{{ $labels.workload }} has the problem {{ $labels.type }}."
-              description: "{{ $labels.remedy }}"
-          - alert: VolumeDataUnavailable
-            expr: max by (claim_namespace, claim, type, remedy) (edgekube_volume_problem{severity="Critical"}) == 1
-            for: 5m
-            labels:
-              severity: critical
-            annotations: &volume
-              summary: "Volume {{ $labels.claim_namespace }}/{{ $labels.claim }} has the problem {{ $labels.type }}."
-              description: "{{ $labels.remedy }}"
-          # This covers stale standby copies, and backups that have failed or are overdue.
-          - alert: VolumeAtRisk
-            expr: max by (claim_namespace, claim, type, remedy) (edgekube_volume_problem{severity="Warning"}) == 1
-            for: 15m
-            labels:
-              severity: warning
-            annotations: *volume
-          # Short voltage drops end before BoardProblem fires, but they can still damage the SD card.
+          # Short voltage drops end before EdgekubeWarning fires, but they can still damage the SD card.
           - alert: BoardVoltageDrops
             expr: max by (node) (increase(edgekube_node_under_voltage_total[1h])) >= 3
             labels:

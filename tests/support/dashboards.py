@@ -26,9 +26,11 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import format_time
+from edgekube.lib.problems import Problems
 from edgekube.server.app.config import tls_context
 from edgekube.server.app.dashboards.leader import Dashboards
 from edgekube.server.health.history_file import HistoryFile
+from edgekube.server.health.servers import ServerChecks
 from edgekube.server.security import credentials
 from tests.support import waiting
 from tests.support.ports import free_port
@@ -64,7 +66,16 @@ class Fleet:
         self.client = client
         self.informers = Informers(client)
         history_file = HistoryFile(ServerPaths(options.data_dir).history)
-        self.dashboards = Dashboards(api, self.informers, options=options, history_file=history_file)
+        self.server_problems = Problems()
+        self.dashboards = Dashboards(
+            api,
+            self.informers,
+            options=options,
+            history_file=history_file,
+            servers=ServerChecks("pi0", self.server_problems),
+        )
+        self.monitor = self.dashboards.problems
+        object.__setattr__(api.services, "problems", lambda: asyncio.sleep(0, self.monitor.update()))
         self.boards = self.dashboards.controller.boards
 
     async def add(self, name, *, zone="", model="raspberry-pi-4-model-b-rev-1.5", annotations=None, **state):

@@ -18,12 +18,13 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.edge.problems import ListedProblem
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.types import meta_v1
+from edgekube.lib.problems import Problem, Subject
 from edgekube.server.dashboards.mqtt import home_assistant, messages
 from edgekube.server.dashboards.mqtt.plan import plan_board
 from edgekube.server.dashboards.mqtt.topics import DashboardTopics
-from edgekube.server.health.remedies import CONDITIONS, describe
 
 TOP = Path(__file__).parents[2]
 JSON_TYPES = {"StrType": "string", "IntType": "integer", "BoolType": "boolean"}
@@ -33,7 +34,6 @@ def generate() -> dict[str, bytes]:
     """Return the content of the page, by path relative to the repository."""
     topics = {
         "fleet": _fields(messages.FleetState),
-        "fleet_problem": _fields(messages.FleetProblem),
         "node": _fields(messages.NodeState),
         "node_example": _node_example(),
         "measurements": _fields(messages.NodeState, is_required=False),
@@ -56,17 +56,17 @@ def generate() -> dict[str, bytes]:
 def _node_example() -> str:
     """Return the state that the server publishes for a node with a weak power supply."""
     since = "2026-01-31T12:00:00Z"
-    problem = describe(
-        "UnderVoltage", CONDITIONS["UnderVoltage"], name="pi2", model="", since=since, message=""
+    problem = Problem(
+        reason="UnderVoltage", message="", subject=Subject.node("pi2"), values={"supply": "5.1 V and 3 A"}
     )
     board = Board(
         metadata=meta_v1.ObjectMeta(name="pi2"),
         status="Ready",
         since=since,
-        health=problem.severity,
+        health="Warning",
         problems=(problem,),
     )
-    published = plan_board(board, DashboardTopics("edgekube"))
+    published = plan_board(board, DashboardTopics("edgekube"), problems=[ListedProblem.of(problem)])
     return json.dumps(json.loads(published["edgekube/edgekube/node/pi2/state"]), indent=2)
 
 

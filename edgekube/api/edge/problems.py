@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from edgekube.api.types import meta_v1
 from edgekube.lib.problems import Problem, Severity, Subject
@@ -30,6 +31,11 @@ def problem_name(reason: str, subject: Subject) -> str:
     if not re.fullmatch(r"[a-z0-9.-]{0,120}", name):
         name = hashlib.sha256(name.encode()).hexdigest()[:16]
     return ".".join(filter(None, (subject.kind, name, reason))).lower()
+
+
+def problem_id(problem: Problem) -> str:
+    """Return the `id` that a problem has in the list."""
+    return f"{problem.subject.namespace or CLUSTER_NAMESPACE}/{problem_name(problem.reason, problem.subject)}"
 
 
 def shortened(names: Sequence[object]) -> str:
@@ -99,6 +105,11 @@ class ListedProblem(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         return f"{self.metadata.namespace}/{self.metadata.name}"
 
     @property
+    def public_message(self) -> str:
+        """The message for readers outside of RBAC. It omits a probe's output, which may contain secrets."""
+        return "".join(self.message.partition(" probe failed")[:2])
+
+    @property
     def label(self) -> str:
         """The severity as FAIL, WARN or INFO."""
         return LABELS[self.severity]
@@ -128,3 +139,22 @@ class ProblemList:
     def of(self, subject: Subject) -> tuple[ListedProblem, ...]:
         """Return the problems of one subject that are not silenced, including the folded ones."""
         return tuple(each for each in self._by_subject.get(subject, ()) if not each.is_silenced)
+
+    def within(self, namespace: str) -> "ProblemList":
+        """Return what a user of one namespace may see. An effect of an outside cause is shown by itself."""
+        own = {each.id: each for each in self.items if each.metadata.namespace == namespace}
+        visible = [
+            replace(
+                each,
+                folded_into=each.folded_into if each.folded_into in own else "",
+                affects=tuple(subject for subject in each.affects if subject.namespace == namespace),
+            )
+            for each in own.values()
+        ]
+        # The original message can quote an object of another namespace.
+        notices = [
+            replace(each, message="", metadata=replace(each.metadata, namespace=namespace))
+            for each in self.of(CLUSTER)
+            if each.reason in INCOMPLETE and each.id not in own
+        ]
+        return ProblemList((*notices, *visible))

@@ -9,9 +9,11 @@ from typing import Literal
 import msgspec
 
 from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.edge.problems import ListedProblem
 from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE, PushedImage
 from edgekube.api.resource import Durability, Resource, Scope
 from edgekube.api.types import meta_v1
+from edgekube.lib.problems import Problem
 
 BoardStatus = Literal["Ready", "NotReady", "Offline", "Stopped", "Joining"]
 Health = Literal["Critical", "Warning", "Autonomous", "Healthy"]
@@ -24,28 +26,6 @@ that the node is offline, and that this is not a fault.
 
 class _Value(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
     pass
-
-
-class BoardProblem(_Value, frozen=True, kw_only=True):
-    """A health problem of a board (a node's hardware), and how to fix it."""
-
-    type: str
-    """The type of a Node condition, a BoardStatus value, "ExpectedOffline" or "ZoneOffline"."""
-    severity: Health
-    since: str
-    summary: str
-    """A short label for the problem, such as "Too hot"."""
-    singular: str
-    """The words that follow the name of one board, such as "is too hot"."""
-    plural: str
-    """The words that follow a number of boards, such as "boards are too hot"."""
-    part: str = ""
-    """The affected part of the board, which is "power", "chip", "card" or "net"."""
-    message: str = ""
-    remedy: str = ""
-    command: str = ""
-    docs: str = ""
-    """The troubleshooting section, as a path in the repository."""
 
 
 class BoardUsage(_Value, frozen=True, kw_only=True):
@@ -114,7 +94,7 @@ class Board(_Value, frozen=True, kw_only=True):
     pods: int = 0
     workloads: tuple[BoardWorkload, ...] = ()
     usage: BoardUsage | None = None
-    problems: tuple[BoardProblem, ...] = ()
+    problems: tuple[Problem, ...] = ()
     """The current problems, with the most severe first."""
 
     @property
@@ -141,53 +121,6 @@ class Interruption(_Value, frozen=True, kw_only=True):
     end: str = ""
 
 
-class WorkloadProblem(_Value, frozen=True, kw_only=True):
-    """The most specific known reason why a workload is unhealthy, and how to fix it.
-
-    A workload is an object such as a Deployment. No WorkloadProblem object exists for a healthy workload.
-    """
-
-    metadata: meta_v1.ObjectMeta
-    workload_kind: str
-    workload_name: str
-    type: str
-    """The cause in CamelCase, for example ImagePullFailed."""
-    severity: Health
-    """Critical if no pod is ready, Autonomous if the workload's nodes are expected to be offline, and
-    otherwise Warning.
-    """
-    since: str
-    ready: int
-    desired: int
-    nodes: tuple[str, ...] = ()
-    """Up to 100 of the nodes on which the problem occurs."""
-    summary: str
-    """The words that follow the workload's name, for example "keeps restarting"."""
-    message: str
-    remedy: str
-    command: str
-    docs: str = ""
-    """The troubleshooting section, as a path in the repository."""
-
-
-class ServerProblem(_Value, frozen=True, kw_only=True):
-    """A current problem of a server, and how to fix it."""
-
-    metadata: meta_v1.ObjectMeta
-    server: str
-    type: str
-    """The kind of problem in CamelCase, for example StoreNotWritable."""
-    severity: Health
-    summary: str
-    """The words that follow the server's name, for example "does not respond"."""
-    message: str
-    remedy: str
-    command: str
-    """A shell command to run on that server, or "" if there is none."""
-    docs: str = ""
-    """The troubleshooting section, as a path in the repository."""
-
-
 VolumeStatus = Literal["Ready", "Pending", "Moving", "Restoring", "Offline", "Missing", "Stranded"]
 """Offline and Stranded mean that the volume's node is offline or was removed."""
 
@@ -200,21 +133,6 @@ class VolumeCopy(_Value, frozen=True, kw_only=True):
     """The time of the data in the copy, or "" if it is unknown."""
     is_current: bool = False
     """Whether both nodes are online, and the last check found no change since the copy."""
-
-
-class VolumeProblem(_Value, frozen=True, kw_only=True):
-    """A problem of a volume's data, copies or backups, and how to fix it."""
-
-    type: str
-    """The kind of problem in CamelCase, for example DataMissing."""
-    severity: Health
-    summary: str
-    """The words that follow the volume's name, for example "is missing its data"."""
-    message: str
-    remedy: str
-    command: str = ""
-    docs: str = ""
-    """The troubleshooting section, as a path in the repository."""
 
 
 class VolumeSummary(_Value, frozen=True, kw_only=True):
@@ -236,12 +154,10 @@ class VolumeSummary(_Value, frozen=True, kw_only=True):
     """The time of the newest backup, or "" if there is none."""
     set_aside: tuple[str, ...] = ()
     """The directories with older data that nodes have kept, each as NODE:PATH."""
-    problems: tuple[VolumeProblem, ...] = ()
+    problems: tuple[Problem, ...] = ()
     """The current problems, with the most severe first."""
 
 
-SERVER_NOT_RESPONDING = "ServerNotResponding"
-"""The type of the ServerProblem of a server that the other servers cannot reach."""
 READ_VERBS = ("get", "list", "watch")
 BOARDS = Resource(
     "edgekube.io",
@@ -266,16 +182,6 @@ INTERRUPTIONS = Resource(
     verbs=READ_VERBS,
     durability=Durability.VOLATILE,
 )
-WORKLOAD_PROBLEMS = Resource(
-    "edgekube.io",
-    "v1",
-    "WorkloadProblem",
-    "workloadproblems",
-    WorkloadProblem,
-    singular="workloadproblem",
-    verbs=READ_VERBS,
-    durability=Durability.VOLATILE,
-)
 VOLUME_SUMMARIES = Resource(
     "edgekube.io",
     "v1",
@@ -286,15 +192,8 @@ VOLUME_SUMMARIES = Resource(
     verbs=READ_VERBS,
     durability=Durability.VOLATILE,
 )
-SERVER_PROBLEMS = Resource(
-    "edgekube.io",
-    "v1",
-    "ServerProblem",
-    "serverproblems",
-    ServerProblem,
-    scope=Scope.CLUSTER,
-    singular="serverproblem",
-    verbs=("get", "list"),
+PROBLEMS = Resource(
+    "edgekube.io", "v1", "Problem", "problems", ListedProblem, singular="problem", verbs=("get", "list")
 )
 """This resource is built for each request and never stored, so it is not in RESOURCES."""
 PUSHED_IMAGES = Resource(
@@ -315,4 +214,4 @@ LOCAL_VOLUMES = Resource(
     subresources=("status", "archive", "backups"),
 )
 
-RESOURCES = (BOARDS, INTERRUPTIONS, LOCAL_VOLUMES, PUSHED_IMAGES, VOLUME_SUMMARIES, WORKLOAD_PROBLEMS)
+RESOURCES = (BOARDS, INTERRUPTIONS, LOCAL_VOLUMES, PUSHED_IMAGES, VOLUME_SUMMARIES)

@@ -1,12 +1,12 @@
 """Defines the context of an authorized request and the dependencies of API verb handlers."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
 import msgspec
 
+from edgekube.api.edge.problems import ProblemList
 from edgekube.api.field_errors import FieldErrors
-from edgekube.api.kinds.edgekube_v1 import ServerProblem
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.authn.authenticator import AuthenticatorChain
@@ -51,8 +51,8 @@ class ApiServices:
     tokens: ServiceAccountTokens | None = None
     components: dict[str, Callable[[], Awaitable[str]]] = field(default_factory=dict)
     """The health checks for ComponentStatuses. Each returns a problem description, or "" if healthy."""
-    server_problems: Callable[[], Awaitable[Sequence[ServerProblem]]]
-    """Returns the current problems of all servers."""
+    problems: Callable[[], Awaitable[ProblemList]]
+    """Returns the list of all problems."""
     summaries: Callable[[str], bytes | Awaitable[bytes | None] | None] = field(default=lambda _node: None)
     """Returns the latest statistics of a node, as JSON in the format of the kubelet summary API."""
     histories: dict[AnyResource, Callable[[str], bytes | None]] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Serves the resources that are not stored: reviews, Bindings, ComponentStatuses and ServerProblems.
+"""Serves the resources that are not stored: reviews, Bindings, ComponentStatuses and Problems.
 
 The reviews are SelfSubjectReview and TokenReview in authentication.k8s.io/v1, and the access and rules
 reviews in authorization.k8s.io/v1. Reviews and Bindings can only be created. The other resources can only
@@ -14,7 +14,7 @@ import msgspec
 from edgekube.api.errors import BadRequest, RequestEntityTooLarge, StatusError
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.kinds.core_v1 import PODS
-from edgekube.api.kinds.edgekube_v1 import SERVER_PROBLEMS
+from edgekube.api.kinds.edgekube_v1 import PROBLEMS
 from edgekube.api.resource import AnyResource, Resource, Scope
 from edgekube.api.types import authentication_v1, authorization_v1, core_v1
 from edgekube.api.types.rbac_v1 import PolicyRule
@@ -24,7 +24,7 @@ from edgekube.apiserver.base.authorization import AccessRequest
 from edgekube.apiserver.base.request import Response
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.base.user import UNAUTHENTICATED, User
-from edgekube.apiserver.endpoints import component_status, server_problems
+from edgekube.apiserver.endpoints import component_status, problems
 from edgekube.apiserver.endpoints.request_context import RequestContext, VerbHandler, check_body
 from edgekube.apiserver.endpoints.subresources import bind_pod
 from edgekube.apiserver.registry import errors
@@ -225,7 +225,7 @@ NOT_STORED: Sequence[ReviewResource | ReadOnlyResource] = (
     ReadOnlyResource(
         component_status.COMPONENT_STATUSES, {"get": component_status.get, "list": component_status.list_}
     ),
-    ReadOnlyResource(SERVER_PROBLEMS, {"get": server_problems.get, "list": server_problems.list_}),
+    ReadOnlyResource(PROBLEMS, {"get": problems.get, "list": problems.list_}),
     _review("", core_v1.Binding, answer=create_binding, scope=Scope.NAMESPACED),
     _review("authentication.k8s.io", authentication_v1.SelfSubjectReview, answer=self_subject_review),
     _review("authentication.k8s.io", authentication_v1.TokenReview, answer=token_review),

@@ -1,4 +1,4 @@
-"""Table printers for edgekube's own kinds: Board, Interruption and WorkloadProblem."""
+"""Table printers for edgekube's own kinds: Board, Interruption and Problem."""
 
 from datetime import datetime
 from typing import Any
@@ -15,7 +15,6 @@ def board_cells(board: JsonObject, now: datetime) -> list[Any]:
     """
     usage = board.get("usage", {}) if board.get("status", "") in {"Ready", "NotReady"} else {}
     problems = board.get("problems", ())
-    worst = problems[0] if problems else {}
 
     def format_metric(field: str, unit: str = "%") -> str:
         return f"{usage[field]}{unit}" if field in usage else "-"
@@ -23,7 +22,7 @@ def board_cells(board: JsonObject, now: datetime) -> list[Any]:
     return [
         name(board),
         board.get("status", "") + (",SchedulingDisabled" if board.get("unschedulable") else ""),
-        ",".join(problem["type"] for problem in problems) or NONE,
+        ",".join(problem["reason"] for problem in problems) or NONE,
         board.get("model", NONE),
         board.get("zone", NONE),
         format_metric("temperatureCelsius", "C"),
@@ -36,7 +35,6 @@ def board_cells(board: JsonObject, now: datetime) -> list[Any]:
         board.get("address", NONE),
         board.get("serial", NONE),
         board.get("version", NONE),
-        f"{worst.get('remedy', '')} {worst.get('command', '')}".strip() or NONE,
     ]
 
 
@@ -56,20 +54,16 @@ def interruption_cells(interruption: JsonObject, now: datetime) -> list[Any]:
     ]
 
 
-def workload_problem_cells(problem: JsonObject, now: datetime) -> list[Any]:
-    """Return the table row for a WorkloadProblem, which explains why a workload is failing."""
+def problem_cells(problem: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for a Problem."""
     return [
         name(problem),
-        problem.get("type", ""),
-        f"{problem.get('ready', 0)}/{problem.get('desired', 0)}",
+        problem.get("severity", "") + (",Silenced" if problem.get("isSilenced") else ""),
         age(problem, now),
+        problem.get("summary", ""),
         problem.get("message", ""),
+        f"{problem.get('remedy', '')} {problem.get('command', '')}".strip() or NONE,
     ]
-
-
-def server_problem_cells(problem: JsonObject, _now: datetime) -> list[Any]:
-    """Return the table row for a ServerProblem."""
-    return [name(problem), problem.get("type", ""), problem.get("message", "")]
 
 
 PRINTERS = {
@@ -85,11 +79,12 @@ PRINTERS = {
             "Disk",
             integer("Pods"),
             AGE,
-            wide=("Wear", "Address", "Serial", "Version", "Remedy"),
+            wide=("Wear", "Address", "Serial", "Version"),
         ),
         board_cells,
     ),
     "interruptions.edgekube.io": Printer(columns("Node", "Type", "Duration", AGE), interruption_cells),
-    "serverproblems.edgekube.io": Printer(columns("Type", "Message"), server_problem_cells),
-    "workloadproblems.edgekube.io": Printer(columns("Type", "Ready", AGE, "Message"), workload_problem_cells),
+    "problems.edgekube.io": Printer(
+        columns("Severity", AGE, "Summary", wide=("Message", "Remedy")), problem_cells
+    ),
 }

@@ -31,7 +31,7 @@ def volume_summary_cells(summary: JsonObject, now: datetime) -> list[Any]:
         ",".join(each["node"] for each in copies) or NONE,
         ",".join(ages) or NONE,
         since(summary["backupTime"], now) if "backupTime" in summary else NONE,
-        ",".join(each["type"] for each in summary.get("problems", ())) or NONE,
+        ",".join(each["reason"] for each in summary.get("problems", ())) or NONE,
         summary.get("volume", ""),
     ]
 

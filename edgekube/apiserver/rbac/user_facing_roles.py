@@ -21,7 +21,7 @@ READ resource.k8s.io resourceclaims,resourceclaims/status,resourceclaimtemplates
 READ edgekube.io pushedimages,pushedimages/status
 READ edgekube.io rolloutpolicies,stagedrollouts,stagedrollouts/status
 READ metrics.k8s.io pods,nodes
-READ edgekube.io boards,boards/history,interruptions,serverproblems,volumesummaries,workloadproblems
+READ edgekube.io boards,boards/history,interruptions,problems,volumesummaries
 """
 EDIT = """
 READ core pods/attach,pods/exec,pods/portforward,pods/proxy,secrets,services/proxy

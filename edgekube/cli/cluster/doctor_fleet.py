@@ -14,12 +14,8 @@ from typing import Any
 import msgspec
 
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX
-from edgekube.api.errors import StatusError
-from edgekube.api.kinds.edgekube_v1 import SERVER_NOT_RESPONDING, ServerProblem
-from edgekube.api.types import meta_v1
-from edgekube.cli.admin import etcd
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import Session, open_server_session, open_session
+from edgekube.cli.session import open_server_session, open_session
 from edgekube.host.board.base import PreflightFailure
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import decode_json
@@ -39,7 +35,7 @@ def run(options: argparse.Namespace) -> int:
     """Print the problems of all nodes. Return 1 if one is fatal or a node does not respond."""
     with open_server_session(options) as session:
         nodes = session.get("/api/v1/nodes", labelSelector=options.selector)["items"]
-        servers = list(map(_failure_of, server_problems(session)))
+        servers: list[PreflightFailure] = []
     results: dict[str, list[PreflightFailure]] = {}
     with Progress("Checking the nodes") as progress, ThreadPoolExecutor(MAX_PARALLEL_CHECKS) as pool:
         for node, failures in zip(nodes, pool.map(partial(_check, options), nodes), strict=True):
@@ -81,57 +77,6 @@ def summary(results: Mapping[str, Sequence[PreflightFailure]]) -> Iterator[str]:
 
 def _one_line(text: str) -> str:
     return "".join(filter(str.isprintable, " ".join(text.split())))
-
-
-def server_problems(session: Session) -> list[ServerProblem]:
-    """Return the problems that the servers report, and those of their etcd members.
-
-    The result is empty if the user may not read them.
-
-    Raises:
-        Unreachable: The server cannot be reached.
-    """
-    try:
-        items = session.get("/apis/edgekube.io/v1/serverproblems")["items"]
-    except StatusError:
-        return []
-    members = _member_problems(session)
-    # The problem of an etcd member says more than that its server does not respond.
-    explained = {(each.server, SERVER_NOT_RESPONDING) for each in members}
-    reported = msgspec.convert(items, list[ServerProblem])
-    return [*(each for each in reported if (each.server, each.type) not in explained), *members]
-
-
-def _member_problems(session: Session) -> list[ServerProblem]:
-    """Return the problems of etcd's members. They are warnings, because one server may fail."""
-    try:
-        members = etcd.call(session)["members"]
-    except EdgekubeError:
-        # The cluster has a single server, or the user is not an administrator.
-        return []
-    return [
-        ServerProblem(
-            metadata=meta_v1.ObjectMeta(),
-            server=each["name"] or each["address"],
-            type="ServerUnhealthy",
-            severity="Warning",
-            summary="has a problem",
-            message=each["problem"],
-            remedy="Run `sudo edgekube status` on that server. List the states of all servers:",
-            command="edgekube admin etcd list",
-        )
-        for each in members
-        if each["problem"]
-    ]
-
-
-def _failure_of(problem: ServerProblem) -> PreflightFailure:
-    return PreflightFailure(
-        f"server {problem.server}: {problem.message}",
-        f"{problem.remedy} {problem.command}".rstrip(),
-        fatal=problem.severity != "Warning",
-        reason=problem.type,
-    )
 
 
 def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:

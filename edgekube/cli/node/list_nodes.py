@@ -92,7 +92,7 @@ def _joined_board_entry(board: dict[str, Any]) -> dict[str, Any]:
     return {
         "name": board["metadata"]["name"],
         **{field: board.get(field, "") for field in ("status", "serial", "model", "address")},
-        "problems": [each["type"] for each in board.get("problems", ()) if each["type"] != "Ready"],
+        "problems": [each["reason"] for each in board.get("problems", ())],
         "volumes": [],
     }
 

@@ -21,7 +21,7 @@ from edgekube.cli.commands import COMMAND_WORDS
 from edgekube.cli.hints import pasteable
 from edgekube.cli.parsing import UsageError, add_api_options, add_namespace, describe
 from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
-from edgekube.cli.status.cluster import check_cluster, check_servers
+from edgekube.cli.status.cluster import check_cluster
 from edgekube.cli.status.connection import explain, is_loopback, unauthorized
 from edgekube.cli.status.report import StatusReport
 from edgekube.client.errors import Unreachable
@@ -41,7 +41,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         server, it also checks that machine's services.
 
         The exit code is 0 if nothing has failed, 1 if the command could not run (for example, because
-        there is no kubeconfig), 3 if something has failed, and 4 if the server cannot be queried.
+        there is no kubeconfig), 3 if something has failed, and 4 if the state is unknown.
         """,
         examples="""
         # Check the cluster
@@ -80,7 +80,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-q", "--quiet", action="store_true", help="print only the failures, without the summary and warnings"
     )
-    add_namespace(parser, "check only the workloads in this namespace (default: all namespaces)")
+    add_namespace(parser, "check only this namespace (default: the whole cluster)")
     add_api_options(parser)
     parser.set_defaults(request_timeout=REQUEST_SECONDS)
 
@@ -152,9 +152,6 @@ def _check_cluster(report: StatusReport, options: argparse.Namespace, *, sudo: b
         report.rows.setdefault("API server", server)
         first = len(report.problems)
         try:
-            check_servers(report, session)
-            # The commands of the problems so far run on a server, so they do not get this user's kubeconfig.
-            first = len(report.problems)
             check_cluster(report, session, namespace=options.namespace)
         except (Unreachable, StatusError) as error:
             is_rejected = _rejects_certificate(session.client.config, error)

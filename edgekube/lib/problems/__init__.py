@@ -58,7 +58,7 @@ class Subject(msgspec.Struct, frozen=True, order=True):
 
     def __str__(self) -> str:
         if not self.name:
-            return f"The {self.kind.lower()}" if self.kind else "This machine"
+            return f"The {self.kind.lower()} {self.namespace}".rstrip() if self.kind else "This machine"
         return f"{self.kind} {self.namespace}/{self.name}" if self.namespace else f"{self.kind} {self.name}"
 
 
@@ -90,6 +90,10 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, ren
     def because(self, cause: str) -> "Problem":
         """Return a copy of this problem whose message ends with `cause`."""
         return replace(self, message=f"{self.message.rstrip('.')}: {cause}")
+
+    def about(self, machine: Subject) -> "Problem":
+        """Return this problem with `machine` as its subject, unless it already has one."""
+        return self if self.subject.kind else replace(self, subject=machine)
 
     def with_values(self, **values: str) -> "Problem":
         """Return a copy of this problem with more values for its placeholders."""

@@ -2,7 +2,7 @@
 
 import logging
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -10,6 +10,7 @@ from functools import partial
 from edgekube.api.edge.backups import BACKUPS_SUBRESOURCE
 from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, JOIN_USER
 from edgekube.api.edge.dns import DNS_NAMESPACE, DNS_PORTS
+from edgekube.api.edge.problems import ProblemList
 from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE
 from edgekube.api.errors import NotFound, Quarantined
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, NAMESPACES, NODES, SECRETS, SERVICES
@@ -55,7 +56,7 @@ from edgekube.server.app.config import (
 )
 from edgekube.server.app.dashboards.broker import authority_config_map
 from edgekube.server.app.dashboards.page import DashboardPage
-from edgekube.server.app.health import PeerProblems, ServerHealthMonitor
+from edgekube.server.app.health import ServerHealthMonitor
 from edgekube.server.app.leader import Leader
 from edgekube.server.app.signing import board_renewer
 from edgekube.server.app.store_damage import QuarantineReporter
@@ -64,6 +65,7 @@ from edgekube.server.broker.mosquitto import Broker, limit_connections
 from edgekube.server.controllers.certificates.signers import JOIN_TOKEN
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.health.history_file import HistoryFile
+from edgekube.server.health.servers import PeerProblems
 from edgekube.server.images.service import ImageRegistry
 from edgekube.server.joining.discovery import serve_discovery
 from edgekube.server.joining.handler import JoinHandler
@@ -95,6 +97,7 @@ class ReplicaHooks:
     """The name of this server."""
     others: OtherServers
     peer_problems: PeerProblems
+    leader_problems: Callable[[], Awaitable[ProblemList | None]]
 
 
 class ControlPlane:
@@ -135,7 +138,7 @@ class ControlPlane:
             readiness={"etcd": lambda: replica.is_etcd_ready() and not health.store.failure}
             if replica
             else {},
-            server_problems=health.server_problems,
+            problems=partial(self._list_problems, replica),
             write_failure=lambda: health.store.failure,
             components={
                 "scheduler": lambda: self.leader.scheduler_health() if self.leader else _follower_health(),
@@ -242,6 +245,7 @@ class ControlPlane:
             transport=transport,
             downward=downward,
             history_file=self.history_file,
+            servers=self.health.servers,
             backups=self.backups.leader_part(informers),
         )
         return self.leader
@@ -292,6 +296,12 @@ class ControlPlane:
         # The scheduled snapshots report a failure, and try again later.
         with suppress(StoreError, OSError):
             await self.backups.local.save_if_changed()
+
+    async def _list_problems(self, replica: ReplicaHooks | None) -> ProblemList:
+        if self.leader:
+            return self.leader.dashboards.problems.update()
+        listed = await replica.leader_problems() if replica else None
+        return listed or await self.health.servers.list_without_leader()
 
     async def _controllers_health(self) -> str:
         return await self.leader.controllers_health() if self.leader else ""

@@ -1,25 +1,19 @@
 """Check the functions of a server, and publish its problems and repairs through the API."""
 
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-from edgekube.api.kinds.edgekube_v1 import ServerProblem
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.store.base import Store
 from edgekube.apiserver.store.write_monitor import WriteMonitor
 from edgekube.client.control.events import EventBroadcaster
 from edgekube.client.typed import Client
 from edgekube.config.paths import ServerPaths
-from edgekube.lib.aio import SharedCall
 from edgekube.lib.problems import HealthCheck, Problem, Problems
 from edgekube.lib.supervisor import Component, LoopGroup
-from edgekube.server.health.servers import plan_server_problems
-
-PeerProblems = Callable[[], Coroutine[Any, Any, Mapping[str, Sequence[Problem] | None]]]
-"""Returns the problems of each other server by its name, or None for a server that does not respond."""
+from edgekube.server.health.servers import PeerProblems, ServerChecks
 
 NOT_WRITABLE = "StoreNotWritable"
 NOT_WRITABLE_MESSAGE = "The server cannot write to its store, so the cluster cannot be changed."
@@ -43,18 +37,13 @@ class ServerHealthMonitor:
         self.store = WriteMonitor(store, key=f"/health/{name}", file=ServerPaths(data_dir).name)
         self._problems = problems
         self._name = name
-        self._peers = SharedCall(peers) if peers else None
+        self.servers = ServerChecks(name, problems, peers=peers)
         self._not_writable = Problem(
             reason=NOT_WRITABLE,
             message=NOT_WRITABLE_MESSAGE,
             variant="Etcd" if peers else "",
             values={"path": str(data_dir)},
         )
-
-    async def server_problems(self) -> Sequence[ServerProblem]:
-        """Return the current problems of all servers."""
-        others = await self._peers() if self._peers else {}
-        return plan_server_problems({**others, self._name: self._problems.current})
 
     def mark_started(
         self,

@@ -33,6 +33,7 @@ from edgekube.server.app.signing import board_renewer
 from edgekube.server.app.tunnel_relay import RelayProcess
 from edgekube.server.controllers.all_controllers import build_controllers
 from edgekube.server.health.history_file import HistoryFile
+from edgekube.server.health.servers import ServerChecks
 from edgekube.server.hub.hub import Hub
 from edgekube.server.hub.requests.authority import AuthorityHandler
 from edgekube.server.scheduler import metrics as scheduler_metrics
@@ -153,6 +154,7 @@ class Leader:
         transport: Transport,
         downward: Transport,
         history_file: HistoryFile,
+        servers: ServerChecks,
         backups: Runnable,
     ) -> None:
         manager = component_client(api, "system:kube-controller-manager")
@@ -175,7 +177,9 @@ class Leader:
         )
         self._queues = [*(part for part in controllers if isinstance(part, Controller)), *hub.controllers]
         self._health = LeaderTasks(informers)
-        self.dashboards = Dashboards(api, informers, options=options, history_file=history_file)
+        self.dashboards = Dashboards(
+            api, informers, options=options, history_file=history_file, servers=servers
+        )
         hub.requests.register(HISTORY_REQUEST, self.dashboards.history.fill_in)
         hub.summaries.subscribe(self.dashboards.controller.observe_summary)
         self._components: list[Runnable] = [

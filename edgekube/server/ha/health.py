@@ -1,7 +1,7 @@
 """Exchange health information between servers, such as their problems and their clocks."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import TypeVar
 
@@ -10,7 +10,7 @@ import msgspec
 from edgekube.apiserver.store.etcd.election import ServerIdentity
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
-from edgekube.lib.problems import Problem
+from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.tasks import gather
 from edgekube.server.ha.joining import call_server
 
@@ -43,14 +43,27 @@ class ServerHealth(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 async def problems_of(
-    options: ServerOptions, servers: Sequence[ServerIdentity]
-) -> dict[str, tuple[Problem, ...] | None]:
-    """Request the problems of other servers. The result is None for a server that does not respond."""
+    options: ServerOptions, servers: Sequence[ServerIdentity], *, name: str
+) -> list[Problem]:
+    """Request the problems of other servers. `name` is the name of this server."""
     responses = await _call_all(options, servers, method="health", returns=ServerHealth)
-    return {
-        server.name: health.problems if health else None
+    return [
+        each.about(Subject(kind="Server", name=server.name))
         for server, health in zip(servers, responses, strict=True)
-    }
+        for each in _problems(health, name)
+    ]
+
+
+def _problems(health: ServerHealth | None, reference: str) -> Iterator[Problem]:
+    if health is None:
+        message = "The other servers cannot reach it. The cluster works as long as most servers do."
+        yield Problem(reason="ServerNotResponding", message=message)
+        return
+    yield from health.problems
+    if not health.is_ready and not any(each.severity == "Critical" for each in health.problems):
+        yield Problem(reason="ServerUnhealthy", message="It cannot reach etcd or the leader.")
+    if skew := health.clock_problem(time.time(), reference):
+        yield Problem(reason="ServerClockDiffers", message=skew)
 
 
 async def can_any_write(options: ServerOptions, servers: Sequence[ServerIdentity]) -> bool:

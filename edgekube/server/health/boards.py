@@ -5,16 +5,19 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 
+from edgekube.api.edge.problems import CLUSTER
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.client.control.index import node_of
 from edgekube.client.control.informer import Informers
-from edgekube.client.control.object_cache import ObjectCache
+from edgekube.client.control.object_cache import ObjectCache, Subset
 from edgekube.client.control.reconcile import Controller
 from edgekube.lib.clock import Clock
 from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.problems import Problem
+from edgekube.server.health.check import Check
 from edgekube.server.health.plan import ZONE_LABEL, plan_board, went_offline_together, with_usage
 from edgekube.server.health.usage import StatsSample, read_sample
 
@@ -56,6 +59,19 @@ class BoardController:
         self._controller: Controller[str] = Controller(self.name, self)
         self._controller.watch(self._nodes, self._node_changed)
         self._pods.subscribe(self._pod_changed)
+
+    def checks(self) -> list[Check]:
+        """Return the checks of the nodes. The metrics of healthy nodes trigger none."""
+        troubled = Subset(self.boards, lambda board: bool(board.problems))
+        no_nodes = Problem(reason="NoNodes", message="", subject=CLUSTER)
+        return [
+            Check(
+                name="nodes",
+                find=lambda: (each for board in troubled for each in board.problems),
+                inputs=(troubled,),
+            ),
+            Check(name="fleet", find=lambda: () if len(self._nodes) else (no_nodes,), inputs=(self._nodes,)),
+        ]
 
     def observe_summary(self, node: str, summary: bytes) -> None:
         """Store a node's JSON statistics and schedule an update of its Board (health summary)."""

@@ -8,12 +8,13 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, Interruption
+from edgekube.api.kinds.edgekube_v1 import Board, Interruption
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import meta_v1
 from edgekube.client.control.index import Index
 from edgekube.client.control.object_cache import Lister, ObjectCache
 from edgekube.lib.clock import Clock, format_time, parse_time
+from edgekube.lib.problems import Problem
 from edgekube.server.health.history_file import MAX_INTERRUPTIONS, MAX_PER_BOARD, HistoryRecord
 from edgekube.server.health.plan import OFFLINE_MESSAGES
 
@@ -36,10 +37,10 @@ CLOCK_CHECK_SECONDS = 60.0
 """The interval at which the clock is checked. It is also the smallest step that causes a correction."""
 
 
-def _problems(board: Board) -> dict[str, BoardProblem]:
+def _problems(board: Board) -> dict[str, Problem]:
     if board.status == "Joining":
         return {}
-    return {problem.type if board.is_online else OFFLINE_KEY: problem for problem in board.problems}
+    return {problem.reason if board.is_online else OFFLINE_KEY: problem for problem in board.problems}
 
 
 @dataclass(slots=True)
@@ -171,14 +172,14 @@ class InterruptionLog:
                 known = self.interruptions.get(ongoing[kind])
                 # A stopped node appears as Offline to a server that has started after it stopped.
                 if known is not None and known.type != "Stopped":
-                    self._set_cause(ongoing[kind], (problem.type, problem.summary))
+                    self._set_cause(ongoing[kind], (problem.reason, problem.title))
             elif old is None:
                 since = max(problem.since, new.metadata.creation_timestamp)
                 start = since if parse_time(since) < self._clock() else ""
-                ongoing[kind] = self._begin(new, (problem.type, problem.summary), start=start)
+                ongoing[kind] = self._begin(new, (problem.reason, problem.title), start=start)
             # Every agent is NotReady while it starts.
             elif kind != "NotReady" or old.status == "Ready":
-                ongoing[kind] = self._begin(new, (problem.type, problem.summary))
+                ongoing[kind] = self._begin(new, (problem.reason, problem.title))
 
     def _begin(self, board: Board | None, cause: tuple[str, str], *, start: str = "") -> Key:
         """Add an interruption and return its key.

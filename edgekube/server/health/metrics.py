@@ -1,11 +1,14 @@
-"""Export Prometheus metrics about nodes, workloads and volumes on the /metrics endpoint of the leader.
+"""Export Prometheus metrics about nodes, problems and volumes on the /metrics endpoint of the leader.
 
 Offline nodes have no usage metrics.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage, VolumeSummary, WorkloadProblem
+from msgspec.structs import astuple
+
+from edgekube.api.edge.problems import ProblemList
+from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage, VolumeSummary
 from edgekube.lib.clock import parse_time
 from edgekube.lib.metrics import MetricFamily, Sample
 from edgekube.server.health.usage import NodeStats, StatsSample
@@ -113,17 +116,6 @@ def collect_metrics(boards: Iterable[Board], samples: Mapping[str, StatsSample])
         ("node", *INFO),
         [Sample((name, *(getattr(board, field) for field in INFO)), 1) for name, board in named],
     )
-    yield MetricFamily(
-        f"{PREFIX}problem",
-        "gauge",
-        "1 while the node has the problem given in the 'type' label.",
-        ("node", "type", "severity", "remedy"),
-        [
-            Sample((name, each.type, each.severity, f"{each.remedy} {each.command}".strip()), 1)
-            for name, board in named
-            for each in board.problems
-        ],
-    )
     for metric, (text, state) in STATE_METRICS.items():
         found = [
             Sample((name,), float(value)) for name, board in named if (value := state(board)) is not None
@@ -143,28 +135,18 @@ def collect_metrics(boards: Iterable[Board], samples: Mapping[str, StatsSample])
         )
 
 
-def collect_workload_metrics(problems: Iterable[WorkloadProblem]) -> Iterator[MetricFamily]:
-    """Yield the Prometheus metric family for the workloads that have a problem."""
+def collect_problem_metrics(problems: ProblemList) -> Iterator[MetricFamily]:
+    """Yield the Prometheus metric family for the list of problems."""
     yield MetricFamily(
-        "edgekube_workload_problem",
+        "edgekube_problem",
         "gauge",
-        "1 while the workload has the problem given in the 'type' label.",
-        # Prometheus adds the label `namespace` of the scrape target, so the workload's has another name.
-        ("workload_namespace", "workload_kind", "workload", "type", "severity", "remedy"),
+        "1 for each problem that `edgekube status` shows, or the number of nodes that share the problem.",
+        # Prometheus adds the label `namespace` of the scrape target, so the subject's has another name. The
+        # texts are left out, because each change of them would start a new series.
+        ("reason", "severity", "kind", "subject_namespace", "name", "docs"),
         [
-            Sample(
-                # The command is left out, because the names of pods in it would create a series for each pod.
-                (
-                    each.metadata.namespace,
-                    each.workload_kind,
-                    each.workload_name,
-                    each.type,
-                    each.severity,
-                    each.remedy,
-                ),
-                1,
-            )
-            for each in problems
+            Sample((each.reason, each.severity, *astuple(each.subject), each.docs), len(each.members) or 1)
+            for each in problems.shown
         ],
     )
 
@@ -179,17 +161,6 @@ def collect_volume_metrics(volumes: Sequence[VolumeSummary], *, now: float) -> I
         "Node and status of the claim's volume. The value is always 1.",
         (*labels, "volume", "node", "status"),
         [Sample((*claim, each.volume, each.node, each.status), 1) for claim, each in claims],
-    )
-    yield MetricFamily(
-        "edgekube_volume_problem",
-        "gauge",
-        "1 while the volume has the problem given in the 'type' label.",
-        (*labels, "type", "severity", "remedy"),
-        [
-            Sample((*claim, each.type, each.severity, f"{each.remedy} {each.command}".strip()), 1)
-            for claim, volume in claims
-            for each in volume.problems
-        ],
     )
     gauges: Mapping[str, tuple[str, Callable[[VolumeSummary], float | None]]] = {
         "used_bytes": ("Approximate size of the volume's data, in bytes.", lambda each: each.used_bytes),

@@ -4,9 +4,7 @@ The inputs are the Node object, the node's pods and its statistics. The result i
 `Board` (edgekube.io/v1). The functions in this module do no I/O.
 """
 
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import get_args
 
 import msgspec
@@ -27,30 +25,24 @@ from edgekube.api.edge.node_conditions import (
     KUBELET_STOPPED,
     NODE_NOT_READY,
     SHUTTING_DOWN,
+    split_condition_message,
 )
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
-from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
+from edgekube.api.kinds.edgekube_v1 import Board, BoardStatus, BoardWorkload, Health
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import parse_time
 from edgekube.lib.debian_packages import is_tested_podman
+from edgekube.lib.problems import Problem, Severity, Subject
+from edgekube.lib.problems.catalog import AGENT_REASONS
+from edgekube.lib.problems.catalog.nodes import ENTRIES as NODE_ENTRIES
 from edgekube.server.health.pod_failures import (
     MAX_MESSAGE,
     not_ready_since,
     printable,
     without_parked_pods,
     workload_of,
-)
-from edgekube.server.health.remedies import (
-    AGENT_PROBLEM,
-    CONDITIONS,
-    OTHER_CONDITION,
-    PODMAN_UNTESTED,
-    SPECIFIC_CAUSES,
-    STATES,
-    Remedy,
-    describe,
 )
 from edgekube.server.health.usage import StatsSample, usage_of
 
@@ -62,7 +54,14 @@ MAX_PROBLEMS = 8
 """The maximum number of problems in a Board. A node controls this list, and every dashboard receives it."""
 MAX_WORKLOADS = 110
 """The maximum number of workloads in a Board."""
-REASON = re.compile(r"[A-Z][A-Za-z0-9]{0,62}")
+SUPPLIES = {
+    "Raspberry Pi 5": "5.1 V and 5 A",
+    "Raspberry Pi 4": "5.1 V and 3 A",
+    "Raspberry Pi": "5.1 V and 2.5 A",
+}
+"""The power supply ratings by model name prefix, from the Raspberry Pi documentation. The first one wins."""
+NOT_READY_CAUSES = frozenset({"RuntimeFailing", "PodmanNotStarting", "PodNetworkSetupFailed"})
+"""The problems of an agent that make its node NotReady."""
 OFFLINE_MESSAGES = {
     "Offline": "It stopped responding. It reported no problem before that.",
     "ExpectedOffline": (
@@ -117,7 +116,7 @@ def plan_board(
         ),
         status=status,
         since=since,
-        health=problems[0].severity if problems else "Healthy",
+        health=_health(problems[0]) if problems else "Healthy",
         unschedulable=bool(node.spec.unschedulable),
         zone=meta.labels.get(ZONE_LABEL, ""),
         model=_model(node),
@@ -177,58 +176,72 @@ def went_offline_together(nodes: Sequence[core_v1.Node]) -> bool:
 
 def _problems(
     node: core_v1.Node, status: BoardStatus, *, since: str, is_zone_offline: bool
-) -> Iterator[BoardProblem]:
-    problem = partial(describe, name=node.metadata.name, model=_model(node))
-    active_conditions = {
-        printable(each.type): each
-        for each in node.status.conditions
-        if each.status == "True" and each.type != "Ready"
+) -> Iterator[Problem]:
+    subject = Subject.node(node.metadata.name)
+    active = {
+        each.type: each for each in node.status.conditions if each.status == "True" and each.type != "Ready"
     }
-    if status in OFFLINE_MESSAGES:
-        expected = node.metadata.annotations.get(CONNECTION_ANNOTATION) in LINK_KINDS
-        kind: str = (
-            status
-            if status != "Offline"
-            else "ExpectedOffline"
-            if expected
-            else "ZoneOffline"
-            if is_zone_offline
-            else status
+    reported = [
+        _agent_problem(each, subject)
+        for kind, each in active.items()
+        if kind.startswith(AGENT_PROBLEM_PREFIX)
+    ]
+
+    def problem(reason: str, message: str, *, began: str = "") -> Problem:
+        return Problem(
+            reason=reason,
+            message=printable(message, MAX_MESSAGE),
+            subject=subject,
+            values=_values(node),
+            variant=_variant(node, reason, active=active),
+            since=began or since,
         )
-        reported = [
-            _agent_reason(each) for each in active_conditions if each.startswith(AGENT_PROBLEM_PREFIX)
-        ]
+
+    if status in OFFLINE_MESSAGES:
+        kind = _outage(node, is_zone_offline=is_zone_offline) if status == "Offline" else status
         message = OFFLINE_MESSAGES[kind]
-        if kind == "Offline" and "UnderVoltage" in active_conditions:
+        if kind == "Offline" and "UnderVoltage" in active:
             message = "Its supply voltage was too low before it went offline."
         elif kind == "Offline" and reported:
-            message = f"It stopped responding. Before that, it reported {reported[0]}."
-        yield problem(kind, _remedy(node, kind, active=active_conditions), since=since, message=message)
+            message = f"It stopped responding. Before that, it reported {reported[0].reason}."
+        yield problem(kind, message)
         return
+    causes = [each for each in reported if each.reason in NOT_READY_CAUSES]
     if status == "NotReady" and (ready := _ready(node)):
-        remedy = _remedy(node, status, active=active_conditions)
-        yield problem(status, remedy, since=since, message=printable(ready.message, MAX_MESSAGE))
-    for kind, each in active_conditions.items():
-        details = {
-            "since": each.last_transition_time or since,
-            "message": printable(each.message, MAX_MESSAGE),
-        }
-        if kind.startswith(AGENT_PROBLEM_PREFIX):
-            yield problem(_agent_reason(kind), AGENT_PROBLEM, **details)
-        elif kind not in STATES:
-            yield problem(kind, _remedy(node, kind, active=active_conditions), **details)
+        yield msgspec.structs.replace(problem(status, ready.message), caused_by=(subject,) if causes else ())
+    yield from sorted(reported, key=lambda each: each not in causes)
+    for kind, each in active.items():
+        # A node must not imitate a state that only the server can determine.
+        if kind in NODE_ENTRIES and kind not in {*OFFLINE_MESSAGES, "NotReady", "NoNodes"}:
+            yield problem(kind, each.message, began=each.last_transition_time)
+        elif not kind.startswith(AGENT_PROBLEM_PREFIX):
+            yield problem("OtherCondition", f"{kind}: {each.message}", began=each.last_transition_time)
     info = node.status.node_info
     runtime, _, version = (info.container_runtime_version if info else "").partition("://")
     if runtime == "podman" and not is_tested_podman(version):
-        message = f"edgekube is not tested with podman {printable(version)}."
-        yield problem("PodmanUntested", PODMAN_UNTESTED, since=since, message=message)
+        yield problem("PodmanUntested", f"edgekube is not tested with podman {printable(version)}.")
 
 
-def _remedy(node: core_v1.Node, kind: str, *, active: Mapping[str, core_v1.NodeCondition]) -> Remedy:
-    """Return the remedy for one problem of a node, taking the node's other state into account.
+def _outage(node: core_v1.Node, *, is_zone_offline: bool) -> str:
+    if node.metadata.annotations.get(CONNECTION_ANNOTATION) in LINK_KINDS:
+        return "ExpectedOffline"
+    return "ZoneOffline" if is_zone_offline else "Offline"
+
+
+def _values(node: core_v1.Node) -> dict[str, str]:
+    rating = next((text for start, text in SUPPLIES.items() if _model(node).startswith(start)), "")
+    return {
+        "rating": f" ({rating})" if rating else "",
+        "supply": rating or "the power supply that its manufacturer specifies",
+        "zone": node.metadata.labels.get(ZONE_LABEL, ""),
+    }
+
+
+def _variant(node: core_v1.Node, kind: str, *, active: Mapping[str, core_v1.NodeCondition]) -> str:
+    """Return the variant of a problem's remedy that suits the node's other state, or "" for the default.
 
     Args:
-        kind: The type of the problem.
+        kind: The reason of the problem.
         active: The node's conditions that are true, by type.
     """
     ready = _ready(node) or core_v1.NodeCondition(type="Ready", status="")
@@ -248,24 +261,29 @@ def _remedy(node: core_v1.Node, kind: str, *, active: Mapping[str, core_v1.NodeC
         ("OverBudget", "OverDataBudget"): DATA_BUDGET in message and FLASH_BUDGET not in message,
         ("OverBudget", "OverFlashBudget"): FLASH_BUDGET in message and DATA_BUDGET not in message,
     }
-    for (problem, cause), applies in causes.items():
-        if problem == kind and applies:
-            return SPECIFIC_CAUSES[cause]
-    return STATES.get(kind) or CONDITIONS.get(kind, OTHER_CONDITION)
+    return next((cause for (reason, cause), applies in causes.items() if reason == kind and applies), "")
 
 
-def _agent_reason(condition_type: str) -> str:
-    """Return the reason of an agent's problem, given the type of its condition.
+def _agent_problem(condition: core_v1.NodeCondition, subject: Subject) -> Problem:
+    """Return the problem that an agent reports in a condition. A node can use only the reasons of agents."""
+    reason = condition.type.removeprefix(AGENT_PROBLEM_PREFIX)
+    message, values = split_condition_message(condition.message)
+    return Problem(
+        reason=reason if reason in AGENT_REASONS else "AgentProblem",
+        message=printable(message, MAX_MESSAGE),
+        subject=subject,
+        variant=values.pop("variant", ""),
+        values=values,
+        since=condition.last_transition_time,
+    )
 
-    The reason appears in headings. A node must not put a sentence there or imitate another type of problem.
-    """
-    reason = condition_type.removeprefix(AGENT_PROBLEM_PREFIX)
-    is_valid = REASON.fullmatch(reason) and reason not in STATES and reason not in CONDITIONS
-    return reason if is_valid else "AgentProblem"
+
+def _health(worst: Problem) -> Health:
+    return "Autonomous" if worst.severity == "Info" or worst.reason == "ZoneOffline" else worst.severity
 
 
-def _rank(problem: BoardProblem) -> int:
-    return get_args(Health).index(problem.severity)
+def _rank(problem: Problem) -> int:
+    return get_args(Severity).index(problem.severity)
 
 
 def _ready(node: core_v1.Node) -> core_v1.NodeCondition | None:

@@ -1,46 +1,65 @@
-"""Build the ServerProblem objects that dashboards and `edgekube status` show. This module does no I/O."""
+"""Feed the problems of this server and of the other servers into the list of problems."""
 
-from collections.abc import Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
 
-from edgekube.api.kinds.edgekube_v1 import SERVER_NOT_RESPONDING, ServerProblem
-from edgekube.api.types import meta_v1
-from edgekube.lib.problems import Problem
-from edgekube.lib.problems.catalog import section_of
-from edgekube.server.health.pod_failures import printable
+from edgekube.api.edge.problems import ProblemList
+from edgekube.client.control.object_cache import ObjectCache
+from edgekube.lib.aio import SharedCall
+from edgekube.lib.problems import Problem, Problems, Subject
+from edgekube.server.health.check import Check
+from edgekube.server.health.list_plan import plan_list
+from edgekube.server.health.monitor import pending
 
-MAX_MESSAGE = 1000
-NOT_RESPONDING = Problem(
-    reason=SERVER_NOT_RESPONDING,
-    message="The other servers cannot reach it. The cluster works as long as most servers do.",
-)
-
-
-def plan_server_problems(reported: Mapping[str, Sequence[Problem] | None]) -> list[ServerProblem]:
-    """Return the problems of all servers, with the critical ones first.
-
-    `reported` holds the problems of each server by its name, or None if the server does not respond.
-    """
-    found = [
-        _describe(server, problem, number=number)
-        for server, problems in sorted(reported.items())
-        for number, problem in enumerate((NOT_RESPONDING,) if problems is None else problems, 1)
-    ]
-    return sorted(found, key=lambda each: each.severity != "Critical")
+PeerProblems = Callable[[], Coroutine[Any, Any, Sequence[Problem]]]
+"""Requests the problems of the other servers."""
+POLL_SECONDS = 15.0
+PEER_GRACE_SECONDS = 45.0
+"""The time for which another server may fail before it is listed, for example while it restarts."""
 
 
-def _describe(server: str, problem: Problem, *, number: int) -> ServerProblem:
-    name = f"{server}-{number}"
-    is_unreachable = problem is NOT_RESPONDING
-    remedy, command = problem.fix
-    return ServerProblem(
-        metadata=meta_v1.ObjectMeta(name=name, uid=name),
-        server=server,
-        type=problem.reason,
-        severity="Warning" if is_unreachable else "Critical",
-        summary="does not respond" if is_unreachable else f"reports {problem.reason}",
-        # The message of an error can quote text from a node or a user.
-        message=printable(problem.message, MAX_MESSAGE),
-        remedy=f"Log in to {server}. {remedy}" if command else remedy,
-        command=command,
-        docs=section_of(problem.reason),
-    )
+class ServerChecks:
+    """Provides the checks of all servers. `peers` is None if there is only one server."""
+
+    name = "server-checks"
+
+    def __init__(self, server: str, problems: Problems, *, peers: PeerProblems | None = None) -> None:
+        self._server = Subject(kind="Server", name=server)
+        self._problems = problems
+        self._peers = SharedCall(peers) if peers else None
+        self._others: Sequence[Problem] = ()
+        self._polled: ObjectCache[Any] = ObjectCache()
+        """An empty cache that is synced while `_others` is up to date."""
+
+    def checks(self) -> list[Check]:
+        """Return the checks for a new term as the leader."""
+        self._polled = ObjectCache()
+        return [
+            Check(name="this server", find=self._own, interval_seconds=0),
+            Check(
+                name="other servers",
+                find=lambda: self._others,
+                inputs=(self._polled,),
+                grace_seconds=PEER_GRACE_SECONDS,
+                interval_seconds=0,
+            ),
+        ]
+
+    async def run(self) -> None:
+        """Request the problems of the other servers periodically until canceled. Only the leader does so."""
+        try:
+            while True:
+                self._others = await self._peers() if self._peers else ()
+                self._polled.synced.set()
+                await asyncio.sleep(POLL_SECONDS)
+        finally:
+            self._polled.synced.clear()
+
+    async def list_without_leader(self) -> ProblemList:
+        """Return the problems of the servers, and the notice that nothing else was checked."""
+        others = await self._peers() if self._peers else ()
+        return plan_list([*self._own(), *others, pending("No server runs the controllers at the moment.")])
+
+    def _own(self) -> list[Problem]:
+        return [each.about(self._server) for each in self._problems.current]

@@ -5,7 +5,6 @@ in this module do no I/O.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 
 import msgspec
 
@@ -17,10 +16,11 @@ from edgekube.api.edge.local_volumes import (
     primary_of,
     report_of,
 )
-from edgekube.api.kinds.edgekube_v1 import Health, VolumeCopy, VolumeProblem, VolumeStatus, VolumeSummary
+from edgekube.api.kinds.edgekube_v1 import VolumeCopy, VolumeStatus, VolumeSummary
 from edgekube.api.types import meta_v1
 from edgekube.lib.clock import format_time, parse_time
-from edgekube.lib.problems.catalog import section_of
+from edgekube.lib.problems import Problem, Subject
+from edgekube.lib.problems.catalog.volumes import ENTRIES
 from edgekube.server.health.pod_failures import MAX_MESSAGE, printable
 
 COPY_GRACE_SECONDS = 60
@@ -29,67 +29,7 @@ BACKUP_GRACE_SECONDS = 2 * 3600
 """A backup is overdue if it has been due for this time."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class VolumeRemedy:
-    """The text for one type of problem. `command` can contain `{claim}` and `{node}`."""
-
-    severity: Health = "Warning"
-    summary: str
-    remedy: str
-    command: str = ""
-
-
-VOLUMES: Mapping[str, VolumeRemedy] = {
-    "DataMissing": VolumeRemedy(
-        severity="Critical",
-        summary="is missing its data",
-        remedy="If the volume's disk is not mounted, mount it.",
-    ),
-    "DataStranded": VolumeRemedy(
-        severity="Critical",
-        summary="is on a node that was removed",
-        remedy="If the node's disk is intact, join the node again under the same name.",
-    ),
-    "DataNotPrepared": VolumeRemedy(
-        severity="Critical",
-        summary="cannot be prepared",
-        remedy="Fix the cause on the volume's node, which keeps retrying.",
-    ),
-    "FailoverWaiting": VolumeRemedy(
-        summary="is on an offline node and has not failed over",
-        remedy="Bring the node back. If its board is dead, disconnect its power and then allow the failover:",
-        command="kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute",
-    ),
-    "CopyMissing": VolumeRemedy(
-        summary="has too few standby copies",
-        remedy="Check that another node in the same site is online and can run the volume's pod.",
-    ),
-    "CopyFailed": VolumeRemedy(
-        summary="cannot update a standby copy",
-        remedy="Check the standby node's free disk space, and the connection between the two nodes.",
-    ),
-    "CopyStale": VolumeRemedy(
-        summary="has a stale standby copy",
-        remedy="Check that the standby node is online, and that a copy takes less time than copyInterval.",
-    ),
-    "BackupDamaged": VolumeRemedy(
-        summary="has a damaged backup",
-        remedy="Check the disk of the backup destination, replace the repository, and verify the new one:",
-        command="edgekube backup verify {claim}",
-    ),
-    "BackupFailed": VolumeRemedy(
-        summary="could not be backed up",
-        remedy="Check that the backup destination is reachable and has free space, and try again:",
-        command="edgekube backup add {claim}",
-    ),
-    "BackupOverdue": VolumeRemedy(
-        summary="is overdue for a backup",
-        remedy="Check that the volume's node is online and within its data budget.",
-    ),
-}
-"""The problems of volumes, with the most severe first."""
-
-_BUSY: Mapping[str, VolumeStatus] = {"Move": "Moving", "Restore": "Restoring", "Import": "Restoring"}
+_BUSY: Mapping[str, VolumeStatus] = {"Move": "Moving", "Restore": "Restoring"}
 """The status of a volume while an action is in progress."""
 
 
@@ -135,7 +75,7 @@ def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float)
         messages["CopyMissing"] = volume.status.message
     if volume.status.backup:
         messages.update(_backup_problems(volume.status.backup, report, now=now))
-    problems = (_describe(kind, summary, message=messages[kind]) for kind in VOLUMES if kind in messages)
+    problems = (_describe(kind, summary, message=messages[kind]) for kind in ENTRIES if kind in messages)
     return msgspec.structs.replace(summary, problems=tuple(problems))
 
 
@@ -194,6 +134,8 @@ def _data_problems(
     elif summary.status == "Offline":
         if summary.copies:
             yield "FailoverWaiting", volume.status.message or f"Its pod may still be running on {node}."
+        else:
+            yield "VolumeOffline", f"Its only copy is on {node}."
     elif report.state == "Pending" and report.message:
         yield "DataNotPrepared", f"{node} reports: {report.message}"
 
@@ -237,22 +179,22 @@ def _backup_problems(
         yield "BackupOverdue", f"A backup has been due since {backup.due_since}. {reason}"
 
 
-def _describe(kind: str, summary: VolumeSummary, *, message: str) -> VolumeProblem:
-    text = VOLUMES[kind]
-    remedy = text.remedy
-    command = text.command
-    if kind in {"DataMissing", "DataStranded"}:
+def _describe(reason: str, summary: VolumeSummary, *, message: str) -> Problem:
+    meta = summary.metadata
+    values = {"node": summary.node}
+    if reason in {"DataMissing", "DataStranded"}:
         advice, command = _recovery(summary)
-        remedy = f"{remedy} {advice}"
-    claim = f"{summary.metadata.name} -n {summary.metadata.namespace}"
-    return VolumeProblem(
-        type=kind,
-        severity=text.severity,
-        summary=text.summary,
+        values |= {
+            "recovery": advice,
+            "recovery_command": command.format(claim=f"{meta.name} -n {meta.namespace}"),
+        }
+    # A failed protection is listed by itself, because it matters even if the node's outage is expected.
+    return Problem(
+        reason=reason,
         message=printable(message.strip(), 2 * MAX_MESSAGE),
-        remedy=remedy,
-        command=command.format(claim=claim, node=summary.node),
-        docs=section_of(kind),
+        subject=Subject(kind="Volume", namespace=meta.namespace, name=meta.name),
+        values=values,
+        caused_by=(Subject.node(summary.node),) if reason == "VolumeOffline" else (),
     )
 
 

@@ -11,6 +11,7 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.lib.clock import Clock
+from edgekube.server.health.check import Check
 from edgekube.server.health.plan import OFFLINE_MESSAGES, status_of
 from edgekube.server.health.volume_plan import plan_summary
 
@@ -42,6 +43,14 @@ class VolumeSummaryController:
         self._controller.watch(self._claims, lambda claim: (key_of(claim),))
         self._controller.watch(self._volumes, lambda volume: (_claim_of(volume),))
         self._controller.watch(self._nodes, lambda node: map(_claim_of, volumes_on.of(node.metadata.name)))
+
+    def check(self) -> Check:
+        """Return the check that lists the problems of the volumes."""
+        return Check(
+            name="volumes",
+            find=lambda: (each for volume in self.summaries for each in volume.problems),
+            inputs=(self.summaries,),
+        )
 
     async def run(self) -> None:
         """Keep the summaries up to date until canceled. `summaries.synced` is set once all of them exist."""

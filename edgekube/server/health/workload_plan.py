@@ -3,20 +3,17 @@
 The functions in this module do no I/O.
 """
 
-import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, LINK_KINDS
 from edgekube.api.edge.node_conditions import NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
 from edgekube.api.edge.staged_rollouts import rollout_name
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
-from edgekube.api.kinds.edgekube_v1 import Health, WorkloadProblem
 from edgekube.api.resource import Key
-from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1
+from edgekube.api.types import apps_v1, batch_v1, core_v1
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
@@ -100,15 +97,7 @@ class ObservedWorkload:
         return ready, len(active) if owner is None else owner.spec.replicas or 0
 
 
-def problem_key(key: WorkloadKey) -> Key:
-    """Return the key of the WorkloadProblem object that reports a workload's problem.
-
-    For example, the Deployment `web` in the namespace `default` gives default/deployment.web.
-    """
-    return Key(key.namespace, f"{key.kind.lower()}.{key.name}")
-
-
-def plan_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
+def plan_problem(workload: ObservedWorkload) -> Problem | None:
     """Return the most specific problem of a workload.
 
     Return None if the workload is healthy or may still be starting.
@@ -117,9 +106,9 @@ def plan_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
         return None
     if isinstance(workload.owner, batch_v1.Job) and (failed := _job_condition(workload.owner, "Failed")):
         failure = _job_failure(workload, workload.owner, condition=failed)
-        return _problem(workload, failure, severity="Warning") if failure else None
+        return _problem(workload, failure) if failure else None
     if failure := _pod_failure(workload):
-        return _problem(workload, failure, severity="Warning")
+        return _problem(workload, failure)
     return (
         _container_problem(workload)
         or _creation_problem(workload)
@@ -129,7 +118,7 @@ def plan_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     )
 
 
-def _rollout_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
+def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
     """Return a problem if the workload's current pod template is not rolled out, unless the owner aborted it.
 
     The pods are healthy in this case, so nothing else would show that they run an older version.
@@ -150,7 +139,7 @@ def _rollout_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     return _problem(workload, failure, nodes=[node.name for node in status.nodes if node.state == "Failed"])
 
 
-def _container_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
+def _container_problem(workload: ObservedWorkload) -> Problem | None:
     """Return a workload problem if its pods fail on nodes that are Ready.
 
     Pods on nodes that are not Ready are ignored, because their status may be stale.
@@ -167,7 +156,7 @@ def _container_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     return _problem(workload, _with_stall_note(workload, failing[0][1]), nodes=[node for node, _ in failing])
 
 
-def _waiting_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
+def _waiting_problem(workload: ObservedWorkload) -> Problem | None:
     """Return a problem if pods cannot be scheduled, or if they take too long to become ready."""
     if failure := _scheduling_failure(workload):
         return _problem(workload, _with_stall_note(workload, failure))
@@ -177,41 +166,31 @@ def _waiting_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     return None
 
 
-def _problem(
-    workload: ObservedWorkload, failure: Failure, *, nodes: Sequence[str] = (), severity: Health | None = None
-) -> WorkloadProblem:
+def _problem(workload: ObservedWorkload, failure: Failure, *, nodes: Sequence[str] = ()) -> Problem:
     namespace, kind, name = workload.key
-    key = problem_key(workload.key)
     ready, desired = workload.counts()
-    # Users paste this command, so it contains only names that the API server has validated.
-    remedy = Problem(reason=failure.type, message="", subject=Subject(kind, namespace, name)).with_values(
-        target=f"pod/{failure.pod}" if failure.pod else f"{kind.lower()}/{name}",
-        container=failure.container,
-        claim=failure.claim,
-        node=failure.node,
-        rollout=rollout_name(kind, name),
-        namespace=namespace,
-    )
-    return WorkloadProblem(
-        metadata=meta_v1.ObjectMeta(
-            name=key.name,
-            namespace=namespace,
-            uid=str(uuid.uuid5(uuid.NAMESPACE_URL, str(key))),
-            creation_timestamp=failure.since,
-        ),
-        workload_kind=kind,
-        workload_name=name,
-        type=failure.type,
-        severity=severity or ("Warning" if ready else "Critical"),
-        since=failure.since,
-        ready=ready,
-        desired=desired,
-        nodes=tuple(sorted(set(filter(None, nodes)))[:MAX_NODES]),
-        summary=remedy.summary,
+    names = tuple(sorted(set(filter(None, nodes)))[:MAX_NODES])
+    causes = {
+        NODE_NOT_READY: tuple(map(Subject.node, names)),
+        "VolumeNodeUnavailable": (Subject.node(failure.node),),
+        "VolumeNodeRemoved": (Subject(kind="Volume", namespace=namespace, name=failure.claim),),
+    }
+    return Problem(
+        reason=failure.type,
         message=printable(failure.message, MAX_MESSAGE).strip(),
-        remedy=remedy.remedy,
-        command=remedy.command,
-        docs=remedy.docs,
+        subject=Subject(kind=kind, namespace=namespace, name=name),
+        values={
+            "target": f"pod/{failure.pod}" if failure.pod else f"{kind.lower()}/{name}",
+            "container": failure.container,
+            "claim": failure.claim,
+            "node": failure.node,
+            "rollout": rollout_name(kind, name),
+            "ready": str(ready),
+            "desired": str(desired),
+        },
+        since=failure.since,
+        nodes=names,
+        caused_by=causes.get(failure.type, ()),
     )
 
 
@@ -281,7 +260,7 @@ def _container_with_log(workload: ObservedWorkload, pod: core_v1.Pod) -> str:
     )
 
 
-def _creation_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
+def _creation_problem(workload: ObservedWorkload) -> Problem | None:
     """Return a problem if the API server rejects the workload's pods."""
     owner = workload.owner
     refusals = []
@@ -302,7 +281,7 @@ def _creation_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
     return _problem(workload, Failure(type=cause, message=message, since=since))
 
 
-def _node_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
+def _node_problem(workload: ObservedWorkload) -> Problem | None:
     """Return a workload problem if its pods are not ready because their nodes are NotReady.
 
     Static pods are ignored.
@@ -324,12 +303,8 @@ def _node_problem(workload: ObservedWorkload) -> WorkloadProblem | None:
         if len(nodes) == 1
         else f"Node {first} and {len(nodes) - 1} more are not ready."
     )
-    is_expected = all(
-        node.metadata.annotations.get(CONNECTION_ANNOTATION) in LINK_KINDS and status_of(node)[0] == "Offline"
-        for node in nodes.values()
-    )
     failure = Failure(type=NODE_NOT_READY, message=message, since=status_of(nodes[first])[1], node=first)
-    return _problem(workload, failure, nodes=list(nodes), severity="Autonomous" if is_expected else None)
+    return _problem(workload, failure, nodes=list(nodes))
 
 
 def _scheduling_failure(workload: ObservedWorkload) -> Failure | None:

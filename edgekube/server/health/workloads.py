@@ -1,10 +1,8 @@
-"""Maintain an in-memory WorkloadProblem for each workload that has a problem.
-
-All dashboards and `edgekube status` show these objects.
-"""
+"""Find out why workloads fail. Only a workload that has changed or is unhealthy is diagnosed again."""
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -13,16 +11,17 @@ from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
 from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
 from edgekube.api.kinds.core_v1 import EVENTS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
-from edgekube.api.kinds.edgekube_v1 import WorkloadProblem
 from edgekube.api.resource import Key, Object
-from edgekube.api.types import core_v1
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.index import Index
 from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import Lister, ObjectCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.lib.clock import Clock
+from edgekube.lib.problems import Problem, Subject
+from edgekube.server.health.check import Check
 from edgekube.server.health.pod_failures import WorkloadKey, workload_of
-from edgekube.server.health.workload_plan import ObservedWorkload, plan_problem, problem_key
+from edgekube.server.health.workload_plan import ObservedWorkload, plan_problem
 
 BATCH_SECONDS = 1.0
 """All changes to a workload within this time are combined into one diagnosis."""
@@ -37,13 +36,26 @@ def _workloads_of(pod: core_v1.Pod) -> Iterable[WorkloadKey]:
     return (workload_of(pod),)
 
 
+def _key_of(subject: Subject) -> Key:
+    return Key(subject.namespace, f"{subject.kind}.{subject.name}")
+
+
+@dataclass(frozen=True, slots=True)
+class _Diagnosis:
+    metadata: meta_v1.ObjectMeta
+    problem: Problem
+
+
 class WorkloadController:
-    """The controller that finds out why workloads fail, and caches the results in `problems`."""
+    """The controller that finds out why workloads fail."""
 
     name = "workload-problems"
 
     def __init__(self, informers: Informers, *, clock: Clock = time.time) -> None:
-        self.problems: ObjectCache[WorkloadProblem] = ObjectCache()
+        self._diagnoses: ObjectCache[_Diagnosis] = ObjectCache()
+        self._unchecked: set[WorkloadKey] = set()
+        """The workloads that existed at the start and have not been diagnosed yet."""
+        self._is_loaded = False
         self._clock = clock
         self._owners: Mapping[str, Lister[Any]] = {
             "Deployment": informers.of(DEPLOYMENTS),
@@ -69,20 +81,38 @@ class WorkloadController:
             self._volumes,
             self._cron_jobs,
         ]
-        for cache in (*caches, *self._owners.values()):
+        self._caches = (*caches, *self._owners.values())
+        for cache in self._caches:
             self._controller.wait_for(cache)
         pods.subscribe(self._pod_changed)
         self._rollouts.subscribe(self._rollout_changed)
         for kind, cache in self._owners.items():
             cache.subscribe(partial(self._owner_changed, kind))
 
+    def check(self) -> Check:
+        """Return the check that lists the problems of the workloads."""
+        return Check(
+            name="workloads",
+            find=lambda: (each.problem for each in self._diagnoses),
+            inputs=(self._diagnoses,),
+        )
+
+    def problem_of(self, workload: Subject) -> Problem | None:
+        """Return the latest diagnosis of a workload, even if it is silenced."""
+        found = self._diagnoses.get(_key_of(workload))
+        return found.problem if found else None
+
     async def run(self) -> None:
         """Check workloads for problems, such as failing pods, until canceled."""
-        self.problems.synced.set()
+        for cache in self._caches:
+            await cache.synced.wait()
+        self._is_loaded = True
+        if not self._unchecked:
+            self._diagnoses.synced.set()
         await self._controller.run()
 
     async def reconcile(self, key: WorkloadKey) -> float | None:
-        """Check one workload for problems, and update its WorkloadProblem object.
+        """Check one workload for problems.
 
         Returns:
             The seconds until the next check, or None if the workload is healthy.
@@ -100,28 +130,48 @@ class WorkloadController:
             now=self._clock(),
             rollout=self._rollouts.get(Key(key.namespace, rollout_name(key.kind, key.name))),
         )
-        problem = plan_problem(workload)
-        if problem is None:
-            self.problems.delete(problem_key(key))
-        elif problem != self.problems.get(problem_key(key)):
-            self.problems.set(problem)
+        subject = Subject(kind=key.kind, namespace=key.namespace, name=key.name)
+        problem: Problem | None = Problem(
+            reason="ChecksFailing", message="Its diagnosis has failed.", subject=subject
+        )
+        try:
+            problem = plan_problem(workload)
+        finally:
+            self._unchecked.discard(key)
+            self._record(subject, problem)
         ready, desired = workload.counts()
         return RECHECK_SECONDS if problem or ready < max(desired, len(workload.active_pods)) else None
+
+    def _record(self, subject: Subject, problem: Problem | None) -> None:
+        key = _key_of(subject)
+        if problem is None:
+            self._diagnoses.delete(key)
+        elif problem != self.problem_of(subject):
+            self._diagnoses.set(
+                _Diagnosis(meta_v1.ObjectMeta(namespace=key.namespace, name=key.name), problem)
+            )
+        if not self._unchecked:
+            self._diagnoses.synced.set()
+
+    def _enqueue(self, key: WorkloadKey) -> None:
+        if not self._is_loaded:
+            self._unchecked.add(key)
+        self._controller.queue.add_within(key, BATCH_SECONDS)
 
     def _warnings(self, uid: str) -> Sequence[core_v1.Event]:
         return sorted(self._warnings_of.of(uid), key=lambda event: event.last_timestamp, reverse=True)
 
     def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         for pod in filter(None, (old, new)):
-            self._controller.queue.add_within(workload_of(pod), BATCH_SECONDS)
+            self._enqueue(workload_of(pod))
 
     def _rollout_changed(self, old: StagedRollout | None, new: StagedRollout | None) -> None:
         if (rollout := new or old) and rollout.status.workload_kind in self._owners:
             status = rollout.status
             key = WorkloadKey(rollout.metadata.namespace, status.workload_kind, status.workload_name)
-            self._controller.queue.add_within(key, BATCH_SECONDS)
+            self._enqueue(key)
 
     def _owner_changed(self, kind: str, old: Object | None, new: Object | None) -> None:
         if owner := new or old:
             key = WorkloadKey(owner.metadata.namespace, kind, owner.metadata.name)
-            self._controller.queue.add_within(key, BATCH_SECONDS)
+            self._enqueue(key)

@@ -9,9 +9,9 @@ import pytest
 
 from edgekube.lib.metrics import MetricFamily
 from tools.generate.reference.annotations import own_names
-from tools.generate.reference.conditions import links, require_sections
 from tools.generate.reference.metrics import metric_table
 from tools.generate.reference.pages import fill, require_descriptions
+from tools.generate.reference.problems import link, mistakes
 from tools.generate.reference.source import Argument, IncompleteReference, Source, passed_names
 
 RECORDERS = {"warning": Argument("reason", 1), "node_event": Argument("reason", 0)}
@@ -95,13 +95,25 @@ def test_metric_needs_a_help_text():
 
 def test_problem_needs_a_section_that_exists(tmp_path):
     (tmp_path / "nodes.md").write_text("## A node's disk\n\n```sh\n# Comment\n```\n")
-    linked = links({"nodes.md#a-nodes-disk": ("Full",)}, tmp_path)
-    assert linked == {"Full": "[A node's disk](../troubleshooting/nodes.md#a-nodes-disk)"}
-    require_sections({"Full"}, linked)
-    with pytest.raises(IncompleteReference, match="Hot has no troubleshooting section"):
-        require_sections({"Full", "Hot"}, linked)
+    assert (
+        link("nodes.md#a-nodes-disk", tmp_path) == "[A node's disk](../troubleshooting/nodes.md#a-nodes-disk)"
+    )
     with pytest.raises(IncompleteReference, match="comment, which does not exist"):
-        links({"nodes.md#comment": ("Full",)}, tmp_path)
+        link("nodes.md#comment", tmp_path)
+
+
+def test_problem_needs_a_known_reason_a_known_variant_and_all_values(tmp_path):
+    (tmp_path / "a.py").write_text(
+        'Problem(reason="DiskNotWritable", values={"path": path})\n'
+        'Problem(reason="DiskNotWriteable")\n'
+        'Problem(reason="DiskNotWritable", variant="Usb")\n'
+        'Problem(reason="DiskNotWritable", values={"file": path})\n'
+    )
+    assert list(mistakes(Source(tmp_path))) == [
+        "a.py raises DiskNotWriteable, which is not in the catalog.",
+        "a.py selects Usb, which is not a variant of DiskNotWritable.",
+        "a.py raises DiskNotWritable without a value for path.",
+    ]
 
 
 def test_only_the_generated_blocks_of_a_page_are_replaced():

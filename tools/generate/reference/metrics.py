@@ -9,6 +9,7 @@ import importlib
 from collections.abc import Collection, Iterable, Iterator
 from unittest.mock import Mock
 
+from edgekube.api.edge.problems import ProblemList
 from edgekube.apiserver.base.admission_metrics import AdmissionMetrics
 from edgekube.apiserver.flowcontrol import dispatcher
 from edgekube.apiserver.kubelet.metrics import PAGES
@@ -71,7 +72,7 @@ def server_metrics(source: Source) -> list[MetricFamily]:
         "client/control/queue_metrics.py": queue_metrics.collect_metrics((), 0),
         "server/health/metrics.py": (
             *board_metrics.collect_metrics((), {}),
-            *board_metrics.collect_workload_metrics(()),
+            *board_metrics.collect_problem_metrics(ProblemList()),
             *board_metrics.collect_volume_metrics((), now=0),
         ),
     }

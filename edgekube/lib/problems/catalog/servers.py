@@ -59,6 +59,13 @@ ENTRIES = {
         command="edgekube admin etcd list",
         docs="server.md#one-of-several-servers-fails",
     ),
+    "ServerClockDiffers": Entry(
+        severity="Warning",
+        summary="has another time than the other servers",
+        remedy="Give all servers a time source. Run this on each of them to see whether it has one:",
+        command="timedatectl",
+        docs="nodes.md#the-clock-is-wrong",
+    ),
     "ControllersStuck": Entry(
         summary="has controllers that make no progress",
         remedy=READ_LOG,

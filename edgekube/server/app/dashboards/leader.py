@@ -4,7 +4,9 @@ import asyncio
 import time
 from collections.abc import Iterable
 
-from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, VOLUME_SUMMARIES, WORKLOAD_PROBLEMS
+from edgekube.api.edge.problems import SILENCES
+from edgekube.api.kinds.core_v1 import CONFIG_MAPS
+from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, VOLUME_SUMMARIES
 from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.registry.read_only import ReadOnlyObjects
 from edgekube.apiserver.server import ApiServer
@@ -21,7 +23,9 @@ from edgekube.server.health.history import UsageHistory
 from edgekube.server.health.history_file import HistoryFile
 from edgekube.server.health.history_recorder import HistoryRecorder
 from edgekube.server.health.interruptions import InterruptionLog
-from edgekube.server.health.metrics import collect_metrics, collect_volume_metrics, collect_workload_metrics
+from edgekube.server.health.metrics import collect_metrics, collect_problem_metrics, collect_volume_metrics
+from edgekube.server.health.monitor import ProblemMonitor
+from edgekube.server.health.servers import ServerChecks
 from edgekube.server.health.volumes import VolumeSummaryController
 from edgekube.server.health.workloads import WorkloadController
 
@@ -37,7 +41,13 @@ class Dashboards:
     name = "dashboards"
 
     def __init__(
-        self, api: ApiServer, informers: Informers, *, options: ServerOptions, history_file: HistoryFile
+        self,
+        api: ApiServer,
+        informers: Informers,
+        *,
+        options: ServerOptions,
+        history_file: HistoryFile,
+        servers: ServerChecks,
     ) -> None:
         self._api = api
         self._history_file = history_file
@@ -49,9 +59,15 @@ class Dashboards:
         self._log = InterruptionLog(boards)
         interruptions = self._log.interruptions
         workloads = WorkloadController(informers)
-        self.workload_problems = workloads.problems
         volumes = VolumeSummaryController(informers)
         self.volume_summaries = volumes.summaries
+        checks = [
+            *servers.checks(),
+            *self.controller.checks(),
+            volumes.check(),
+            workloads.check(),
+        ]
+        self.problems = ProblemMonitor(checks, informers.of(CONFIG_MAPS, fields=f"metadata.name={SILENCES}"))
         self._parts: tuple[Runnable, ...] = (
             self.controller,
             self.history,
@@ -61,7 +77,8 @@ class Dashboards:
                 Client(api.local(User(MQTT_USER, (MASTERS,)))),
                 informers,
                 boards=boards,
-                problems=workloads.problems,
+                problems=self.problems,
+                diagnose=workloads.problem_of,
                 volumes=volumes.summaries,
                 own=dashboard_broker_options(options),
                 commanding=lambda key: Client(
@@ -78,9 +95,8 @@ class Dashboards:
                 volumes.summaries, ReadOnlyObjects(storage, VOLUME_SUMMARIES), name="volume-summaries-api"
             ),
             workloads,
-            ApiPublisher(
-                workloads.problems, ReadOnlyObjects(storage, WORKLOAD_PROBLEMS), name="workload-problems-api"
-            ),
+            servers,
+            self.problems,
         )
 
     async def run(self) -> None:
@@ -101,5 +117,5 @@ class Dashboards:
 
     def _metrics(self) -> Iterable[MetricFamily]:
         yield from collect_metrics(self.controller.boards, self.controller.samples)
-        yield from collect_workload_metrics(self.workload_problems)
+        yield from collect_problem_metrics(self.problems.update())
         yield from collect_volume_metrics(tuple(self.volume_summaries), now=time.time())

@@ -16,7 +16,7 @@ from typing import Any
 from edgekube.api.errors import NotFound, StatusError
 from edgekube.api.kinds.core_v1 import EVENTS, NODES, SECRETS
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
-from edgekube.api.kinds.edgekube_v1 import SERVER_PROBLEMS, Board, VolumeSummary, WorkloadProblem
+from edgekube.api.kinds.edgekube_v1 import Board, VolumeSummary
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.informer import Informers
@@ -24,6 +24,7 @@ from edgekube.client.control.object_cache import Lister
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.typed import Client
 from edgekube.lib.clock import format_time
+from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.lib.tasks import time_limit
 from edgekube.protocol.mqtt import open_transport
@@ -32,7 +33,6 @@ from edgekube.server.app.dashboards.broker import DashboardBroker
 from edgekube.server.broker.mosquitto import BrokerOptions
 from edgekube.server.dashboards.mqtt import settings
 from edgekube.server.dashboards.mqtt.commands import CommandHandler
-from edgekube.server.dashboards.mqtt.plan import workload_subject
 from edgekube.server.dashboards.mqtt.publisher import RetainedPublisher, subject_of
 from edgekube.server.dashboards.mqtt.settings import (
     BROKER_TYPE,
@@ -42,13 +42,12 @@ from edgekube.server.dashboards.mqtt.settings import (
     InvalidSettings,
 )
 from edgekube.server.dashboards.mqtt.topics import NODE, ROLLOUT, VOLUME, WORKLOADS, DashboardTopics
+from edgekube.server.health.monitor import ProblemMonitor
 
 BUILTIN_BROKER = ""
 """The work queue key of the built-in broker. External brokers use the names of their Secrets."""
 WITHDRAW_TIMEOUT_SECONDS = 20.0
 RECONNECT_SECONDS = 8.0
-SERVER_PROBLEMS_SECONDS = 10.0
-"""The interval at which ServerProblems are listed. They cannot be watched."""
 POLL_SECONDS = 0.5
 POLLS_PER_REPORT = 1200
 """The number of polls after which an unchanged connection state is reported again.
@@ -72,7 +71,8 @@ class MqttDashboards:
         client: The API client that records the state of each connection in an Event.
         informers: The informers for Secrets, Nodes and workloads.
         boards: The Board objects to publish, each of which summarizes one node's health.
-        problems: The problems of the workloads.
+        problems: The source of the list of problems.
+        diagnose: Returns the problem of a workload.
         volumes: The summaries of the local volumes.
         own: The settings of the server's built-in broker for dashboard clients.
         commanding: A function that takes a broker's name and returns an API client. That client executes the
@@ -87,7 +87,8 @@ class MqttDashboards:
         informers: Informers,
         *,
         boards: Lister[Board],
-        problems: Lister[WorkloadProblem],
+        problems: ProblemMonitor,
+        diagnose: Callable[[Subject], Problem | None],
         volumes: Lister[VolumeSummary],
         own: BrokerOptions,
         commanding: Callable[[str], Client],
@@ -95,6 +96,7 @@ class MqttDashboards:
         self._client = client
         self._own = own
         self._problems = problems
+        self._diagnose = diagnose
         self._nodes = informers.of(NODES)
         self._commanding = commanding
         self._caches: dict[str, Lister[Any]] = {
@@ -114,7 +116,6 @@ class MqttDashboards:
         self._controller.watch(self._users, lambda _: (BUILTIN_BROKER,))
         for kind, cache in self._caches.items():
             cache.subscribe(partial(self._changed, kind))
-        problems.subscribe(self._problem_changed)
 
     async def run(self) -> None:
         """Maintain the connections to the dashboard brokers until canceled."""
@@ -193,7 +194,7 @@ class MqttDashboards:
             broker=key,
             client=self._commanding(key),
             caches={kind: self._caches[kind] for kind in (NODE, *WORKLOADS)},
-            problems=self._problems,
+            diagnose=self._diagnose,
             nodes=self._nodes,
         )
 
@@ -212,7 +213,6 @@ class MqttDashboards:
         name = key or "built-in"
         loops = [
             Component(f"{name}/state", partial(self._report_state_changes, sources, state)),
-            Component(f"{name}/server-problems", partial(self._follow_server_problems, publisher)),
             Component(f"{name}/publisher", publisher.run),
             Component(f"{name}/transport", transport.run),
         ]
@@ -224,19 +224,9 @@ class MqttDashboards:
             [self._group.start(each) for each in loops],
         )
 
-    async def _follow_server_problems(self, publisher: RetainedPublisher) -> None:
-        while True:
-            publisher.set_server_problems((await self._client.list(SERVER_PROBLEMS)).items)
-            await asyncio.sleep(SERVER_PROBLEMS_SECONDS)
-
     def _changed(self, kind: str, old: Any, new: Any) -> None:
         for bridge in self._bridges.values():
             bridge.publisher.changed(subject_of(kind, key_of(new or old)))
-
-    def _problem_changed(self, old: WorkloadProblem | None, new: WorkloadProblem | None) -> None:
-        for bridge in self._bridges.values():
-            if problem := new or old:
-                bridge.publisher.changed(workload_subject(problem))
 
     async def _report_state_changes(
         self, sources: Sequence[core_v1.Secret], state: Callable[[], tuple[str, str]]

@@ -14,6 +14,7 @@ from functools import partial
 
 import msgspec
 
+from edgekube.api.edge.problems import ListedProblem, ProblemList
 from edgekube.api.errors import ServiceUnavailable, StatusError
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.user import User
@@ -108,7 +109,8 @@ class Replica:
             summaries=self._summary_of,
             name=state.name,
             others=KnownServers(election, peers),
-            peer_problems=lambda: problems_of(options, election.others),
+            peer_problems=lambda: problems_of(options, election.others, name=state.name),
+            leader_problems=self._leader_problems,
         )
         self._plane = plane = ControlPlane(
             options,
@@ -132,6 +134,7 @@ class Replica:
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
             "revocations": (None, lambda _peer, _nothing: asyncio.to_thread(read_records, options.data_dir)),
             "health": (None, lambda _peer, _nothing: self._health()),
+            "problems": (None, lambda _peer, _nothing: self._problems_as_leader()),
             "probe-store": (None, lambda _peer, _nothing: plane.health.store.probe()),
             "join": (joining.ServerJoinRequest, partial(self._readmit, roster=roster)),
             "leave": (str, lambda _peer, name: roster.remove(name)),
@@ -232,6 +235,20 @@ class Replica:
     async def _health(self) -> ServerHealth:
         is_ready = self._is_etcd_ready() and not self._plane.health.store.failure
         return ServerHealth(is_ready=is_ready, time=time.time(), problems=self._plane.problems.current)
+
+    async def _leader_problems(self) -> ProblemList | None:
+        """Request the list of problems from the leader. Return None if there is none that responds."""
+        with suppress(StoreUnavailable, StatusError, TimeoutError):
+            async with time_limit(joining.CALL_TIMEOUT_SECONDS):
+                leader = await self._store.leader()
+                if isinstance(leader, PeerConnection):
+                    return ProblemList(await leader.call("problems", None, returns=list[ListedProblem]))
+        return None
+
+    async def _problems_as_leader(self) -> tuple[ListedProblem, ...]:
+        if self._plane.leader is None:
+            raise StoreUnavailable("this server is not the leader")
+        return self._plane.leader.dashboards.problems.update().items
 
     async def _summary_of(self, node: str) -> bytes | None:
         try:

@@ -21,11 +21,12 @@ from edgekube.api.edge.board_annotations import (
     reboot_request,
 )
 from edgekube.api.kinds.core_v1 import NODES
-from edgekube.api.kinds.edgekube_v1 import Board, WorkloadProblem
+from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.resource import AnyResource, Object
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import Problem
 from edgekube.protocol.base import Message
 from edgekube.server.dashboards.mqtt.messages import CommandStatus, Fault, Refusal
 from edgekube.server.dashboards.mqtt.topics import NODE, WORKLOADS, DashboardTopics, split_topic
@@ -179,7 +180,7 @@ def plan_reboot_outcome(
 
 
 def plan_restart_outcome(
-    workload: Any, *, generation: int, problem: WorkloadProblem | None, started_at: float, is_overdue: bool
+    workload: Any, *, generation: int, problem: Problem | None, started_at: float, is_overdue: bool
 ) -> Outcome | None:
     """Return the outcome of a restart, or None if it is still in progress.
 
@@ -195,7 +196,7 @@ def plan_restart_outcome(
     if (workload.status.observed_generation or 0) >= generation and _is_rolled_out(workload):
         return Outcome("succeeded", "", "All pods were replaced and are ready.")
     if problem is not None and (is_overdue or parse_time(problem.since) >= int(started_at)):
-        return Outcome("failed", problem.type, f"The workload {problem.summary}. {problem.message}")
+        return Outcome("failed", problem.reason, f"The workload {problem.summary}. {problem.message}")
     return Outcome("failed", Fault.TIMEOUT, "Not all pods were replaced.") if is_overdue else None
 
 

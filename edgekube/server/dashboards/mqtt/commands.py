@@ -11,7 +11,7 @@ restart or a change of the leader, the handler finds these records and continues
 import asyncio
 import logging
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -22,12 +22,12 @@ import msgspec
 from edgekube.api.edge.board_annotations import MQTT_PENDING_ANNOTATION, REBOOT_ANNOTATION
 from edgekube.api.errors import Conflict, NotFound, StatusError
 from edgekube.api.kinds.core_v1 import NODES
-from edgekube.api.kinds.edgekube_v1 import WorkloadProblem
 from edgekube.api.resource import AnyResource, Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import Lister
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock, format_time
+from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.protocol.base import Disconnected, Message, Transport
 from edgekube.server.dashboards.mqtt.command_plan import (
@@ -90,7 +90,7 @@ class CommandHandler:
         broker: The name of the broker, which distinguishes its pending commands from those of other brokers.
         client: The API client that applies the commands.
         caches: The cache of Boards (node health summaries) or workloads, by the kind in a topic.
-        problems: The problems of the workloads.
+        diagnose: Returns the problem of a workload.
         nodes: The Nodes, on which agents report that they cannot reboot.
     """
 
@@ -102,7 +102,7 @@ class CommandHandler:
         broker: str,
         client: Client,
         caches: Mapping[str, Lister[Any]],
-        problems: Lister[WorkloadProblem],
+        diagnose: Callable[[Subject], Problem | None],
         nodes: Lister[core_v1.Node],
         clock: Clock = time.time,
     ) -> None:
@@ -111,7 +111,7 @@ class CommandHandler:
         self._broker = broker
         self._client = client
         self._caches = caches
-        self._problems = problems
+        self._diagnose = diagnose
         self._nodes = nodes
         self._clock = clock
         self._waiting: asyncio.Queue[tuple[Message, AnyResource]] = asyncio.Queue(MAX_PENDING_COMMANDS)
@@ -254,7 +254,7 @@ class CommandHandler:
         return plan_restart_outcome(
             current,
             generation=running.generation,
-            problem=self._problems.get(subject.problem_key),
+            problem=self._diagnose(subject.in_problems),
             started_at=running.pending.started_at,
             is_overdue=is_overdue,
         )

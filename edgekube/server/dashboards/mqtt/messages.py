@@ -12,40 +12,20 @@ from msgspec import UNSET, UnsetType
 
 from edgekube.api.kinds import edgekube_rollouts_v1 as rollouts
 from edgekube.api.kinds.edgekube_v1 import BoardStatus, Health, VolumeStatus
+from edgekube.lib.json_types import JsonObject
 
 
 class _Payload(msgspec.Struct, frozen=True, rename="camel"):
     pass
 
 
-class FleetProblem(_Payload, frozen=True, kw_only=True):
-    """One problem of a server, a node, a volume or a workload."""
-
-    kind: str
-    """`server`, `node`, `volume`, or the kind of a workload in lowercase, such as `deployment` or `job`."""
-    name: str
-    """The name of the server or node, or `NAMESPACE.NAME` for a volume or a workload."""
-    reason: str
-    """The type of the problem, such as `UnderVoltage` or `ImageNotFound`."""
-    severity: Literal["Critical", "Warning"]
-    """`Critical` means that something does not work at all."""
-    summary: str
-    """The problem in a few words, such as `pi2 is offline`."""
-    message: str
-    """The details of the problem."""
-    remedy: str
-    """The remedy for the problem."""
-    command: str
-    """The shell command that belongs to the remedy, or an empty string."""
-
-
 class FleetState(_Payload, frozen=True, kw_only=True):
     """The health of all servers, nodes and workloads."""
 
-    health: Literal["Critical", "Warning", "Healthy"]
-    """The severity of the worst problem."""
+    health: Literal["Critical", "Warning", "Unknown", "Healthy"]
+    """The severity of the worst problem, where `Unknown` means that not all checks have run."""
     problem: bool
-    """Whether a server, a node, a volume or a workload has a problem."""
+    """Whether there is a failure or a warning."""
     summary: str
     """The worst problems in one line, or what is not ready if there is no problem."""
     remedy: str
@@ -53,15 +33,17 @@ class FleetState(_Payload, frozen=True, kw_only=True):
     command: str
     """The shell command that belongs to that remedy, or an empty string."""
     problem_count: int
-    """The number of problems."""
-    problems: tuple[FleetProblem, ...]
+    """The number of failures and warnings."""
+    silenced_count: int
+    """The number of silenced problems, which the other fields omit."""
+    problems: tuple[JsonObject, ...]
     """The 20 worst problems, with the worst first."""
     nodes: int
     """The number of nodes."""
     nodes_ready: int
     """The number of nodes that are ready."""
     workloads: int
-    """The number of Deployments, StatefulSets and DaemonSets, plus the Jobs and pods that have a problem."""
+    """The number of Deployments, StatefulSets and DaemonSets."""
     workloads_ready: int
     """The number of workloads that have no problem and all of whose pods are ready."""
 
@@ -153,7 +135,7 @@ class WorkloadState(_Payload, frozen=True, kw_only=True):
     since: str
     """The time at which the problem began, or an empty string."""
     summary: str
-    """The state in a few words, such as `Keeps restarting`, `Starting` or `Working`."""
+    """The summary of the problem, or else a state such as `Starting` or `Working`."""
     message: str
     """The details of the problem, or an empty string."""
     remedy: str

@@ -4,26 +4,22 @@ Each function returns payloads by topic. An empty payload deletes the retained m
 module do no I/O.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
+from edgekube.api.edge.problems import ListedProblem, ProblemList
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.kinds.edgekube_v1 import (
     Board,
-    BoardProblem,
-    ServerProblem,
-    VolumeProblem,
+    Health,
     VolumeSummary,
-    WorkloadProblem,
 )
-from edgekube.api.resource import key_of
 from edgekube.lib.json_types import JsonObject
 from edgekube.server.dashboards.mqtt.home_assistant import board_device, fleet_device, workload_device
 from edgekube.server.dashboards.mqtt.messages import (
-    FleetProblem,
     FleetState,
     NodeState,
     RolloutNode,
@@ -37,14 +33,13 @@ from edgekube.server.dashboards.mqtt.topics import (
     NODE,
     OFFLINE,
     ONLINE,
-    VOLUME,
     DashboardTopics,
     TopicSubject,
 )
 from edgekube.server.health.pod_failures import MAX_MESSAGE, printable
 
 Retained = dict[str, bytes]
-AnyProblem = ServerProblem | BoardProblem | VolumeProblem | WorkloadProblem
+PROBLEM_FIELDS = ("reason", "subject", "severity", "summary", "remedy", "command", "since")
 MAX_PROBLEMS = 20
 """The number of problems in the fleet's state. Home Assistant does not record attributes above 16 KiB."""
 NAMED_PROBLEMS = 2
@@ -66,28 +61,22 @@ NODE_ORDER = (
 """The states of nodes in a rollout. If the message is too large, the last ones are omitted."""
 
 
-def workload_subject(problem: WorkloadProblem) -> TopicSubject:
-    """Return the kind and name that identify the workload of a problem in MQTT topics."""
-    return TopicSubject(
-        problem.workload_kind.lower(), f"{problem.metadata.namespace}.{problem.workload_name}"
-    )
-
-
-def plan_board(board: Board, topics: DashboardTopics) -> Retained:
+def plan_board(board: Board, topics: DashboardTopics, *, problems: Sequence[ListedProblem] = ()) -> Retained:
     """Return the retained MQTT messages that describe a node, as payloads by topic.
 
     The payload of the `state` topic includes measurements only while the node is online.
     """
-    worst = board.problems[0] if board.problems else None
+    worst = problems[0] if problems else None
     state = NodeState(
         status=board.status,
         since=board.since,
         online=board.is_online,
-        health=board.health,
-        problem=any(each.remedy for each in board.problems),
-        problems=tuple(each.type for each in board.problems),
-        reason=worst.type if worst else "",
-        summary=", ".join(each.summary for each in board.problems) or "Working",
+        health=_health(worst),
+        problem=any(each.severity != "Info" for each in problems),
+        problems=tuple(each.reason for each in problems),
+        reason=worst.reason if worst else "",
+        summary=", ".join(each.title for each in problems)
+        or ("Working" if board.status == "Ready" else board.status),
         message=worst.message if worst else "",
         remedy=worst.remedy if worst else "",
         command=worst.command if worst else "",
@@ -116,7 +105,7 @@ def plan_board(board: Board, topics: DashboardTopics) -> Retained:
 
 
 def plan_workload(
-    subject: TopicSubject, workload: Any, *, problem: WorkloadProblem | None, topics: DashboardTopics
+    subject: TopicSubject, workload: Any, *, problem: ListedProblem | None, topics: DashboardTopics
 ) -> Retained:
     """Return the retained MQTT messages that describe a workload, as payloads by topic.
 
@@ -126,21 +115,24 @@ def plan_workload(
         problem: The workload's problem, or None if it has none.
         topics: The MQTT topics of the cluster.
     """
-    ready, desired = (problem.ready, problem.desired) if problem else _counts(subject, workload)
+    ready, desired = _counts(subject, workload)
+    if problem and "ready" in problem.values:
+        # The status of a DaemonSet omits the pods on offline nodes.
+        ready, desired = int(problem.values["ready"]), int(problem.values["desired"])
     starting = "Starting" if ready < desired else ""
     state = WorkloadState(
         desired=desired,
         ready=ready,
-        health=problem.severity if problem else "Healthy",
-        problem=problem is not None and problem.severity != "Autonomous",
-        reason=problem.type if problem else starting,
+        health=_health(problem),
+        problem=problem is not None and problem.severity != "Info",
+        reason=problem.reason if problem else starting,
         since=problem.since if problem else "",
         summary=(
-            problem.summary[0].upper() + problem.summary[1:]
+            problem.summary.removesuffix(".")
             if problem
             else starting or ("Working" if desired else "No pods are requested")
         ),
-        message=_public_message(problem) if problem else "",
+        message=problem.public_message if problem else "",
         remedy=problem.remedy if problem else "",
         command=problem.command if problem else "",
         nodes=problem.nodes if problem else (),
@@ -184,9 +176,15 @@ def plan_rollout(subject: TopicSubject, rollout: StagedRollout, *, topics: Dashb
     }
 
 
-def plan_volume(subject: TopicSubject, volume: VolumeSummary, *, topics: DashboardTopics) -> Retained:
+def plan_volume(
+    subject: TopicSubject,
+    volume: VolumeSummary,
+    *,
+    problems: Sequence[ListedProblem] = (),
+    topics: DashboardTopics,
+) -> Retained:
     """Return the retained MQTT messages that describe a volume, as payloads by topic."""
-    worst = volume.problems[0] if volume.problems else None
+    worst = problems[0] if problems else None
     state = VolumeState(
         status=volume.status,
         node=volume.node,
@@ -195,8 +193,8 @@ def plan_volume(subject: TopicSubject, volume: VolumeSummary, *, topics: Dashboa
         copy_time=max((each.time for each in volume.copies), default=""),
         copy_is_current=any(each.is_current for each in volume.copies),
         backup_time=volume.backup_time,
-        problem=worst is not None,
-        problems=tuple(each.type for each in volume.problems),
+        problem=any(each.severity != "Info" for each in problems),
+        problems=tuple(each.reason for each in problems),
         message=worst.message if worst else "",
         remedy=worst.remedy if worst else "",
         command=worst.command if worst else "",
@@ -211,9 +209,7 @@ def plan_fleet(
     boards: Sequence[Board],
     workloads: Mapping[TopicSubject, Any],
     *,
-    workload_problems: Sequence[WorkloadProblem],
-    server_problems: Sequence[ServerProblem],
-    volumes: Sequence[VolumeSummary] = (),
+    problems: ProblemList,
     topics: DashboardTopics,
 ) -> Retained:
     """Return the retained MQTT messages that summarize the health of all servers, nodes and workloads.
@@ -222,30 +218,20 @@ def plan_fleet(
         boards: The health summary of each node.
         workloads: All Deployments, StatefulSets and DaemonSets.
     """
-    problems = sorted(
-        _fleet_problems(boards, workload_problems, servers=server_problems, volumes=volumes),
-        key=lambda each: each.severity != "Critical",
+    shown = problems.shown
+    faults = [each for each in shown if each.severity != "Info"]
+    counts = (
+        _counts(subject, each) for subject, each in workloads.items() if not problems.of(subject.in_problems)
     )
-    troubled = set(map(workload_subject, workload_problems))
-    counts = (_counts(subject, each) for subject, each in workloads.items() if subject not in troubled)
     workloads_ready = sum(ready >= desired for ready, desired in counts)
-    workload_count = len(troubled | workloads.keys())
+    workload_count = len(workloads)
     nodes_ready = sum(board.status == "Ready" for board in boards)
-    expected = [
-        board.metadata.name
-        for board in boards
-        if any(each.type == "ExpectedOffline" for each in board.problems)
-    ]
-    if problems:
-        more = len(problems) - NAMED_PROBLEMS
-        summary = ", ".join(each.summary for each in problems[:NAMED_PROBLEMS])
+    if shown:
+        more = len(shown) - NAMED_PROBLEMS
+        summary = ", ".join(each.summary.removesuffix(".") for each in shown[:NAMED_PROBLEMS])
         summary += f", and {more} more" if more > 0 else ""
-    elif not boards:
-        summary = "The cluster has no nodes"
-    elif expected:
-        more = len(expected) - NAMED_PROBLEMS
-        summary = f"Offline as expected: {', '.join(expected[:NAMED_PROBLEMS])}"
-        summary += f", and {more} more" if more > 0 else ""
+    elif problems.silenced:
+        summary = f"No problems, apart from {len(problems.silenced)} silenced"
     elif nodes_ready < len(boards) or workloads_ready < workload_count:
         summary = (
             f"No problems, with {nodes_ready} of {len(boards)} nodes and {workloads_ready} of "
@@ -254,13 +240,14 @@ def plan_fleet(
     else:
         summary = "All nodes and workloads are healthy"
     state = FleetState(
-        health=problems[0].severity if problems else "Healthy",
-        problem=bool(problems),
+        health=_fleet_health(problems),
+        problem=bool(faults),
         summary=summary,
-        remedy=problems[0].remedy if problems else "",
-        command=problems[0].command if problems else "",
-        problem_count=len(problems),
-        problems=tuple(problems[:MAX_PROBLEMS]),
+        remedy=faults[0].remedy if faults else "",
+        command=faults[0].command if faults else "",
+        problem_count=len(faults),
+        silenced_count=len(problems.silenced),
+        problems=tuple(map(_entry, shown[:MAX_PROBLEMS])),
         nodes=len(boards),
         nodes_ready=nodes_ready,
         workloads=workload_count,
@@ -278,52 +265,20 @@ def plan_removal(subject: TopicSubject, topics: DashboardTopics) -> Retained:
     return dict(reversed(_messages(subject, topics, device=None, availability=b"", state=None).items()))
 
 
-def _fleet_problems(
-    boards: Sequence[Board],
-    workloads: Sequence[WorkloadProblem],
-    *,
-    servers: Sequence[ServerProblem],
-    volumes: Sequence[VolumeSummary],
-) -> Iterator[FleetProblem]:
-    """Yield the problems that need attention. Those that can cause the others come first."""
-    for server in servers:
-        yield _entry(
-            TopicSubject("server", server.server), server, summary=f"server {server.server} {server.summary}"
-        )
-    for board in sorted(boards, key=lambda board: board.metadata.name):
-        name = board.metadata.name
-        for problem in board.problems:
-            if problem.remedy:
-                yield _entry(TopicSubject(NODE, name), problem, summary=f"{name} {problem.singular}")
-    for volume in sorted(volumes, key=key_of):
-        subject = TopicSubject(VOLUME, ".".join(key_of(volume)))
-        for each in volume.problems:
-            yield _entry(subject, each, summary=f"volume {key_of(volume)} {each.summary}")
-    for workload in sorted(workloads, key=workload_subject):
-        if workload.severity != "Autonomous":
-            summary = f"{workload.metadata.namespace}/{workload.workload_name} {workload.summary}"
-            yield _entry(workload_subject(workload), workload, summary=summary)
+def _entry(problem: ListedProblem) -> JsonObject:
+    return {name: getattr(problem, name) for name in PROBLEM_FIELDS} | {"message": problem.public_message}
 
 
-def _entry(subject: TopicSubject, problem: AnyProblem, *, summary: str) -> FleetProblem:
-    return FleetProblem(
-        kind=subject.kind,
-        name=subject.name,
-        reason=problem.type,
-        severity="Critical" if problem.severity == "Critical" else "Warning",
-        summary=summary,
-        message=_public_message(problem),
-        remedy=problem.remedy,
-        command=problem.command,
-    )
+def _fleet_health(problems: ProblemList) -> Literal["Critical", "Warning", "Unknown", "Healthy"]:
+    if problems.shown and (severity := problems.shown[0].severity) != "Info":
+        return severity
+    return "Healthy" if problems.is_complete else "Unknown"
 
 
-def _public_message(problem: AnyProblem) -> str:
-    """Return a problem's message without the output of a probe.
-
-    That output may contain secrets, and every client of the MQTT broker can read it, regardless of RBAC.
-    """
-    return "".join(problem.message.partition(" probe failed")[:2])
+def _health(worst: ListedProblem | None) -> Health:
+    if worst is None:
+        return "Healthy"
+    return "Autonomous" if worst.severity == "Info" else worst.severity
 
 
 def _counts(subject: TopicSubject, workload: Any) -> tuple[int, int]:

@@ -1,10 +1,9 @@
 """Keep the retained messages on an MQTT broker in sync with the state of nodes and workloads."""
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from edgekube.api.kinds.edgekube_v1 import ServerProblem, WorkloadProblem
 from edgekube.api.resource import Key, key_of
 from edgekube.client.control.object_cache import Lister
 from edgekube.client.control.reconcile import Controller
@@ -24,6 +23,7 @@ from edgekube.server.dashboards.mqtt.topics import (
     TopicSubject,
     split_topic,
 )
+from edgekube.server.health.monitor import ProblemMonitor
 
 REPEAT_SECONDS = EXPIRE_SECONDS / 3
 WORKERS = 8
@@ -55,8 +55,7 @@ class RetainedPublisher:
     only changed messages are published.
 
     `caches` maps each kind to a synced cache of Boards (node health summaries), workloads, volumes or staged
-    rollouts. The caller must run `transport`, and call `changed` whenever a cached object or one of the
-    `problems` changes.
+    rollouts. The caller must run `transport`, and call `changed` whenever a cached object changes.
     """
 
     def __init__(
@@ -65,7 +64,7 @@ class RetainedPublisher:
         topics: DashboardTopics,
         *,
         caches: Mapping[str, Lister[Any]],
-        problems: Lister[WorkloadProblem],
+        problems: ProblemMonitor,
     ) -> None:
         self._transport = transport
         self._topics = topics
@@ -75,7 +74,6 @@ class RetainedPublisher:
         """The hashes of the payloads that the broker has, by subject and topic."""
         self._controller: Controller[TopicSubject] = Controller("mqtt-dashboard", self, workers=WORKERS)
         self._is_withdrawn = False
-        self._server_problems: Sequence[ServerProblem] = ()
         self.is_connected = False
         transport.on_connection_change(self._connection_changed)
         transport.subscribe(topics.of(TopicSubject("+", "+"), "availability"), self._availability_received)
@@ -90,16 +88,21 @@ class RetainedPublisher:
                 self._controller.queue.add(subject)
             self._controller.queue.add_after(FLEET, BATCH_SECONDS)
 
-    def set_server_problems(self, problems: Sequence[ServerProblem]) -> None:
-        """Update the problems of the servers, which are part of the fleet's summary."""
-        if problems != self._server_problems:
-            self._server_problems = problems
+    async def _follow_problems(self) -> None:
+        while True:
+            old = self._problems.current
+            await self._problems.changed.until_changed(lambda: self._problems.current, old)
+            new = self._problems.current
             self.changed(FLEET)
+            for subject in {each.subject for each in (*old.items, *new.items)}:
+                if subject.name and old.of(subject) != new.of(subject):
+                    self.changed(subject_of(subject.kind.lower(), Key(subject.namespace, subject.name)))
 
     async def run(self) -> None:
         """Publish changes of nodes and workloads to the MQTT broker until canceled."""
         async with TaskGroup() as group:
             group.create_task(self._controller.run())
+            group.create_task(self._follow_problems())
             while True:
                 await asyncio.sleep(REPEAT_SECONDS)
                 for subject, sent in self._sent.items():
@@ -146,21 +149,20 @@ class RetainedPublisher:
                     if kind in WORKLOADS
                     for each in cache
                 },
-                workload_problems=tuple(self._problems),
-                server_problems=self._server_problems,
-                volumes=tuple(self._caches.get(VOLUME, ())),
+                problems=self._problems.current,
                 topics=self._topics,
             )
         found = None if self._is_withdrawn else self._caches[subject.kind].get(subject.key)
         if found is None:
             return plan.plan_removal(subject, self._topics)
+        problems = self._problems.current.of(subject.in_problems)
         if subject.kind == NODE:
-            return plan.plan_board(found, self._topics)
+            return plan.plan_board(found, self._topics, problems=problems)
         if subject.kind == VOLUME:
-            return plan.plan_volume(subject, found, topics=self._topics)
+            return plan.plan_volume(subject, found, problems=problems, topics=self._topics)
         if subject.kind == ROLLOUT:
             return plan.plan_rollout(subject, found, topics=self._topics)
-        problem = self._problems.get(subject.problem_key)
+        problem = next(iter(problems), None)
         return plan.plan_workload(subject, found, problem=problem, topics=self._topics)
 
     def _subjects(self) -> Iterable[TopicSubject]:

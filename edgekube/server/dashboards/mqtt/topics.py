@@ -9,10 +9,9 @@ from typing import NamedTuple
 
 from edgekube.api.kinds import apps_v1
 from edgekube.api.resource import AnyResource, Key
+from edgekube.lib.problems import Subject
 from edgekube.protocol.base import Message
 from edgekube.protocol.topics import matches
-from edgekube.server.health.pod_failures import WorkloadKey
-from edgekube.server.health.workload_plan import problem_key
 
 ONLINE = b"online"
 OFFLINE = b"offline"
@@ -48,10 +47,9 @@ class TopicSubject(NamedTuple):
         return Key(*self.name.partition(".")[::2]) if is_namespaced else Key("", self.name)
 
     @property
-    def problem_key(self) -> Key:
-        """The key of the WorkloadProblem that exists while this workload has a problem."""
-        namespace, name = self.key
-        return problem_key(WorkloadKey(namespace, self.kind, name))
+    def in_problems(self) -> Subject:
+        """The subject under which the list of problems has this node, workload or volume."""
+        return Subject(WORKLOADS[self.kind].kind if self.kind in WORKLOADS else self.kind.title(), *self.key)
 
 
 FLEET = TopicSubject("fleet", "all")

@@ -7,10 +7,8 @@ import pytest
 
 from edgekube.api.kinds.core_v1 import EVENTS
 from edgekube.apiserver.server import ApiServer, Monitoring
-from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.problems import Problem, Problems, Subject
 from edgekube.server.app.health import ServerHealthMonitor
-from edgekube.server.dashboards.mqtt.plan import plan_fleet
-from edgekube.server.dashboards.mqtt.topics import DashboardTopics
 from tests.support.dashboards import api_config, background, options, served  # noqa: F401 - fixtures
 from tests.support.tasks import running
 
@@ -24,7 +22,7 @@ def problems():
 
 @pytest.fixture
 def peers():
-    return {}
+    return []
 
 
 @pytest.fixture
@@ -36,36 +34,23 @@ def monitor(api_store, problems, peers, tmp_path):
 
 @pytest.fixture
 async def api_server(schemas, api_config, monitor):  # noqa: F811
-    monitoring = Monitoring(server_problems=monitor.server_problems)
+    monitoring = Monitoring(problems=monitor.servers.list_without_leader)
     server = ApiServer(monitor.store, schemas, api_config, monitoring=monitoring)
     async with running(server.run()):
         await server.ready.wait()
         yield server
 
 
-async def test_status_shows_the_problems_of_all_servers(served, problems, peers, capsys):  # noqa: F811
-    assert await served.edgekube("status") == 0
-    peers.update(pi2=None, pi3=[DAMAGED])
-    problems.report(Problem(reason="Other", message=""))
+async def test_status_shows_the_problems_of_all_servers_without_a_leader(served, problems, peers, capsys):  # noqa: F811
+    assert await served.edgekube("status") == 4
+    peers.append(DAMAGED.about(Subject(kind="Server", name="pi3")))
+    problems.report(Problem(reason="StoreNotWritable", message="", values={"path": "/data"}))
     capsys.readouterr()
     assert await served.edgekube("status", "-o", "json") == 3
-    first, second, third = json.loads(capsys.readouterr().out)["problems"][:3]
-    assert first["problem"] == "Server pi1 reports Other."
-    assert (second["cause"], second["command"]) == ("A key  is lost", "edgekube restore")
-    assert (third["problem"], third["fatal"]) == ("Server pi2 does not respond.", False)
-
-
-async def test_fleet_summary_in_mqtt_names_a_server_with_a_problem(monitor, problems):
-    async def state():
-        topics = DashboardTopics("farm", "", frozenset())
-        found = await monitor.server_problems()
-        messages = plan_fleet((), {}, workload_problems=(), server_problems=found, topics=topics)
-        return json.loads(messages["edgekube/farm/fleet/all/state"])
-
-    assert not (await state())["problem"]
-    problems.report(DAMAGED)
-    assert (await state())["problem"]
-    assert (await state())["summary"] == "server pi1 reports KeyLost"
+    first, second, third = json.loads(capsys.readouterr().out)["problems"]
+    assert first["summary"] == "Server pi1 cannot write to its store."
+    assert first["remedy"].startswith("Log in to pi1. ")
+    assert (second["message"], third["reason"]) == ("A key  is lost", "ChecksPending")
 
 
 async def test_repair_before_the_start_becomes_a_warning_event(monitor, problems, api_client):

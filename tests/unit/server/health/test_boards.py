@@ -50,7 +50,7 @@ async def test_dashboard_shows_a_node_problem_and_its_suggested_fix_until_the_no
         "40%",
         0,
     ]
-    assert "5.1 V and 3 A" in cells[-1]
+    assert "5.1 V and 3 A" in fleet.monitor.current.shown[0].remedy
     history = ApiRequest(verb="get", resource=BOARDS, name="pi", subresource="history")
     assert json.loads(await fleet.client.transport.do(history))["series"]["temperatureCelsius"] == [61]
     with pytest.raises(MethodNotAllowed):
@@ -71,7 +71,7 @@ async def test_dashboard_distinguishes_expected_disconnects_single_node_failures
         "Healthy",
     ]
     await fleet.report("till2", ready="Unknown")
-    assert [board.problems[0].type for board in await list_after_settling(fleet)] == [
+    assert [board.problems[0].reason for board in await list_after_settling(fleet)] == [
         "ExpectedOffline",
         "ZoneOffline",
         "ZoneOffline",
@@ -255,6 +255,6 @@ async def test_problem_of_an_agent_is_critical_and_the_node_cannot_choose_the_co
     await until(lambda: len(fleet.boards))
     (board,) = fleet.boards
     assert board.health == "Critical"
-    assert [each.type for each in board.problems] == ["DnsFailing", "AgentProblem", "AgentProblem"]
-    assert {each.command for each in board.problems} == {"sudo edgekube status"}
-    assert not any("curl" in each.remedy + each.singular for each in board.problems)
+    assert [each.reason for each in board.problems] == ["DnsFailing", "AgentProblem", "AgentProblem"]
+    assert {each.command for each in board.problems} == {"sudo edgekube status --local"}
+    assert not any("curl" in each.remedy + each.summary for each in board.problems)

@@ -8,11 +8,12 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardUsage
+from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage
 from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import parse_time
+from edgekube.lib.problems import Problem
 from edgekube.server.health import history_file
 from edgekube.server.health.history import UsageHistory
 from edgekube.server.health.history_file import HistoryFile, HistoryRecord
@@ -24,7 +25,6 @@ HOUR = 3600
 
 
 def board(problem="", *, name="pi", status="Ready", boot="first", celsius=50):
-    texts = {"since": "", "summary": problem, "singular": "", "plural": ""}
     return Board(
         metadata=ObjectMeta(name=name, uid=f"uid-{name}"),
         status=status,
@@ -34,7 +34,7 @@ def board(problem="", *, name="pi", status="Ready", boot="first", celsius=50):
         usage=BoardUsage(
             time="", cpu_percent=1, memory_percent=1, disk_percent=1, temperature_celsius=celsius
         ),
-        problems=(BoardProblem(type=problem, severity="Warning", **texts),) if problem else (),
+        problems=(Problem(reason=problem, message=""),) if problem else (),
     )
 
 

@@ -3,7 +3,9 @@
 import pytest
 from msgspec.structs import fields, replace
 
+from edgekube.api.edge.node_conditions import condition_message
 from edgekube.api.types import core_v1
+from edgekube.lib.problems import Problem
 from edgekube.server.health.plan import plan_board
 from tests.support.rollout_states import node
 
@@ -24,4 +26,25 @@ def test_untested_podman_is_a_warning(runtime, is_untested):
     described = replace(node("a"), status=replace(node("a").status, node_info=info))
     board = plan_board(described, (), sample=None, before=None, is_zone_offline=False)
     expected = [("PodmanUntested", "Warning")] if is_untested else []
-    assert [(each.type, each.severity) for each in board.problems] == expected
+    assert [(each.reason, each.severity) for each in board.problems] == expected
+
+
+@pytest.mark.parametrize(
+    ("reason", "message", "command"),
+    [
+        (
+            "KubeletPortUnavailable",
+            condition_message(Problem(reason="", message="x" * 999, values={"port": "80"}), 200),
+            "sudo ss -tlnp sport = :80",
+        ),
+        ("KubeletPortUnavailable", "x [port=$(reboot)]", "sudo ss -tlnp sport = :PORT"),
+        ("KubeletPortUnavailable", "x [port=--kill]", "sudo ss -tlnp sport = :PORT"),
+        ("DnsFailing", "x [log_command=reboot]", "sudo edgekube status --local"),
+        ("ManifestDamaged", "x [path=/etc/passwd]", "sudo edgekube status --local"),
+    ],
+)
+def test_node_can_fill_in_only_simple_values_of_its_own_reasons(reason, message, command):
+    condition = core_v1.NodeCondition(type=f"agent.edgekube.io/{reason}", status="True", message=message)
+    status = replace(node("a").status, conditions=(*node("a").status.conditions, condition))
+    board = plan_board(replace(node("a"), status=status), (), sample=None, before=None, is_zone_offline=False)
+    assert [each.command for each in board.problems] == [command]

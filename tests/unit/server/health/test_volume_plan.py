@@ -28,7 +28,7 @@ def summarize(online=ONLINE, **state):
         ({"state": "Missing"}, "Missing", ["DataMissing"]),
         ({"state": "Pending", "message": "The disk is full."}, "Pending", ["DataNotPrepared"]),
         ({"online": {}}, "Stranded", ["DataStranded"]),
-        ({"online": {"barn": False}}, "Offline", []),
+        ({"online": {"barn": False}}, "Offline", ["VolumeOffline"]),
         ({"online": {"barn": False, "shed": True}, "copy": CURRENT}, "Offline", ["FailoverWaiting"]),
         ({"copy": {"time": RECENT}}, "Ready", []),
         ({"copy": CURRENT}, "Ready", []),
@@ -46,7 +46,7 @@ def summarize(online=ONLINE, **state):
 )
 def test_status_and_problems(state, status, problems):
     summary = summarize(**state)
-    assert (summary.status, [each.type for each in summary.problems]) == (status, problems)
+    assert (summary.status, [each.reason for each in summary.problems]) == (status, problems)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_metrics_count_a_copy_as_current_only_while_the_primary_is_online(is_onl
 def test_volume_without_reports_shows_why_it_has_no_copy():
     tree = local_volume(copy={}) | {"status": {"message": "No node can hold a copy."}}
     (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW).problems
-    assert (problem.type, problem.message) == ("CopyMissing", "No node can hold a copy.")
+    assert (problem.reason, problem.message) == ("CopyMissing", "No node can hold a copy.")
 
 
 @pytest.mark.parametrize("fault", [{"state": "Missing"}, {"online": {"barn": True, "shed": False}}])
@@ -89,4 +89,7 @@ def test_error_of_a_standby_and_its_set_aside_data_are_shown():
     tree = local_volume(copy={"time": RECENT})
     tree["status"]["nodes"][1] |= {"message": "The disk is full.", "setAsidePath": "/aside"}
     summary = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW)
-    assert ([each.type for each in summary.problems], summary.set_aside) == (["CopyFailed"], ("shed:/aside",))
+    assert ([each.reason for each in summary.problems], summary.set_aside) == (
+        ["CopyFailed"],
+        ("shed:/aside",),
+    )

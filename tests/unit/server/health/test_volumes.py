@@ -44,7 +44,7 @@ async def test_list_and_status_show_protection_and_problems(client, fleet, serve
     assert await served.edgekube("status") == 3
     text = printed(capsys)
     assert "Volumes: 1 of 2 ready, 1 with a standby copy, 1 with a backup" in text
-    assert "FAIL DataMissing: Volume default/logs is missing its data." in text
+    assert "FAIL DataMissing: Volume default/logs is missing its data (since" in text
 
     await fleet.report("barn", ready="Unknown")
     await until(lambda: fleet.dashboards.volume_summaries.get(Key("default", "db")).status == "Offline")

@@ -16,6 +16,7 @@ from edgekube.cli import main
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib import pki
 from edgekube.lib.clock import format_time
+from edgekube.lib.problems import Subject
 from edgekube.server.health import boards, workloads
 from edgekube.server.health.pod_failures import WorkloadKey
 from edgekube.server.health.workload_plan import ObservedWorkload, plan_problem
@@ -102,7 +103,7 @@ CLAIM = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]
     [
         (pod(ready=True), None),
         (pod(state=waiting("ContainerCreating")), None),
-        (pod(state=waiting("ContainerCreating"), ago=301), "NotReady"),
+        (pod(state=waiting("ContainerCreating"), ago=301), "PodNotReady"),
         (pod(state=waiting("ImagePullBackOff")), "ImagePullFailed"),
         (pod(state=waiting("ContainerCreating", 'volume "v": secret "tls" not found')), "SecretMissing"),
         (pod(state=waiting("CreateContainerConfigError", 'configmap "a" not found')), "ConfigMapMissing"),
@@ -124,7 +125,7 @@ CLAIM = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]
 )
 def test_dashboard_derives_the_type_of_a_workload_problem_from_the_pod_status(tree, expected):
     problem = diagnose(tree)
-    assert (problem and problem.type) == expected
+    assert (problem and problem.reason) == expected
 
 
 @pytest.mark.parametrize(
@@ -146,7 +147,7 @@ def test_dashboard_derives_the_type_of_a_workload_problem_from_the_pod_status(tr
     ],
 )
 def test_message_of_a_waiting_container_selects_the_remedy(reason, message, expected):
-    assert diagnose(pod(state=waiting(reason, message))).type == expected
+    assert diagnose(pod(state=waiting(reason, message))).reason == expected
 
 
 @pytest.mark.parametrize(
@@ -163,7 +164,7 @@ def test_message_of_a_waiting_container_selects_the_remedy(reason, message, expe
 )
 def test_rejection_by_the_api_server_selects_the_remedy(message, expected):
     refusal = {"type": "ReplicaFailure", "status": "True", "message": message}
-    assert diagnose(owner=deployment(refusal)).type == expected
+    assert diagnose(owner=deployment(refusal)).reason == expected
 
 
 def test_remedy_for_a_missing_image_names_the_command_that_changes_the_image():
@@ -175,9 +176,9 @@ def test_remedy_for_a_missing_image_names_the_command_that_changes_the_image():
     ("phase", "is_old_ready", "is_new_ready", "expected"),
     [
         ("Waiting", True, False, None),
-        ("Waiting", False, False, "NotReady"),
+        ("Waiting", False, False, "PodNotReady"),
         ("Trial", True, False, None),
-        ("Trial", False, False, "NotReady"),
+        ("Trial", False, False, "PodNotReady"),
         ("Committed", False, True, None),
     ],
 )
@@ -193,13 +194,13 @@ def test_pod_that_is_on_standby_in_a_staged_rollout_is_no_problem(
         "annotations": {"edgekube.io/replaces": json.dumps(replaces)},
     }
     problem = diagnose(pod(ago=400, ready=is_old_ready), successor)
-    assert (problem and problem.type) == expected
+    assert (problem and problem.reason) == expected
 
 
 def test_failed_mount_is_reported_only_while_it_lasts():
     events = [("FailedMount", "NFS server nas is not responding")]
     blocked = waiting("ContainerCreating", events[0][1])
-    assert diagnose(pod(state=blocked, ago=40), events=events).type == "VolumeMountFailed"
+    assert diagnose(pod(state=blocked, ago=40), events=events).reason == "VolumeMountFailed"
     assert diagnose(pod(state=blocked, ago=10), events=events) is None
     assert diagnose(pod(state=waiting("ContainerCreating"), ago=40), events=events) is None
 
@@ -208,18 +209,18 @@ def test_failing_readiness_probe_is_reported_only_after_a_startup_grace_period()
     events = [("Unhealthy", "Readiness probe failed: 404\x1b[2J")]
     assert diagnose(pod(ago=10), events=events) is None
     problem = diagnose(pod(ago=40), events=events)
-    assert (problem.type, problem.message) == ("ProbeFailed", "Readiness probe failed: 404 [2J")
+    assert (problem.reason, problem.message) == ("ProbeFailed", "Readiness probe failed: 404 [2J")
 
 
 def test_dashboard_blames_a_workload_problem_on_the_offline_node_instead_of_stale_pod_status():
     crashing = pod(state=waiting("CrashLoopBackOff"))
     assert diagnose(crashing).command == "kubectl -n shop logs pod/web-1 -c main --previous"
     problem = diagnose(crashing, node_ready="Unknown")
-    assert (problem.type, problem.severity, problem.nodes) == ("NodeNotReady", "Critical", ("n1",))
+    assert (problem.reason, problem.severity, problem.nodes) == ("NodeNotReady", "Critical", ("n1",))
     expected = diagnose(
         crashing, node_ready="Unknown", annotations={"edgekube.io/connection": "intermittent"}
     )
-    assert expected.severity == "Autonomous"
+    assert expected.caused_by == (Subject.node("n1"),)
     assert diagnose(crashing, pod(ready=True, node="n2"), node_ready="Unknown") is None
 
 
@@ -231,15 +232,15 @@ def test_dashboard_counts_a_daemon_set_pod_on_an_offline_node_as_not_ready():
         {"metadata": META, "spec": TEMPLATE, "status": msgspec.to_builtins(status)}, apps_v1.DaemonSet
     )
     problem = diagnose(pod(), pod(ready=True, node="n2"), owner=owner, node_ready="Unknown")
-    assert (problem.ready, problem.desired) == (1, 2)
+    assert (problem.values["ready"], problem.values["desired"]) == ("1", "2")
 
 
 def test_dashboard_derives_quota_and_stalled_rollout_problems_from_deployment_conditions():
     quota = {"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: small"}
     stall = {"type": "Progressing", "status": "False", "reason": "ProgressDeadlineExceeded"}
     assert diagnose(owner=deployment()) is None
-    assert diagnose(owner=deployment(quota, stall)).type == "QuotaExceeded"
-    assert diagnose(pod(), owner=deployment(stall)).type == "RolloutStalled"
+    assert diagnose(owner=deployment(quota, stall)).reason == "QuotaExceeded"
+    assert diagnose(pod(), owner=deployment(stall)).reason == "RolloutStalled"
     problem = diagnose(pod(state=waiting("ErrImagePull")), owner=deployment(stall))
     assert problem.message == 'The rollout has stalled. The image "web:1" cannot be pulled.'
 
@@ -307,7 +308,7 @@ async def test_status_command_reports_node_and_workload_health_in_its_output_and
 
     await fleet.report("n1", ready="Unknown")
     await fleet.client.patch(PODS, Key("default", "web-1"), {"metadata": {"labels": {"changed": "yes"}}})
-    code, output = await status("Pod default/web-1 (0/1 ready)", "-o", "json")
+    code, output = await status('"affects": [\n', "-o", "json")
     report = json.loads(output)
     assert (code, report["healthy"], report["nodes"]) == (3, False, {"ready": 0, "total": 1})
     assert [each["reason"] for each in report["problems"]] == ["Offline"]
@@ -317,14 +318,14 @@ async def test_status_command_warns_of_expected_outages_with_their_times_and_wor
     metered = {"edgekube.io/connection": "metered"}
     await fleet.add("n1", annotations=metered, ready="Unknown")
     await add_pod(fleet.client)
-    code, output = await status("Affects: Pod default/web-1 (0/1 ready)")
+    code, output = await status("Affects: Pod default/web-1")
     assert code == 0 and "Everything is all right" not in output
-    assert "WARN ExpectedOffline: Node n1 is offline as expected (since " in output
+    assert "INFO ExpectedOffline: Node n1 is offline as expected (since " in output
 
     for name in ("n2", "n3"):
         await fleet.add(name, annotations=metered, ready="Unknown")
-    code, output = await status("WARN ExpectedOffline: 3 boards are offline as expected: ")
-    assert code == 0 and all(f"{name} (since " in output for name in ("n1", "n2", "n3"))
+    code, output = await status("INFO ExpectedOffline: Each of 3 nodes is offline as expected: ")
+    assert code == 0 and "n1, n2, n3 (since " in output
 
 
 async def test_status_command_explains_rejected_credentials_and_works_with_access_to_one_namespace(

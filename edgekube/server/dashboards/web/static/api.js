@@ -64,7 +64,7 @@ export class Source {
       if (error.status !== 403) throw error;
     }
     const { items = [], metadata = {} } = JSON.parse(text || "{}");
-    this.items = new Map(items.map((object) => [object.metadata.uid, this.convert(object)]));
+    this.items = new Map(items.map((object, index) => [object.metadata.uid || index, this.convert(object)]));
     Object.assign(this, { version: metadata.resourceVersion, isListed: true, isDenied: !text });
   }
 

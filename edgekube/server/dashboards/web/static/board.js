@@ -78,7 +78,7 @@ export function Board({ path: [name] }) {
   return html`<div class="board">
     <div><h1 tabindex="-1">${b.name}</h1>
       <p class="says"><${StatusLight} level=${b.level} />${sentence(b, true)}${b.unschedulable && b.problems.length > 0 && ", cordoned"}</p><${NodeActions} board=${b} />
-      ${b.problems.map((p, i) => html`<${Advice} key=${p.type} level=${p.level} why=${i ? `${p.summary}: ${p.message}` : p.message} fix=${p.remedy} run=${p.command} docs=${p.docs} />`)}</div>
+      ${b.problems.map((p, i) => html`<${Advice} key=${p.type} ...${p} why=${i ? `${p.summary}: ${p.why}` : p.why} />`)}</div>
     <section><h2>Health${isStale && `, last known at ${when(measured)}`}</h2><${Health} board=${b} />
       <div class="bar"><h2>Pods</h2><${SystemSwitch} items=${b.workloads} noun="pod" /></div>
       ${visible(b.workloads).length ? html`<${Pods} board=${b} />` : html`<p class="muted">This node runs none of your pods.</p>`}

@@ -13,13 +13,20 @@ import { Workloads } from "./workloads.js";
 
 const MAX_SHOWN = 12;
 
+const isUnknown = () => sources.problems.isDenied || !sources.problems.isListed;
+
+/* Return the level of the whole page. It is never healthy while problems may be missing from the list. */
+export function overallLevel() {
+  const { tasks } = state.fleet, level = LEVELS[worst(tasks.filter((t) => t.level !== "autonomous"))];
+  return level === "healthy" && (isUnknown() || tasks.some((t) => t.type === "ChecksPending")) ? "gone" : level;
+}
+
 function verdict(tasks) {
-  const now = tasks.filter((t) => t.level === "critical"), offlineZones = tasks.filter((t) => t.problem?.type === "ZoneOffline"), first = now.length ? now : offlineZones;
-  const expected = state.fleet.boards.filter((b) => b.problems[0]?.type === "ExpectedOffline").length;
-  if (!tasks.length) return expected ? `${plural(expected, "board is", "boards are")} offline as expected.` : "Everything is all right.";
-  if (!first.length) return `${expected ? "" : "Everything is running. "}${plural(tasks.length, "problem needs", "problems need")} attention.`;
-  if (first.length < 3) return `${first.map((t) => t.title).join(", ")}.`;
-  return now.length ? `${now.length} problems need attention now.` : `${offlineZones.length} zones are offline.`;
+  const { silenced } = state.fleet, first = tasks.filter((t) => t.level === tasks[0].level);
+  if (isUnknown()) return "The list of problems is not available.";
+  if (!tasks.length) return silenced ? `${plural(silenced, "problem is", "problems are")} silenced.` : "Everything is all right.";
+  if (first[0].level === "warning") return `${plural(first.length, "problem needs", "problems need")} attention.`;
+  return first.length > 2 && first[0].level === "critical" ? `${first.length} problems need attention now.` : first.slice(0, 2).map((t) => `${t.title}.`).join(" ");
 }
 
 export function Fleet() {
@@ -28,9 +35,9 @@ export function Fleet() {
     return html`<h1 tabindex="-1">You do not have permission to view boards.</h1><p>An administrator can grant it with this command:</p>
       <${Command} text="kubectl create clusterrolebinding NAME-view --clusterrole view --user NAME" />`;
   }
-  if (!boards.length && !tasks.length) return html`<${Joining} />`;
+  if (!boards.length && tasks.every((t) => t.type === "NoNodes")) return html`<${Joining} />`;
   return html`<section class="verdict">
-      <${StatusLight} level=${LEVELS[worst(tasks)]} />
+      <${StatusLight} level=${overallLevel()} />
       <div><h1 tabindex="-1" aria-live="polite">${verdict(tasks)}</h1><${Summary} tasks=${tasks} /></div>
     </section>
     <div class=${tasks.length ? "overview" : ""}>
@@ -46,11 +53,11 @@ export function Namespace() {
   const { workloads, tasks } = state.fleet, { namespace } = state, ready = workloads.filter((w) => w.have >= w.want).length;
   if (sources.pods.isDenied) return html`<h1 tabindex="-1">You do not have permission to view the namespace ${namespace}.</h1>`;
   return html`<section class="verdict">
-      <${StatusLight} level=${LEVELS[worst(tasks)]} />
-      <div><h1 tabindex="-1" aria-live="polite">${workloads.length ? verdict(tasks) : "No workloads yet."}</h1>
+      <${StatusLight} level=${overallLevel()} />
+      <div><h1 tabindex="-1" aria-live="polite">${workloads.length || tasks.length ? verdict(tasks) : "No workloads yet."}</h1>
         <p>Namespace ${namespace}${workloads.length > 0 && `: ${count(ready)} of ${plural(workloads.length, "workload is", "workloads are")} ready`}.</p></div>
     </section>
-    ${sources.workloadProblems.isDenied && html`<${Denied} what="the causes of problems" />`}
+    ${sources.problems.isDenied && html`<${Denied} what="the causes of problems" />`}
     <div class=${tasks.length ? "overview" : ""}>
       ${tasks.length > 0 && html`<${AllTasks} key="tasks" tasks=${tasks} />`}
       ${workloads.length > 0 && html`<section><h2>Workloads</h2><${Workloads} list=${workloads} /></section>`}
@@ -75,14 +82,15 @@ function Summary({ tasks }) {
 
 function Tasks({ title, list, brief }) {
   const shown = state.showsAllTasks ? list : list.slice(0, MAX_SHOWN);
-  return list.length > 0 && html`<section><h2>${title}</h2><ul class="tasks">${shown.map((t) => html`<${Task} key=${t.href + t.problem?.type} task=${t} brief=${brief} />`)}</ul>
+  return list.length > 0 && html`<section><h2>${title}</h2><ul class="tasks">${shown.map((t) => html`<${Task} key=${t.id + t.type} task=${t} brief=${brief} />`)}</ul>
     ${shown.length < list.length && html`<button class="more" onClick=${() => set({ showsAllTasks: true })}>Show ${count(list.length - shown.length)} more</button>`}</section>`;
 }
 
-const Task = ({ task: t, brief }) => html`<li class="task">
-  ${t.board && state.fleet.isLarge ? html`<${Memo} of=${t.problem} draw=${() => html`<${Picture} board=${t.board} part=${t.part} />`} />` : html`<${StatusLight} level=${t.level} />`}
+const Task = ({ task: t, brief, board = t.kind === "Node" && state.fleet.board(t.name || t.members[0]) }) => html`<li class="task">
+  ${board && state.fleet.isLarge ? html`<${Memo} of=${t} draw=${() => html`<${Picture} board=${board} part=${t.part} />`} />` : html`<${StatusLight} level=${t.level} />`}
   <div><div class="title"><h3><a href=${t.href}>${t.title}</a></h3>${t.since && html`<small>since ${day(t.since)}</small>`}</div>
-    ${t.names ? html`<p class="why">${t.names.slice(0, 8).map((name) => html`<span class="name">${name}</span> `)}${t.names.length > 8 && "…"}</p>` : !brief && html`<p class="why">${nonBreaking(t.why)}</p>`}
+    ${t.members.length ? html`<p class="why">${t.members.slice(0, 8).map((name) => html`<span class="name">${name}</span> `)}${t.members.length > 8 && "…"}</p>` : !brief && html`<p class="why">${nonBreaking(t.why)}</p>`}
+    ${t.affects.length > 0 && html`<p class="why">Affects ${t.affects.slice(0, 8).map(({ kind, name }) => `${kind} ${name}`).join(", ")}${t.affects.length > 8 && "…"}</p>`}
     <p>${nonBreaking(t.run ? t.fix : t.fix.replace(/:$/, "."))}</p>${t.run && (!brief || t.fix.endsWith(":")) && html`<${Command} text=${t.run} />`}</div></li>`;
 
 /* Each meter is [label, usage field, unit, limit]. A card shows the first four that its board measures. */
@@ -108,6 +116,6 @@ export function Zone({ path: [name] }) {
 /* The page that lists all nodes with the same type of problem. */
 export function Problem({ path: [type] }) {
   const find = (b) => b.problems.find((p) => p.type === type), boards = state.fleet.boards.filter(find), [first] = boards;
-  const title = !first ? "No board has this problem now" : boards.length > 1 ? `${count(boards.length)} ${find(first).plural}` : `${first.name} ${find(first).singular}`;
+  const title = !first ? "No board has this problem now" : `${find(first).summary}: ${plural(boards.length, "board")}`;
   return html`<h1 tabindex="-1">${title}.</h1><${Cards} boards=${boards} />`;
 }

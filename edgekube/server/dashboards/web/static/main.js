@@ -2,13 +2,12 @@
 
 import { session, signIn } from "./api.js";
 import { Board } from "./board.js";
-import { Fleet, Namespace, Zone, Problem } from "./fleet.js";
+import { Fleet, Namespace, Zone, Problem, overallLevel } from "./fleet.js";
 import { History } from "./history.js";
 import { Joining } from "./joining.js";
 import { Command, Component, Icon, StatusLight, Picture, html } from "./parts.js";
 import { ServicesPage, VolumesPage, isSystem } from "./resources.js";
 import { connect, onChange, set, sources, state } from "./state.js";
-import { LEVELS, worst } from "./tasks.js";
 import { clockTime, when } from "./words.js";
 import { Workload, WorkloadsPage } from "./workloads.js";
 
@@ -86,7 +85,7 @@ function Page({ level, title }) {
 const TAB = { healthy: ["2c8461", "M10 17l4 4 8-9"], warning: ["a86200", "M16 10v7M16 21.5v.1"], critical: ["c02a1c", "M12 12l8 8M20 12l-8 8"], gone: ["7f8c85", "M12 16h8"] };
 
 function draw() {
-  const { connection, fleet, now } = state, { title } = session(), level = connection === "live" && !sources[state.namespace ? "pods" : "boards"].isDenied ? LEVELS[worst(fleet.tasks)] : "gone";
+  const { connection, now } = state, { title } = session(), level = connection === "live" && !sources[state.namespace ? "pods" : "boards"].isDenied ? overallLevel() : "gone";
   preact.render(html`<${Page} level=${level} title=${title} />`, document.getElementById("page"));
   const heading = document.querySelector("h1")?.textContent.replace(/\.$/, ""), [color, sign] = TAB[level], icon = document.querySelector("link[rel=icon]");
   const tab = [...new Set([{ gone: "No response from the server", paused: `At ${clockTime(now)}: ${heading}` }[connection] || heading, title, "edgekube"])].filter(Boolean).join(" | ");

@@ -1,15 +1,14 @@
 // Functions that convert API objects into the data that the pages display.
 
-import { groupBy, tasksOf } from "./tasks.js";
+import { groupBy, idOf } from "./tasks.js";
 
 const LEVEL_OF = { Critical: "critical", Warning: "warning", Autonomous: "autonomous", Healthy: "healthy" };
 export const ORDER = new Intl.Collator("en", { numeric: true });
-export const idOf = ({ namespace, kind, name }) => `${namespace}/${kind.toLowerCase()}/${name}`;
 
 export const boardOf = ({ metadata, usage = {}, problems = [], workloads = [], ...rest }) => ({
   zone: "", model: "", ...rest, usage, name: metadata.name, uid: metadata.uid, level: LEVEL_OF[rest.health], since: new Date(rest.since),
   isOffline: !["Ready", "NotReady"].includes(rest.status),
-  problems: problems.map((p) => ({ message: "", remedy: "", ...p, level: LEVEL_OF[p.severity], since: new Date(p.since) })),
+  problems: problems.map(({ reason, message, since }) => ({ type: reason, summary: reason, why: message, level: LEVEL_OF[rest.health], since: new Date(since) })),
   workloads: workloads.map((w) => ({ restarts: 0, ...w, id: idOf(w) })),
 });
 
@@ -26,13 +25,7 @@ export const claimOf = ({ metadata: { name, namespace, annotations }, spec, stat
   node: annotations?.["volume.kubernetes.io/selected-node"],
 });
 
-/* Convert a VolumeSummary. Each of its problems becomes a task. */
-export const volumeOf = ({ metadata: { name, namespace, uid }, problems = [], ...rest }) => ({
-  copies: [], ...rest, name, namespace,
-  tasks: problems.map(({ type, severity, summary, message, remedy, command, docs }) => ({
-    problem: { type: `${uid} ${type}` }, level: LEVEL_OF[severity], title: `Volume ${name} ${summary}`, href: "#/volumes", why: message, fix: remedy, run: command, docs,
-  })),
-});
+export const volumeOf = ({ metadata: { name, namespace }, ...rest }) => ({ copies: [], ...rest, name, namespace });
 
 export const workloadOf = (kind, { metadata: { name, namespace, uid, annotations }, spec, status = {} }) => ({
   kind, name, namespace, uid, id: idOf({ kind, name, namespace }), rolloutPolicy: annotations?.["edgekube.io/rollout-policy"],
@@ -41,19 +34,6 @@ export const workloadOf = (kind, { metadata: { name, namespace, uid, annotations
   whyNoRestart: spec.paused ? "To restart it, first resume its paused rollout." : spec.updateStrategy?.type === "OnDelete" && "Its update strategy is OnDelete, so it restarts only when you delete its pods.",
   image: (spec.template.spec.containers[0].image || "").split("@")[0].split("/").pop().replace(":", " "),
   want: (kind === "DaemonSet" ? status.desiredNumberScheduled : spec.replicas) || 0, have: status.numberReady || status.readyReplicas || 0,
-});
-
-/* Convert a WorkloadProblem. The `id` of the result is that of the workload. */
-export function workloadProblemOf({ metadata: { namespace }, workloadKind: kind, workloadName: name, nodes = [], ...problem }) {
-  return {
-    namespace, kind, name, nodes, id: idOf({ namespace, kind, name }), type: problem.type, level: LEVEL_OF[problem.severity],
-    since: new Date(problem.since), what: problem.summary, why: problem.message, fix: problem.remedy, run: problem.command, docs: problem.docs,
-  };
-}
-
-/* Convert a ServerProblem into a task. */
-export const serverProblemOf = ({ metadata: { uid }, server, severity, summary, message, remedy, command, docs }) => ({
-  problem: { type: uid }, level: LEVEL_OF[severity], title: `Server ${server} ${summary}`, href: "#/", why: message, fix: remedy, run: command, docs,
 });
 
 /* Convert a join request. Ignore requests that the server did not create, because their annotations could be forged. */
@@ -107,15 +87,19 @@ function workloadsOf(sources, boards, problems) {
 }
 
 export function fleetOf(sources, namespace) {
-  const problems = sources.workloadProblems.all, joinRequests = sources.joinRequests.all.filter(Boolean), boards = sources.boards.all;
-  // A node that is not ready has a task of its own, so its workloads get none. The page of a namespace has no tasks for nodes.
-  const shown = problems.filter(({ type, level }) => type !== "NodeNotReady" || (namespace && level !== "autonomous"));
+  const problems = sources.problems.all, joinRequests = sources.joinRequests.all.filter(Boolean), causes = problems.filter((p) => !p.foldedInto);
+  const bySubject = groupBy(problems, ({ id }) => id), problemsOf = (kind, { namespace = "", name }) => bySubject.get(idOf({ namespace, kind, name })) || [];
+  // A Board has only the reasons of its problems. Their text arrives with the next list.
+  const withText = (b) => ({ ...b, problems: b.problems.map((p) => problemsOf("Node", b).find(({ type }) => type === p.type) || p) });
+  const boards = sources.boards.all.map((b) => (b.problems.length ? withText(b) : b));
+  // The page of a workload already shows which of its nodes are offline.
+  const shown = problems.filter((p) => p.isWorkload && !(p.foldedInto && p.type === "NodeNotReady"));
   const workloads = workloadsOf(sources, namespace ? boardsOfPods(sources.pods.all, problems) : boards, shown);
   const byNamespace = (items) => { const groups = groupBy(items, (item) => item.namespace); return (name) => groups.get(name) || []; };
   return {
     workloadsIn: byNamespace(workloads), servicesIn: byNamespace(sources.services.all), ingressesIn: byNamespace(sources.ingresses.all),
-    boards, workloads, joinRequests, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads, sources.serverProblems.all, sources.volumes.all),
-    volumesIn: byNamespace(sources.volumes.all),
+    boards, workloads, joinRequests, interruptions: sources.interruptions.all, tasks: causes.filter((p) => !p.isSilenced), silenced: causes.filter((p) => p.isSilenced).length,
+    volumesIn: byNamespace(sources.volumes.all.map((volume) => ({ ...volume, tasks: problemsOf("Volume", volume) }))),
     waiting: joinRequests.filter((a) => !a.decision).length, isLarge: boards.length > 24, board: (name) => boards.find((b) => b.name === name),
   };
 }

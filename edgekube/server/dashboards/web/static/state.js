@@ -2,10 +2,11 @@
 
 import { ingressOf, serviceOf } from "./addresses.js";
 import { Source, Watch, session } from "./api.js";
-import { joinRequestOf, boardOf, claimOf, fleetOf, interruptionOf, serverProblemOf, volumeOf, workloadProblemOf, workloadOf } from "./model.js";
+import { joinRequestOf, boardOf, claimOf, fleetOf, interruptionOf, volumeOf, workloadOf } from "./model.js";
+import { taskOf } from "./tasks.js";
 
 export const REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests", SIGNER = "edgekube.io/board";
-const HEARTBEATS_PER_POLL = 3;
+const PROBLEMS_PER_HEARTBEAT = 4, MAX_HEARTBEATS_PER_POLL = 10;
 
 /* Return the collections that the page watches. With a namespace, those of the whole cluster have no path and stay empty. */
 function sourcesOf(namespace) {
@@ -14,8 +15,7 @@ function sourcesOf(namespace) {
   return {
     boards: ofCluster("/apis/edgekube.io/v1/boards", {}, boardOf),
     interruptions: ofCluster("/apis/edgekube.io/v1/interruptions", {}, interruptionOf),
-    workloadProblems: new Source(`/apis/edgekube.io/v1${scope}/workloadproblems`, {}, workloadProblemOf),
-    serverProblems: Object.assign(ofCluster("/apis/edgekube.io/v1/serverproblems", {}, serverProblemOf), { isWatchable: false }),
+    problems: Object.assign(new Source(`/apis/edgekube.io/v1${scope}/problems`, { folded: true }, taskOf), { isWatchable: false }),
     deployments: workloads("Deployment"),
     statefulSets: workloads("StatefulSet"),
     daemonSets: workloads("DaemonSet"),
@@ -69,8 +69,9 @@ export function connect() {
     alive() {
       // A server that has just restarted needs a moment to rebuild its Board objects. Wait for the next heartbeat.
       if (!heartbeats++ && sources.boards.items.size < state.fleet.boards.length) return;
-      // ServerProblems cannot be watched. A failed request is ignored, because the heartbeat detects a lost server.
-      if (!namespace && heartbeats % HEARTBEATS_PER_POLL === 0) sources.serverProblems.list(AbortSignal.timeout(8000), () => {}).then(this.changed, () => {});
+      // Problems cannot be watched. A long list is requested less often, to limit the traffic.
+      const period = Math.min(Math.ceil(sources.problems.items.size / PROBLEMS_PER_HEARTBEAT) || 1, MAX_HEARTBEATS_PER_POLL);
+      if (heartbeats % period === 0) sources.problems.list(AbortSignal.timeout(8000), () => {}).catch(() => { sources.problems.isListed = false; }).then(this.changed);
       hasChanges = true;
       set({ connection: "live", now: new Date(), hasData: true });
     },

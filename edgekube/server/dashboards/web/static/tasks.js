@@ -1,4 +1,4 @@
-// The list of problems that the user has to fix. The server supplies the causes and remedies (see remedies.py).
+// The status levels, and the conversion of the server's problems into the tasks that the pages show.
 
 /* The status levels, worst first. */
 export const LEVELS = ["critical", "warning", "autonomous", "healthy"];
@@ -20,22 +20,23 @@ export function runState({ board, run }) {
   return run.reason ? ["gone", "is not ready yet"] : ["healthy", "is running"];
 }
 
-/* Return the tasks, worst and newest first. Three or more nodes with the same problem share one task. */
-export function tasksOf(boards, workloads, serverTasks, volumes) {
-  const each = boards.flatMap((board) => board.problems.filter((p) => p.remedy).map((p) => ({
-    problem: p, board, boards: 1, level: p.level, since: p.since, part: p.part, why: p.message, fix: p.remedy, run: p.command, docs: p.docs,
-    title: `${board.name} ${p.singular}`, href: `#/board/${board.name}`,
-  })));
-  const groups = groupBy(each, ({ problem, board }) => (problem.type === "ZoneOffline" ? `ZoneOffline ${board.zone}` : problem.type));
-  const found = [...groups.values()].flatMap((group) => {
-    const { problem, board } = group[0], shared = { ...group[0], boards: group.length, since: new Date(Math.min(...group.map((t) => t.since))) };
-    if (problem.type === "ZoneOffline") return { ...shared, level: "warning", title: `${board.zone} ${problem.singular}`, href: `#/zone/${board.zone}` };
-    if (group.length < 3) return group;
-    const same = (field) => group.every((t) => t[field] === shared[field]) && shared[field];
-    return { ...shared, title: `${group.length.toLocaleString("en")} ${problem.plural}`, names: group.map((t) => t.board.name), run: same("run"),
-      fix: same("fix") || "Open each board's page to see how to fix it.", href: `#/problem/${encodeURIComponent(problem.type)}` };
-  });
-  for (const w of workloads) if (w.problem) found.push({ ...w.problem, title: `${w.name} ${w.problem.what}`, href: `#/workload/${w.id}` });
-  // The problems of servers and volumes come first within their level, because they can cause the others.
-  return [...serverTasks, ...volumes.flatMap(({ tasks }) => tasks), ...found.sort((a, b) => b.since - a.since)].sort((a, b) => worst([a]) - worst([b]));
+export const idOf = ({ namespace, kind, name }) => `${namespace}/${kind.toLowerCase()}/${name}`;
+
+/* The reasons that mark each part in the picture of a board. */
+const PARTS = {
+  power: ["Offline", "UnderVoltage"],
+  chip: ["MemoryPressure", "PIDPressure", "Throttled", "HighTemperature"],
+  card: ["DiskPressure", "FlashWorn", "ReadonlyFilesystem", "DiskErrors", "SlowDisk", "WatchdogInactive", "MemoryCgroupMissing"],
+  net: ["ExpectedOffline", "ZoneOffline", "Joining", "NetworkUnavailable", "OverBudget", "WeakWifi", "ClockUnsynchronized"],
+};
+
+/* Convert a Problem. The `id` of the result is that of its subject. */
+export function taskOf({ subject, reason, severity, title, summary, message, remedy, command, since, values, ...rest }) {
+  const { kind, name } = subject, isWorkload = "desired" in values, sentence = summary.replace(/(: .*|\.)$/, "");
+  const pages = { Node: name ? `board/${name}` : `problem/${reason}`, Zone: `zone/${name}`, Volume: "volumes", Service: "services", Ingress: "services" };
+  return {
+    ...rest, ...subject, id: idOf(subject), type: reason, isWorkload, level: severity === "Info" ? "autonomous" : severity.toLowerCase(),
+    title: sentence, what: sentence.split(" ").slice(2).join(" "), summary: title, why: message, fix: remedy, run: command, since: since && new Date(since),
+    part: Object.keys(PARTS).find((part) => PARTS[part].includes(reason)), href: `#/${isWorkload ? `workload/${idOf(subject)}` : pages[kind] || ""}`,
+  };
 }

@@ -3,12 +3,12 @@
 import { WorkloadActions } from "./actions.js";
 import { workloadAddresses } from "./addresses.js";
 import { Log } from "./log.js";
-import { ORDER, connectionsOf, idOf, ownerOf } from "./model.js";
+import { ORDER, connectionsOf, ownerOf } from "./model.js";
 import { Addresses, Advice, Command, Denied, Details, StatusLight, NotFound, html } from "./parts.js";
 import { SystemSwitch, WorkloadResources, visible } from "./resources.js";
 import { Rollout } from "./rollout.js";
 import { Watched, sources, state } from "./state.js";
-import { groupBy, runState } from "./tasks.js";
+import { groupBy, idOf, runState } from "./tasks.js";
 import { count, day, nonBreaking, since } from "./words.js";
 
 const LEGEND = { critical: "not running", gone: "not ready yet", autonomous: "on an offline node", healthy: "running" };

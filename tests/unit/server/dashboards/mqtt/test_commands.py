@@ -9,12 +9,11 @@ import pytest
 from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import EVENTS, NODES
-from edgekube.api.kinds.edgekube_v1 import WorkloadProblem
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.clock import format_time
+from edgekube.lib.problems import Problem, Subject
 from edgekube.protocol.base import Disconnected, Message
 from edgekube.protocol.topics import matches
 from edgekube.server.dashboards.mqtt import commands
@@ -34,7 +33,7 @@ class Dashboard:
     def __init__(self, fleet, broker="home"):
         self.is_connected = True
         self.results = []
-        self.problems = ObjectCache()
+        self.problems = {}
         self._handlers = {}
         self.handler = CommandHandler(
             self,
@@ -42,7 +41,7 @@ class Dashboard:
             broker=broker,
             client=fleet.client,
             caches={"node": fleet.boards, "deployment": fleet.informers.of(DEPLOYMENTS)},
-            problems=self.problems,
+            diagnose=self.problems.get,
             nodes=fleet.informers.of(NODES),
         )
 
@@ -173,22 +172,8 @@ async def test_reboot_is_refused_until_the_node_has_reported_its_boot_id(dashboa
 
 async def test_restart_fails_for_a_new_problem_and_succeeds_when_the_rollout_is_complete(dashboard, fleet):
     def report_problem(*, ago):
-        texts = dict.fromkeys(
-            ("workload_kind", "workload_name", "summary", "message", "remedy", "command"), ""
-        )
-        meta = meta_v1.ObjectMeta(namespace="default", name="deployment.web")
-        since = format_time(time.time() - ago)
-        dashboard.problems.set(
-            WorkloadProblem(
-                metadata=meta,
-                type="ImageNotFound",
-                severity="Critical",
-                since=since,
-                ready=0,
-                desired=1,
-                **texts,
-            )
-        )
+        problem = Problem(reason="ImageNotFound", message="", since=format_time(time.time() - ago))
+        dashboard.problems[Subject("Deployment", "default", "web")] = problem
 
     async def report_rollout(generation):
         status = {"observedGeneration": generation, "replicas": 1, "updatedReplicas": 1, "readyReplicas": 1}
@@ -202,7 +187,7 @@ async def test_restart_fails_for_a_new_problem_and_succeeds_when_the_rollout_is_
     assert await dashboard.outcomes() == [ACCEPTED, ("failed", "ImageNotFound")]
 
     dashboard.results.clear()
-    dashboard.problems.replace(())
+    dashboard.problems.clear()
     dashboard.send("deployment/default.web/restart")
     assert await dashboard.outcomes() == [ACCEPTED]
     await report_rollout((await fleet.client.get(DEPLOYMENTS, WEB)).metadata.generation)

@@ -5,11 +5,13 @@ import json
 import msgspec
 import pytest
 
-from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage, BoardWorkload, WorkloadProblem
+from edgekube.api.edge.problems import CLUSTER, ListedProblem
+from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage, BoardWorkload
 from edgekube.api.types import apps_v1, meta_v1
+from edgekube.lib.problems import Problem, Subject
 from edgekube.server.dashboards.mqtt.plan import plan_board, plan_fleet, plan_workload
 from edgekube.server.dashboards.mqtt.topics import DashboardTopics, TopicSubject
-from edgekube.server.health.remedies import CONDITIONS, STATES, describe
+from edgekube.server.health.list_plan import plan_list
 
 TOPICS = DashboardTopics("farm")
 WEB = TopicSubject("deployment", "shop.web")
@@ -20,10 +22,7 @@ def state(messages):
 
 
 def board(*kinds, status="Ready", usage=None):
-    remedies = {**STATES, **CONDITIONS}
-    problems = tuple(
-        describe(kind, remedies[kind], name="pi", model="", since="", message="") for kind in kinds
-    )
+    problems = tuple(Problem(reason=kind, message="", subject=Subject.node("pi")) for kind in kinds)
     meta = meta_v1.ObjectMeta(name="pi")
     return Board(metadata=meta, status=status, since="", health="Healthy", usage=usage, problems=problems)
 
@@ -33,41 +32,41 @@ def deployment(*, ready):
     return msgspec.convert({"spec": spec, "status": {"readyReplicas": ready}}, apps_v1.Deployment)
 
 
-def problem(name="web", *, kind="Deployment", severity="Critical"):
-    return WorkloadProblem(
-        metadata=meta_v1.ObjectMeta(namespace="shop", name=f"{kind.lower()}.{name}"),
-        workload_kind=kind,
-        workload_name=name,
-        type="CrashLoopBackOff",
-        severity=severity,
-        since="",
-        ready=0,
-        desired=1,
-        summary="keeps restarting",
-        message="It exited.",
-        remedy="Read the log:",
-        command="kubectl logs",
-    )
+def problem(name="web", *, kind="Deployment", **fields):
+    return Problem(reason="CrashLoopBackOff", message="", subject=Subject(kind, "shop", name), **fields)
+
+
+def node_state(board):
+    return state(plan_board(board, TOPICS, problems=plan_list(board.problems).items))
 
 
 def fleet(boards, problems=(), *, ready=1):
     workloads = {WEB: deployment(ready=ready)}
-    return state(plan_fleet(boards, workloads, workload_problems=problems, server_problems=(), topics=TOPICS))
+    listed = plan_list([*problems, *(each for board in boards for each in board.problems)])
+    return state(plan_fleet(boards, workloads, problems=listed, topics=TOPICS))
 
 
 @pytest.mark.parametrize(
     ("found", "has_problem", "summary"),
     [
         (fleet([board()]), False, "All nodes and workloads are healthy"),
-        (fleet([]), False, "The cluster has no nodes"),
+        (
+            fleet([board()], [Problem(reason="ChecksPending", message="", subject=CLUSTER)]),
+            False,
+            "The cluster has not been checked completely yet",
+        ),
         (fleet([board()], ready=0), False, "No problems, with 1 of 1 nodes and 0 of 1 workloads ready"),
         (
-            fleet([board("ExpectedOffline", status="Offline")], [problem(severity="Autonomous")]),
+            fleet([board("ExpectedOffline", status="Offline")], [problem(caused_by=(Subject.node("pi"),))]),
             False,
-            "Offline as expected: pi",
+            "Node pi is offline as expected",
         ),
-        (fleet([board()], [problem("backup", kind="Job")]), True, "shop/backup keeps restarting"),
-        (fleet([board("WeakWifi")], [problem()]), True, "shop/web keeps restarting, pi has weak Wi-Fi"),
+        (fleet([board()], [problem("backup", kind="Job")]), True, "Job shop/backup keeps restarting"),
+        (
+            fleet([board("WeakWifi")], [problem()]),
+            True,
+            "Deployment shop/web keeps restarting, Node pi has weak Wi-Fi",
+        ),
     ],
 )
 def test_fleet_is_called_healthy_only_if_every_node_and_workload_is(found, has_problem, summary):
@@ -77,7 +76,7 @@ def test_fleet_is_called_healthy_only_if_every_node_and_workload_is(found, has_p
 def test_fleet_counts_all_problems_and_lists_the_worst():
     found = fleet([board()], [problem(f"app{number:02}") for number in range(30)])
     assert (found["problemCount"], len(found["problems"]), found["health"]) == (30, 20, "Critical")
-    assert (found["workloadsReady"], found["workloads"]) == (1, 31)
+    assert (found["workloadsReady"], found["workloads"]) == (1, 1)
     assert found["summary"].endswith("shop/app01 keeps restarting, and 28 more")
 
 
@@ -87,31 +86,35 @@ def test_fleet_counts_all_problems_and_lists_the_worst():
         (1, None, (False, "", "Working")),
         (0, None, (False, "Starting", "Starting")),
         # The old pod is still ready while the new one fails.
-        (1, problem(), (True, "CrashLoopBackOff", "Keeps restarting")),
+        (1, problem(), (True, "CrashLoopBackOff", "Deployment shop/web keeps restarting")),
     ],
 )
 def test_workload_state_has_a_reason(ready, known, expected):
-    found = state(plan_workload(WEB, deployment(ready=ready), problem=known, topics=TOPICS))
+    found = state(
+        plan_workload(WEB, deployment(ready=ready), problem=known and ListedProblem.of(known), topics=TOPICS)
+    )
     assert (found["problem"], found["reason"], found["summary"]) == expected
 
 
 def test_state_of_an_offline_node_lists_its_workloads_and_does_not_claim_that_it_runs():
     workloads = (BoardWorkload(namespace="shop", kind="DaemonSet", name="signage"),)
     offline = msgspec.structs.replace(board("ExpectedOffline", status="Offline"), workloads=workloads)
-    found = state(plan_board(offline, TOPICS))
+    found = node_state(offline)
     assert (found["summary"], found["workloads"]) == ("Offline as expected", ["daemonset/shop.signage"])
 
 
 def test_output_of_a_failed_probe_is_not_published():
     known = msgspec.structs.replace(problem(), message="Liveness probe failed: password=hunter2")
-    workload = state(plan_workload(WEB, deployment(ready=0), problem=known, topics=TOPICS))
+    workload = state(
+        plan_workload(WEB, deployment(ready=0), problem=known and ListedProblem.of(known), topics=TOPICS)
+    )
     (listed,) = fleet([board()], [known])["problems"]
     assert workload["message"] == listed["message"] == "Liveness probe failed"
 
 
 def test_node_state_has_an_array_of_problems_and_counts_all_data_in_bytes():
     usage = BoardUsage(**dict.fromkeys(BoardUsage.__struct_fields__, 8) | {"time": ""})
-    found = state(plan_board(board("WeakWifi", "FlashWorn", usage=usage), TOPICS))
+    found = node_state(board("WeakWifi", "FlashWorn", usage=usage))
     assert found["problems"] == ["WeakWifi", "FlashWorn"]
     assert found["networkBytesPerSecond"] == 1000
     units = ("Percent", "Bytes", "BytesPerSecond", "Celsius", "Dbm", "Count")

@@ -60,12 +60,12 @@ async def test_session_of_a_namespace_user_can_read_only_that_namespace(served, 
         for path in (
             "/api/v1{}/pods",
             "/apis/apps/v1{}/deployments",
-            "/apis/edgekube.io/v1{}/workloadproblems",
+            "/apis/edgekube.io/v1{}/problems",
             "/apis/edgekube.io/v1{}/volumesummaries",
         ):
             scopes = ("/namespaces/default", "/namespaces/kube-system", "")
             assert [await status(path.format(scope)) for scope in scopes] == [200, 403, 403]
-        for plural in ("boards", "interruptions", "serverproblems"):
+        for plural in ("boards", "interruptions", "problems"):
             assert await status(f"/apis/edgekube.io/v1/{plural}") == 403
 
 

@@ -1,6 +1,6 @@
 """Tests the collection of a process's problems and repairs."""
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from edgekube.lib.problems import MAX_PROBLEMS, Problem, ProblemError, Problems, Repair
 
@@ -8,7 +8,17 @@ PROBLEM = Problem(reason="KeyDamaged", message="The key is empty")
 
 
 def test_error_text_contains_the_message_the_remedy_and_the_command():
-    assert str(ProblemError(PROBLEM)) == "The key is empty. Join again: join"
+    problem = Problem(reason="BrokerNotDelivering", message="No echo.", values={"path": "/a b; rm"})
+    assert str(ProblemError(problem)) == (
+        "No echo (see docs/troubleshooting/server.md#the-broker-does-not-deliver-messages). "
+        "Read the broker's log: sudo tail -n 50 '/a b; rm'"
+    )
+
+
+def test_unknown_reason_variant_or_value_gives_a_generic_text():
+    assert (PROBLEM.severity, PROBLEM.docs) == ("Critical", "docs/troubleshooting/README.md")
+    assert Problem(reason="BrokerNotDelivering", message="", variant="New").command == "sudo tail -n 50 PATH"
+    assert Problem(reason="DnsFailing", message="").command == "sudo edgekube status --local"
 
 
 def test_repeated_problem_is_logged_once(caplog):

@@ -1,0 +1,62 @@
+"""Tests how findings are folded, grouped, limited and silenced."""
+
+from edgekube.api.edge.problems import CLUSTER
+from edgekube.lib.problems import Problem, Subject
+from edgekube.server.health.list_plan import plan_list
+
+PI = Subject.node("pi")
+WEB = Subject("Deployment", "shop", "web")
+SERVICE = Subject("Service", "shop", "web")
+
+
+def problem(reason, subject, *causes, message=""):
+    return Problem(reason=reason, message=message, subject=subject, caused_by=causes, values={"zone": "barn"})
+
+
+def shown(listed):
+    return [(each.reason, each.affects) for each in listed.shown]
+
+
+EFFECTS = [problem("NodeNotReady", WEB, PI), problem("NoEndpoints", SERVICE, WEB)]
+
+
+def test_offline_node_lists_its_effects_and_a_namespace_sees_only_its_own_part():
+    listed = plan_list([*EFFECTS, problem("Offline", PI)])
+    assert shown(listed) == [("Offline", (WEB, SERVICE))]
+    assert shown(listed.within("shop")) == [("NodeNotReady", (SERVICE,))]
+    assert shown(listed.within("kube-system")) == [("Offline", ())]
+    assert not listed.within("other").items
+
+
+def test_effects_of_an_expected_outage_are_no_failures():
+    listed = plan_list([*EFFECTS, problem("ExpectedOffline", PI)])
+    assert listed.is_healthy and listed.within("shop").is_healthy
+
+
+def test_neither_a_warning_nor_a_cycle_hides_a_failure():
+    assert not plan_list([*EFFECTS, problem("WeakWifi", PI)]).is_healthy
+    assert len(plan_list([problem("A", WEB, SERVICE), problem("B", SERVICE, WEB)]).shown) == 1
+
+
+def test_three_nodes_or_a_zone_form_one_entry_without_the_silenced_nodes():
+    offline = [problem("Offline", Subject.node(name)) for name in "abc"]
+    assert [each.summary for each in plan_list(offline).shown] == ["Each of 3 nodes is offline: a, b, c."]
+    listed = plan_list(offline, {"kube-system/node.a.offline"})
+    assert [each.subject.name for each in (*listed.shown, *listed.silenced)] == ["b", "c", "a"]
+    zone = plan_list(problem("ZoneOffline", Subject.node(name)) for name in "ab")
+    assert [each.summary for each in zone.shown] == ["Zone barn is unreachable: a, b."]
+
+
+def test_one_namespace_cannot_crowd_out_the_others():
+    flood = [problem("Failed", Subject("DaemonSet", "a", f"p{n}"), message="\x1bx" * 600) for n in range(120)]
+    listed = plan_list([*flood, problem("Failed", WEB), problem("Offline", PI)]).shown
+    assert [each.subject.namespace for each in listed[:3]] == ["", "a", "shop"]
+    assert (len(listed), listed[-1].reason) == (103, "TooManyProblems")
+    assert listed[1].message.isprintable() and len(listed[1].message) <= 1000
+
+
+def test_incomplete_list_cannot_be_silenced_and_is_incomplete_in_every_namespace():
+    listed = plan_list(
+        [problem("ChecksFailing", CLUSTER, message="secret")], {"kube-system/cluster.checksfailing"}
+    )
+    assert [(each.reason, each.message) for each in listed.within("shop").shown] == [("ChecksFailing", "")]
