@@ -33,14 +33,15 @@ def test_required_cgroup_controllers_are_enabled(board, note):
     )
 
 
-def test_board_check_command_finds_no_fatal_problems(board, note):
-    """`edgekube board check`."""
+def test_local_status_finds_no_fatal_problems(board, note):
+    """`edgekube status --local`."""
     if board.attempt("command -v edgekube").returncode:
         pytest.skip("edgekube is not installed")
-    done = board.attempt("edgekube board check -o json", root=True)
+    done = board.attempt("edgekube status --local -o json", root=True)
     assert done.stdout, done.stderr
-    note("; ".join(each["problem"] for each in json.loads(done.stdout)["problems"]) or "no problems")
-    assert done.returncode == 0, "run `sudo edgekube board check` on the board to see the fixes"
+    note("; ".join(each["message"] for each in json.loads(done.stdout)["problems"]) or "no problems")
+    assert "MemoryCgroupMissing" not in done.stdout
+    assert done.returncode == 0, "run `sudo edgekube status --local` on the board to see the fixes"
 
 
 def test_node_on_the_board_under_test_is_ready(board, node, note):

@@ -100,7 +100,6 @@ FIRST_PAGE = {
     ),
     "Monitoring": (
         Command("status", "find and fix problems of the cluster or of this machine", "status", NOTHING),
-        Command("doctor", "check this machine or all nodes, and fix their boot settings", "machine.doctor"),
         Command("dashboard", "open a web page that shows the health of the cluster", "dashboard"),
         Command("mqtt", "show the cluster in Home Assistant or another MQTT dashboard", "mqtt"),
     ),

@@ -4,7 +4,7 @@ Each operation first builds a plan, which is a list of steps that lead from the 
 state. The CLI then shows the plan as a diff or applies it.
 
 Start with `steps`, which defines the steps and the undo log. `install` computes the steps that write the
-settings file (`settings`) and the systemd units (`units`). `fixes` repairs problems that `edgekube doctor`
+settings file (`settings`) and the systemd units (`units`). `fixes` repairs problems that `edgekube status`
 finds, and `bundle` builds bundles for installing without a network. The `firmware` subpackage edits the boot
 partition of a Raspberry Pi.
 

@@ -1,15 +1,15 @@
-"""Compute the file edits with which `edgekube doctor --fix` repairs a machine's problems."""
+"""Compute the file edits with which `edgekube status --fix` repairs a machine's problems."""
 
 import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from edgekube.host.board.base import PreflightFailure
-from edgekube.host.board.checks import cgroups, kernel
+from edgekube.host.board.checks import kernel
 from edgekube.install.settings import DATA_DIR, below
 from edgekube.install.steps import ProvisionError, Step, UndoLog, plan_file
+from edgekube.lib.problems import Problem
 
-UNDO_FILE = DATA_DIR / "doctor-undo.json"
+UNDO_FILE = DATA_DIR / "fix-undo.json"
 
 
 def _replace_first_line(content: bytes, line: bytes) -> bytes:
@@ -22,18 +22,18 @@ def _append_for_all_models(content: bytes, line: bytes) -> bytes:
 
 
 EDITS: Mapping[str, Callable[[bytes, bytes], bytes]] = {
-    cgroups.DISABLED: _replace_first_line,
+    "MemoryCgroupMissing": _replace_first_line,
     kernel.LARGE_PAGES: _append_for_all_models,
 }
 
 
 def undo_log(root: Path) -> UndoLog:
-    """Return the undo log of the `edgekube doctor --fix` edits on the machine at `root`."""
+    """Return the undo log of the `edgekube status --fix` edits on the machine at `root`."""
     return UndoLog(below(root, UNDO_FILE), root)
 
 
-def plan_fixes(failures: Iterable[PreflightFailure], root: Path) -> list[Step]:
-    """Return the steps that fix failed `edgekube doctor` checks by editing a line in a file.
+def plan_fixes(failures: Iterable[Problem], root: Path) -> list[Step]:
+    """Return the steps that fix failed checks by editing a line in a file.
 
     Failures that need any other remedy are skipped.
 
@@ -42,15 +42,15 @@ def plan_fixes(failures: Iterable[PreflightFailure], root: Path) -> list[Step]:
     """
     steps = []
     for failure in failures:
-        if failure.reason in EDITS and failure.line:
-            file = below(root, Path(failure.file))
-            content = EDITS[failure.reason](file.read_bytes(), failure.line.encode())
+        if failure.reason in EDITS and "line" in failure.values:
+            file = below(root, Path(failure.values["file"]))
+            content = EDITS[failure.reason](file.read_bytes(), failure.values["line"].encode())
             steps += plan_file(file, content, mode=file.stat().st_mode & 0o777)
     return steps
 
 
 def plan_undo(root: Path) -> list[Step]:
-    """Return the steps that revert all file edits made by `edgekube doctor --fix`.
+    """Return the steps that revert all file edits made by `edgekube status --fix`.
 
     Raises:
         ProvisionError: Reverting would discard a later edit of a file.
@@ -59,7 +59,7 @@ def plan_undo(root: Path) -> list[Step]:
     # Restoring an outdated root= on the kernel command line would make the board unbootable.
     if edited := log.edited_by_others():
         raise ProvisionError(
-            f"{edited[0]} was edited after `edgekube doctor --fix` changed it. Revert the fix "
+            f"{edited[0]} was edited after `edgekube status --fix` changed it. Revert the fix "
             f"manually, and remove {log.file}"
         )
     return log.plan_undo()

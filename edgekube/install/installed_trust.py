@@ -8,8 +8,8 @@ from pathlib import Path
 from edgekube.config.joining import trust
 from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.paths import AgentPaths, ServerPaths
-from edgekube.host.board.base import PreflightFailure
 from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
+from edgekube.lib.problems import Problem
 
 
 def stored_token(settings: Settings, root: Path = Path("/")) -> JoinToken | None:
@@ -26,9 +26,7 @@ def is_member(settings: Settings, root: Path = Path("/")) -> bool:
     return server.member.exists() or server.store.exists()
 
 
-def conflicts(
-    settings: Settings, token: JoinToken | None, *, root: Path = Path("/")
-) -> list[PreflightFailure]:
+def conflicts(settings: Settings, token: JoinToken | None, *, root: Path = Path("/")) -> list[Problem]:
     """Return an error for each setting that names a different cluster than the machine joined.
 
     On a running machine, this function connects to the configured server. That takes up to three seconds if
@@ -44,24 +42,20 @@ def conflicts(
     url = str(settings.values.get("server", ""))
     found = []
     if settings.role == AGENT and agent.membership.exists():
-        found.append(_conflict(token, url, certificate=agent.api_authority, data_dir=agent.root, root=root))
+        found.append(_conflict(token, url, certificate=agent.api_authority, root=root))
     if SERVER in settings.services and url and is_member(settings, root):
-        found.append(_conflict(token, url, certificate=server.api_authority, data_dir=server.root, root=root))
+        found.append(_conflict(token, url, certificate=server.api_authority, root=root))
     if settings.role == BOTH and agent.membership.exists():
         # This agent joins its own machine's server, which may be about to join the token's cluster.
         own_token = _read_if_valid(server.node_token) or (token if url else None)
-        found.append(
-            _conflict(own_token, "", certificate=agent.api_authority, data_dir=agent.root, root=root)
-        )
+        found.append(_conflict(own_token, "", certificate=agent.api_authority, root=root))
     return [failure for failure in found if failure is not None]
 
 
-def _conflict(
-    token: JoinToken | None, url: str, *, certificate: Path, data_dir: Path, root: Path
-) -> PreflightFailure | None:
-    if token is not None and (failure := trust.token_mismatch(token, certificate, data_dir=data_dir)):
+def _conflict(token: JoinToken | None, url: str, *, certificate: Path, root: Path) -> Problem | None:
+    if token is not None and (failure := trust.token_mismatch(token, certificate)):
         return failure
-    return trust.server_mismatch(url, certificate, data_dir=data_dir) if root == Path("/") else None
+    return trust.server_mismatch(url, certificate) if root == Path("/") else None
 
 
 def _read_if_valid(file: Path) -> JoinToken | None:

@@ -87,5 +87,5 @@ class RestartUnit:
                 f"{self.unit} did not start. systemd will keep trying to start it.\n"
                 f"{log_tail(self.unit) or error}\n"
                 f"To see the full log, run: journalctl -u {self.unit}",
-                problem_reason="ServiceNotStarted",
+                problem_reason="NotStarted",
             ) from error

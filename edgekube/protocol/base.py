@@ -109,13 +109,10 @@ NODE_SSH = "nodessh"
 """The kind of stream that connects to the node's SSH server. Its first frame holds the host keys."""
 VOLUME_ARCHIVE = "volumearchive"
 """The kind of stream that exports `volume`, or that carries the archive for the import request `uid`."""
-NODE_CHECKS = "nodechecks"
 NODE_CONFIG = "nodeconfig"
 NODE_OBJECTS = "nodeobjects"
 RESTART = "restart"
-"""This kind of stream, like NODE_CHECKS, NODE_CONFIG and NODE_OBJECTS, can be opened only through the node's
-local API.
-"""
+"""This kind of stream, like NODE_CONFIG and NODE_OBJECTS, can be opened only through the node's local API."""
 
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

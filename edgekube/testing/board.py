@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from edgekube.api.edge.labels import BOARD_MODEL
-from edgekube.host.board.base import BoardFacts, BoardStats, PreflightFailure
+from edgekube.host.board.base import BoardFacts, BoardStats
+from edgekube.lib.problems import Problem
 
 FACTS = BoardFacts(
     hostname="board",
@@ -52,7 +53,7 @@ class FakeBoard:
     def __init__(self, facts: BoardFacts = FACTS, stats: BoardStats = STATS) -> None:
         self._facts = facts
         self._stats = stats
-        self._failures: Sequence[PreflightFailure] = ()
+        self._failures: Sequence[Problem] = ()
         self._waiting: dict[asyncio.Event, int] = {}
 
     def facts(self) -> BoardFacts:
@@ -72,12 +73,8 @@ class FakeBoard:
         finally:
             del self._waiting[reached]
 
-    def condition_failures(self) -> Sequence[PreflightFailure]:
+    def condition_failures(self) -> Sequence[Problem]:
         """Return the failed host checks that set a node condition, as configured by the test."""
-        return [failure for failure in self._failures if failure.condition]
-
-    def preflight_failures(self) -> Sequence[PreflightFailure]:
-        """Return the failed checks of the host's prerequisites, as set by the test."""
         return self._failures
 
     def set_facts(self, **changes: Any) -> None:
@@ -91,7 +88,7 @@ class FakeBoard:
             if self._stats.memory_available <= limit:
                 reached.set()
 
-    def set_preflight_failures(self, failures: Sequence[PreflightFailure]) -> None:
+    def set_preflight_failures(self, failures: Sequence[Problem]) -> None:
         """Set the failed checks of the host's prerequisites that the fake board reports."""
         self._failures = tuple(failures)
 

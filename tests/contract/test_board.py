@@ -8,8 +8,9 @@ import re
 
 import pytest
 
-from edgekube.host.board.base import Board, PreflightFailure
+from edgekube.host.board.base import Board
 from edgekube.host.board.linux import LinuxBoard, ProcessTraits
+from edgekube.lib.problems import Problem
 from edgekube.testing.board import FakeBoard
 from tests.support.boards import file_trees
 
@@ -18,7 +19,7 @@ LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 
 @pytest.fixture(params=["fake", "here", "pi4", "pi5"])
 def board(request, tmp_path) -> Board:
-    process = ProcessTraits(machine="aarch64", pointer_bits=64, page_size=4096, user=0)
+    process = ProcessTraits(machine="aarch64", pointer_bits=64, page_size=4096)
     make = {
         "fake": FakeBoard,
         "here": LinuxBoard,
@@ -63,17 +64,16 @@ def test_board_cpu_counter_never_decreases(board: Board) -> None:
 
 
 def test_each_failed_board_preflight_check_describes_the_problem_and_a_fix(board: Board) -> None:
-    for failure in board.preflight_failures():
-        assert isinstance(failure, PreflightFailure)
-        assert failure.problem
-        assert failure.fix
+    for failure in board.condition_failures():
+        assert failure.message
+        assert failure.remedy
 
 
 def test_fake_board_returns_the_hardware_info_and_metrics_and_failed_checks_that_were_set() -> None:
     board = FakeBoard()
     board.set_facts(boot_id="other")
     board.set_stats(temperature=90.0)
-    board.set_preflight_failures([PreflightFailure("cold", "sudo heat", fatal=True)])
+    board.set_preflight_failures([Problem(reason="CheckFailed", message="cold")])
     assert board.facts().boot_id == "other"
     assert board.stats().temperature == 90.0
-    assert board.preflight_failures()[0].problem == "cold"
+    assert board.condition_failures()[0].message == "cold"

@@ -22,7 +22,6 @@ GUIDES = {
     "node": ("Add a board", "../../how-to/add-a-board.md"),
     "config": ("Configuration file", "../configuration.md"),
     "dashboard": ("Use the web dashboard", "../../how-to/web-dashboard.md"),
-    "doctor": ("Troubleshooting", "../../troubleshooting/README.md"),
     "down": ("Run a local cluster", "../../how-to/local-cluster.md"),
     "image": ("Push an image to the cluster", "../../how-to/push-an-image.md"),
     "install": ("Install edgekube", "../../how-to/install.md"),

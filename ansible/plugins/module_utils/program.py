@@ -13,8 +13,9 @@ def converge(module, words, stdin=None):
     report = json.loads(output_of(module, command, data=stdin))
     diff = report.pop("diff", "")
     for problem in report.get("problems", ()):
-        if problem["fatal"] and not module.check_mode:
-            module.warn(f"{problem['problem']}: {problem['fix']}")
+        # A failure ends the command. This is the only warning that keeps pods from running.
+        if problem["reason"] == "MemoryCgroupMissing" and not module.check_mode:
+            module.warn(f"{problem['message']} {problem['remedy']} {problem['command']}")
     if report["changed"]:
         steps = "".join(f"{step}\n" for step in report.get("steps", ()))
         report["diff"] = {"prepared": diff + steps}

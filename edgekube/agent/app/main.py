@@ -9,10 +9,12 @@ import contextlib
 import logging
 import os
 import signal
+from functools import partial
 from pathlib import Path
 
 from edgekube.agent.app.assembly import build_agent, health_checks
 from edgekube.agent.app.components import Agent
+from edgekube.agent.app.host_checks import check_host, keep_checking
 from edgekube.agent.joining.credential_repair import repair_credentials, report_repairs
 from edgekube.agent.joining.enroll_process import (
     ensure_member,
@@ -22,7 +24,6 @@ from edgekube.agent.kubelet.shutdown import MARKER, is_machine_shutting_down
 from edgekube.config.membership import Membership, forget_command
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, create_private_directories
-from edgekube.host.board.linux import LinuxBoard
 from edgekube.host.network.nftables.ruleset_events import RulesetMonitor
 from edgekube.host.service import upgrade_status
 from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
@@ -30,7 +31,7 @@ from edgekube.host.service.service_notify import ServiceNotifier
 from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
-from edgekube.lib.supervisor import supervise
+from edgekube.lib.supervisor import Component, supervise
 
 log = logging.getLogger(__name__)
 
@@ -79,9 +80,6 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
     os.umask(0o022)
     create_private_directories(options.data_dir, options.run_dir)
     notifier = ServiceNotifier.from_environment()
-    # Start even if preflight checks fail, so that the node can report the problems and run what it can.
-    for failure in LinuxBoard(server=False).preflight_failures():
-        log.warning("%s", failure.describe())
     report_repairs(repair_credentials(paths), problems)
     upgrade_status.report_rollback(problems)
     with notifier.waiting("waiting to join a cluster"):
@@ -114,7 +112,9 @@ async def _run_until_signal(
         agent = await build_agent(options, member, problems=problems, started=started, stop=task.cancel)
         async with RulesetMonitor(agent.rules_changed):
             problems.mark_started(member.node_name, *health_checks(agent))
-            await race(supervise(*agent.components()), _wait_for_shutdown(agent, stop_requested))
+            check = partial(asyncio.to_thread, check_host, options.data_dir)
+            host = Component("host-checks", partial(keep_checking, problems, check))
+            await race(supervise(*agent.components(), host), _wait_for_shutdown(agent, stop_requested))
 
     task = asyncio.create_task(serve(), name="agent")
 

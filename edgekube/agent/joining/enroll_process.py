@@ -87,9 +87,9 @@ def _refuse_token_of_another_cluster(options: AgentOptions, paths: AgentPaths) -
     token = _read_token(options)
     if token is None or token.authority in trust.former_authorities(paths):
         return
-    failure = trust.hash_mismatch(token, trust.known_authority(paths), data_dir=paths.root)
+    failure = trust.hash_mismatch(token, trust.known_authority(paths))
     if failure and not _has_token_server_rotated(options, paths):
-        raise NotJoined(f"{failure.problem}. {failure.fix}")
+        raise NotJoined(str(failure))
 
 
 def _has_token_server_rotated(options: AgentOptions, paths: AgentPaths) -> bool:
@@ -134,11 +134,9 @@ async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> 
         )
     if options.server == member.server:
         return
-    failure = await asyncio.to_thread(
-        trust.server_mismatch, options.server, paths.api_authority, data_dir=paths.root
-    )
+    failure = await asyncio.to_thread(trust.server_mismatch, options.server, paths.api_authority)
     if failure is not None:
-        log.warning("%s", failure.describe())
+        log.warning("%s: %s", failure.reason, failure.message)
 
 
 async def stop_when_refused(refused: asyncio.Event, paths: AgentPaths, *, stop: Callable[[], object]) -> None:

@@ -34,7 +34,6 @@ from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
 from edgekube.protocol.base import (
     ERROR,
-    NODE_CHECKS,
     NODE_CONFIG,
     NODE_LOGS,
     NODE_METRICS,
@@ -115,7 +114,6 @@ class StreamServer:
         self._status_checkpoint = status_checkpoint
         self._clock = clock
         self._log_readers = asyncio.Semaphore(LOG_READERS)
-        self._checking = asyncio.Lock()
         self._handlers: dict[str, Callable[[StreamRequest, Stream, core_v1.Pod], Awaitable[None]]] = {
             "exec": self._exec,
             "attach": self._attach,
@@ -133,10 +131,6 @@ class StreamServer:
             handler = self._handlers.get(request.kind)
             if request.kind == NODE_LOGS:
                 await _while_open(stream, _node_logs(stream, request.url))
-            elif request.kind == NODE_CHECKS:
-                from edgekube.agent.kubelet.doctor import send_checks  # noqa: PLC0415 - rarely used
-
-                await _while_open(stream, send_checks(stream, self._checking))
             elif request.kind == NODE_METRICS:
                 report = msgspec.json.encode(await self._metrics(request.url))
                 await stream.send(STDOUT, await asyncio.to_thread(zlib.compress, report))

@@ -1,7 +1,4 @@
-"""Streams the `/logs/`, `/configz` and `/checks` endpoints from a node.
-
-The first two are kubelet endpoints. The last one returns the results of the node's health checks.
-"""
+"""Streams the kubelet endpoints `/logs/` and `/configz` from a node."""
 
 from http import HTTPStatus
 from urllib.parse import quote, unquote
@@ -14,7 +11,6 @@ from edgekube.apiserver.streams.node_data import status_error
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.protocol.base import (
     ERROR,
-    NODE_CHECKS,
     NODE_CONFIG,
     NODE_LOGS,
     STDOUT,
@@ -24,7 +20,7 @@ from edgekube.protocol.base import (
 )
 
 LOGS_PATH = "logs"
-STREAMS = {LOGS_PATH: NODE_LOGS, "checks": NODE_CHECKS, "configz": NODE_CONFIG}
+STREAMS = {LOGS_PATH: NODE_LOGS, "configz": NODE_CONFIG}
 """Maps the first segment of a path to the kind of stream that serves it."""
 NODE_HEADERS = ("Content-Type", "Content-Length")
 NO_SCRIPT_HEADERS = {

@@ -3,11 +3,15 @@
 import argparse
 import json
 from collections.abc import Sequence
-from dataclasses import asdict
 
-from edgekube.host.board.base import REBOOT, PreflightFailure
+import msgspec
+
+from edgekube.api.edge.problems import ListedProblem
+from edgekube.install.local.preflight import describe
 from edgekube.install.steps import Step, UndoLog
 from edgekube.install.systemd import RestartUnit
+from edgekube.lib.problems import Problem
+from edgekube.lib.problems.entry import REBOOT
 
 
 def add_output(parser: argparse.ArgumentParser) -> None:
@@ -51,19 +55,19 @@ def apply_steps(steps: Sequence[Step], options: argparse.Namespace, *, log: Undo
 
 
 def print_result(
-    steps: Sequence[Step], options: argparse.Namespace, *, problems: Sequence[PreflightFailure] = ()
+    steps: Sequence[Step], options: argparse.Namespace, *, problems: Sequence[Problem] = ()
 ) -> None:
     """Print the problems of the machine. With `-o json`, print them together with the applied steps."""
     if not options.output:
         for problem in problems:
-            print(problem.describe())
+            print(describe(problem))
         return
     result = {
         "changed": bool(steps),
         "steps": [step.summary for step in steps],
         "diff": "".join(step.diff() for step in steps),
         "restarted": [step.unit for step in steps if isinstance(step, RestartUnit)],
-        "problems": [asdict(problem) for problem in problems],
-        "reboot_required": any(problem.fix == REBOOT for problem in problems),
+        "problems": [msgspec.to_builtins(ListedProblem.of(problem)) for problem in problems],
+        "reboot_required": any(problem.command == REBOOT for problem in problems),
     }
     print(json.dumps(result, indent=2))

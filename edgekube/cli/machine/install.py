@@ -17,13 +17,13 @@ from edgekube.config.joining import trust
 from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.options import UpOptions
 from edgekube.config.settings.server import TOKEN_WITHOUT_SERVER
-from edgekube.host.board.base import PreflightFailure
 from edgekube.install import installed_trust, service_settings, settings, systemd, units
 from edgekube.install.install import plan_install
 from edgekube.install.local import installation, preflight, sandbox, up
 from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
 from edgekube.install.steps import ProvisionError
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import Problem
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -222,7 +222,7 @@ def _check_token_usage(new_settings: Settings, token: JoinToken | None, *, is_ne
         raise UsageError("--server needs --token-file with the output of `edgekube token add --role server`")
 
 
-def _check_cluster(new_settings: Settings, token: JoinToken | None, *, root: Path) -> list[PreflightFailure]:
+def _check_cluster(new_settings: Settings, token: JoinToken | None, *, root: Path) -> list[Problem]:
     """Check that the join token and `--server` belong to this machine's cluster.
 
     Returns:
@@ -237,9 +237,12 @@ def _check_cluster(new_settings: Settings, token: JoinToken | None, *, root: Pat
     conflicts = installed_trust.conflicts(new_settings, token, root=root)
     for conflict in conflicts:
         # An unchanged server URL must not block an upgrade, because its address may have been reassigned.
-        if conflict.fatal or new_settings.values.get("server") != previous.values.get("server"):
+        if conflict.severity == "Critical" or new_settings.values.get("server") != previous.values.get(
+            "server"
+        ):
             raise ProvisionError(
-                f"{conflict.problem}. Nothing was changed.\n{conflict.fix}", problem_reason=conflict.reason
+                f"{conflict.message}. Nothing was changed.\n{' '.join(conflict.fix)}",
+                problem_reason=conflict.reason,
             )
     return conflicts
 

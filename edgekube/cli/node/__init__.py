@@ -20,7 +20,6 @@ SUBCOMMANDS = (
         "node.prepare",
         needs=NOTHING,
     ),
-    Command("check", "check that this board meets the requirements of a node", "board.check", needs=LINUX),
     Command(
         "try-boot",
         "boot a new kernel or system once, and keep it if the node is healthy",

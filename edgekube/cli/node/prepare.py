@@ -140,7 +140,7 @@ def apply_plan(plan: Preparation, options: argparse.Namespace) -> None:
     if not plan.steps or options.dry_run:
         print("nothing was changed (dry run)" if plan.steps else "nothing to change")
     if plan.reboot_required and not options.dry_run:
-        print("The changes take effect after a reboot. To verify them, run: sudo edgekube board check")
+        print("The changes take effect after a reboot. To verify them, run: sudo edgekube status --local")
 
 
 def _prepare_board(options: argparse.Namespace) -> None:

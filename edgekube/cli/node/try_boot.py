@@ -13,7 +13,9 @@ from edgekube.cli.machine.host import need_root
 from edgekube.cli.node.prepare import apply_plan
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.host.board.boot_folder import find_boot_folder
+from edgekube.host.board.checks import cgroups
 from edgekube.host.board.system_files import SystemFiles
+from edgekube.install import units
 from edgekube.install.firmware import catalog, running_board, trial_gate
 from edgekube.install.firmware import trial as trials
 from edgekube.install.firmware.boot_config_edits import value_of
@@ -128,14 +130,7 @@ def run(options: argparse.Namespace) -> int:
     trial = trials.load(boot)
     notes = []
     if options.resume:
-        checks = [(*program(sudo=True), "status", "--local"), *trial_gate.own_checks(files)]
-        steps = trial_gate.plan_resume(
-            files,
-            boot,
-            health=lambda each: trial_gate.await_health(
-                checks, timeout_seconds=each.timeout_seconds, settle_seconds=each.settle_seconds
-            ),
-        )
+        steps = trial_gate.plan_resume(files, boot, health=lambda each: _await_health(files, each))
     elif options.cancel:
         steps = (
             trials.plan_reject(boot, trial, reason="cancelled") if trial and trials.is_pending(boot) else []
@@ -191,6 +186,19 @@ def _plan_stage(options: argparse.Namespace, boot: Path) -> list[Step]:
         for path, content in _units(options, boot).items():
             steps += plan_file(root / path, content)
     return [*steps, *stage, *(trial_gate.plan_attempt(boot, trial) if options.reboot else ())]
+
+
+def _await_health(files: SystemFiles, trial: trials.Trial) -> str:
+    """Return why the updated system is not healthy, or "" if it is."""
+    # `edgekube status` only warns of this, but an update must not stop all pods that have a memory limit.
+    if "memory" not in cgroups.controllers(files) and files.exists(
+        str(units.FOLDER / units.unit_name("agent"))
+    ):
+        return "the kernel's memory cgroup is off"
+    checks = [(*program(sudo=True), "status", "--local", "--quiet"), *trial_gate.own_checks(files)]
+    return trial_gate.await_health(
+        checks, timeout_seconds=trial.timeout_seconds, settle_seconds=trial.settle_seconds
+    )
 
 
 def _plan_undo(options: argparse.Namespace, boot: Path) -> list[Step]:

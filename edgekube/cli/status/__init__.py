@@ -11,7 +11,6 @@ import shlex
 import ssl
 import subprocess
 import sys
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -19,7 +18,7 @@ from edgekube.api.edge.problems import ListedProblem
 from edgekube.api.errors import StatusError
 from edgekube.cli.commands import COMMAND_WORDS
 from edgekube.cli.hints import pasteable
-from edgekube.cli.parsing import UsageError, add_api_options, add_namespace, describe
+from edgekube.cli.parsing import UsageError, add_api_options, add_cluster_dir, add_namespace, describe
 from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
 from edgekube.cli.status.cluster import check_cluster
 from edgekube.cli.status.connection import explain, is_loopback, unauthorized
@@ -38,7 +37,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         With a kubeconfig, this command checks the cluster's nodes and workloads. With sudo on a node or a
-        server, it also checks that machine's services.
+        server, it also checks that machine's services, kernel, disk, clock and network.
 
         The exit code is 0 if nothing has failed, 1 if the command could not run (for example, because
         there is no kubeconfig), 3 if something has failed, and 4 if the state is unknown.
@@ -50,27 +49,32 @@ def add(parser: argparse.ArgumentParser) -> None:
         # Check only this machine, even while the server is unreachable
         sudo edgekube status --local
 
+        # Fix this board's boot files, and reboot
+        sudo edgekube status --fix && sudo reboot
+
         # Print the result for a script
         edgekube status -o json
         """,
     )
     parser.add_argument(
-        "--local", action="store_true", help="check only this machine's services (requires root)"
+        "--local", action="store_true", help="check only this machine, even before installation (needs root)"
     )
+    parser.add_argument(
+        "--fix",
+        action="store_true",
+        help=(
+            "turn on the memory cgroup and 4 KiB pages in this board's boot files if necessary, without "
+            "rebooting. The exit code is 0 after a change"
+        ),
+    )
+    parser.add_argument("--undo", action="store_true", help="revert the changes that --fix has made")
+    parser.add_argument("--dry-run", action="store_true", help="with --fix or --undo, only print the changes")
     parser.add_argument(
         "--online",
         action="store_true",
         help="with --local, also fail if this machine's agent cannot reach the server",
     )
-    parser.add_argument(
-        "--data-dir",
-        type=Path,
-        metavar="DIR",
-        help=(
-            "check the cluster that `edgekube up --data-dir DIR` started on this machine (requires root) "
-            "(default: the installed cluster)"
-        ),
-    )
+    add_cluster_dir(parser)
     parser.add_argument(
         "-o",
         "--output",
@@ -87,15 +91,24 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Print the status and return the exit code."""
+    is_fixing = options.fix or options.undo
+    options.local |= is_fixing
+    if is_fixing and not (sys.platform.startswith("linux") and os.geteuid() == 0):
+        raise UsageError(
+            "only root can change the boot files, on the board itself. Log in to it, for example with "
+            f"`edgekube node ssh NODE`, and run: sudo edgekube status {'--undo' if options.undo else '--fix'}"
+        )
     if options.online and not options.local:
         raise UsageError("--online requires --local")
     if options.quiet and options.output:
         raise UsageError("--quiet cannot be combined with --output")
     report = StatusReport()
+    has_fixed = False
     if _checks_machine(options):
-        from edgekube.cli.status.machine import check_machine  # noqa: PLC0415 - Linux only
+        from edgekube.cli.status.machine import check_machine, fix_machine  # noqa: PLC0415 - Linux only
 
-        admin_kubeconfig = check_machine(report, options.data_dir, online=options.online)
+        has_fixed = is_fixing and fix_machine(report, options)
+        connection = check_machine(report, options)
         report.problems = [
             replace(
                 each,
@@ -104,8 +117,8 @@ def run(options: argparse.Namespace) -> int:
             )
             for each in report.problems
         ]
-        if admin_kubeconfig is not None and admin_kubeconfig.exists() and not options.local:
-            local = argparse.Namespace(**vars(options) | {"kubeconfig": str(admin_kubeconfig)})
+        if connection and not options.local:
+            local = argparse.Namespace(**vars(options) | connection)
             _check_cluster(report, local, sudo="SUDO_USER" in os.environ)
     else:
         _check_cluster(report, options, sudo=False)
@@ -113,7 +126,7 @@ def run(options: argparse.Namespace) -> int:
         print(report.failures_as_text(), end="")
     else:
         print(report.as_json() if options.output else report.as_text())
-    return report.exit_code
+    return 0 if has_fixed else report.exit_code
 
 
 def _checks_machine(options: argparse.Namespace) -> bool:
@@ -128,16 +141,16 @@ def _checks_machine(options: argparse.Namespace) -> bool:
                 "--local and --data-dir work only on Linux. Run this command on the node or the server."
             )
         return True
-    if (
-        not is_linux
-        or options.kubeconfig
-        or options.context
-        or options.server
-        or os.environ.get("KUBECONFIG")
-    ):
+    if not is_linux or options.kubeconfig or options.context or options.server:
         return False
+    from edgekube.install.local import sandbox  # noqa: PLC0415 - Linux only
     from edgekube.install.settings import CONFIG_FILE  # noqa: PLC0415 - Linux only
 
+    # A machine of a lab inherits the host's kubeconfig, whose server it cannot reach.
+    if sandbox.is_inside():
+        return True
+    if os.environ.get("KUBECONFIG"):
+        return False
     # Unlike Path.exists, os.path.exists returns False for a path that this user may not read.
     is_installed = any(map(os.path.exists, (CONFIG_FILE, local_data_dir())))
     has_kubeconfig = any(

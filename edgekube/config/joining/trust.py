@@ -22,7 +22,6 @@ from edgekube.config.joining.authority_history import authority_hashes
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.options import API_PORT
 from edgekube.config.paths import AgentPaths, ServerPaths
-from edgekube.host.board.base import PreflightFailure
 from edgekube.lib.filesystem.checked import DamagedFile, copy_of, read_checked_mirror
 from edgekube.lib.net.tls import certificate_der, ignore_dates, verifying_context
 from edgekube.lib.problems import Problem, ProblemError
@@ -93,38 +92,33 @@ def former_authorities(paths: AgentPaths | ServerPaths) -> list[str]:
     return authority_hashes(paths.api_authority)[1:]
 
 
-def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
+def token_mismatch(token: JoinToken, certificate: Path) -> Problem | None:
     """Check that a join token is for the cluster that this machine already belongs to.
 
     Args:
         token: The join token that the machine's owner provided.
         certificate: The server CA certificate that the machine stored when it joined or created its cluster.
-        data_dir: The data directory that contains `certificate`. It appears in the suggested fix.
 
     Returns:
         A fatal error if the token is for a different cluster, or else None.
     """
     if token.authority in authority_hashes(certificate):
         return None  # The token may be from before a CA rotation.
-    return hash_mismatch(token, stored_ca_hash(certificate), data_dir=data_dir)
+    return hash_mismatch(token, stored_ca_hash(certificate))
 
 
-def hash_mismatch(token: JoinToken, stored: str, *, data_dir: Path) -> PreflightFailure | None:
+def hash_mismatch(token: JoinToken, stored: str) -> Problem | None:
     """Check a join token like `token_mismatch`, given the CA hash of the machine's cluster, or ""."""
     if not stored or sum(map(operator.ne, stored, token.authority)) <= MAX_DAMAGED_DIGITS:
         return None
-    return PreflightFailure(
-        f"the join token is for the cluster with the CA hash {token.authority[:12]}, "
+    return Problem(
+        message=f"the join token is for the cluster with the CA hash {token.authority[:12]}, "
         f"but this machine belongs to the cluster with the CA hash {stored[:12]}",
-        f"{_how_to_leave(data_dir)} To stay in the current cluster, omit the token. "
-        "`sudo edgekube config unset token-file` removes a stored one. "
-        "A node that has missed a CA rotation needs no new token either.",
-        fatal=True,
         reason="TokenForAnotherCluster",
     )
 
 
-def server_mismatch(url: str, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
+def server_mismatch(url: str, certificate: Path) -> Problem | None:
     """Connect to a server, and return a warning if it does not belong to this machine's cluster.
 
     The mismatch is only a warning, because another machine may have taken over the address of a server that
@@ -133,7 +127,6 @@ def server_mismatch(url: str, certificate: Path, *, data_dir: Path) -> Preflight
     Args:
         url: The URL of the server.
         certificate: The server CA certificate that the machine stored when it joined or created its cluster.
-        data_dir: The data directory that contains `certificate`. It appears in the suggested fix.
 
     Returns:
         The warning, or None if the server matches, is unreachable or does not have an HTTPS URL.
@@ -148,18 +141,10 @@ def server_mismatch(url: str, certificate: Path, *, data_dir: Path) -> Preflight
         with socket.create_connection(address, PROBE_TIMEOUT_SECONDS) as connection:
             context.wrap_socket(connection).close()
     except ssl.SSLCertVerificationError:
-        return PreflightFailure(
-            f"--server {url} is not a server of the cluster that this machine belongs to",
-            f"{_how_to_leave(data_dir)} To stay in the current cluster, set --server to one of its servers.",
+        return Problem(
+            message=f"--server {url} is not a server of the cluster that this machine belongs to",
             reason="ServerOfAnotherCluster",
         )
     except (OSError, ValueError):
         return None
     return None
-
-
-def _how_to_leave(data_dir: Path) -> str:
-    return (
-        "To change clusters, run `sudo edgekube uninstall`, which deletes this machine's pods and data, "
-        f"and install again. If you started this process by hand, stop it and delete {data_dir} instead."
-    )

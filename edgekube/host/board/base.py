@@ -4,8 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-REBOOT = "sudo reboot"
-"""The suggested fix for a failure that only needs a reboot."""
+from edgekube.lib.problems import Problem
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,36 +65,6 @@ class BoardStats:
     """The bytes written since boot to the partition that holds the agent's data."""
 
 
-@dataclass(frozen=True, slots=True)
-class PreflightFailure:
-    """A failed preflight check, with the problem and the command that fixes it.
-
-    If `fatal` is false, the failure is only a warning.
-    """
-
-    problem: str
-    fix: str
-    fatal: bool = False
-    reason: str = ""
-    """A CamelCase identifier for use in programs and events."""
-    file: str = ""
-    line: str = ""
-    """The line that must be added to `file`."""
-    undo: str = ""
-    check: str = ""
-    condition: str = ""
-    """The node condition that is true while the check fails."""
-
-    def describe(self) -> str:
-        """Format this failed preflight check as a few lines of terminal output."""
-        from edgekube.lib.problems.catalog import section_of  # noqa: PLC0415 - saves the agent's memory
-
-        details = {"file": self.file, "line": self.line, "fix": self.fix, "undo": self.undo}
-        details["docs"] = section_of(self.condition.rpartition("/")[2] or self.reason)
-        lines = [f"     {name + ':':<5} {text}" for name, text in details.items() if text]
-        return "\n".join([f"{'FAIL' if self.fatal else 'WARN'} {self.reason}: {self.problem}", *lines])
-
-
 class Board(Protocol):
     """The interface for inspecting a machine's hardware and operating system."""
 
@@ -118,13 +87,9 @@ class Board(Protocol):
         """
         ...
 
-    def condition_failures(self) -> Sequence[PreflightFailure]:
+    def condition_failures(self) -> Sequence[Problem]:
         """Run only the preflight checks that set Node conditions, and return the failed checks.
 
         These checks are cheap enough to run for every Node status update.
         """
-        ...
-
-    def preflight_failures(self) -> Sequence[PreflightFailure]:
-        """Check cgroups, kernel features, system packages and the clock, and return the failures."""
         ...

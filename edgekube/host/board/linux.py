@@ -10,14 +10,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from edgekube.host.board.base import BoardFacts, BoardStats, PreflightFailure
+from edgekube.host.board.base import BoardFacts, BoardStats
 from edgekube.host.board.checks.inputs import CheckInputs
 from edgekube.host.board.clock import INITIAL_PID_NAMESPACE, LinuxClock
 from edgekube.host.board.facts import read_facts
 from edgekube.host.board.memory_notifier import wait_for_memory_growth
-from edgekube.host.board.preflight import EARLIEST_CLOCK, Depth, preflight_failures
+from edgekube.host.board.preflight import CONDITIONS, EARLIEST_CLOCK, run
 from edgekube.host.board.stats import read_stats, with_sensors
 from edgekube.host.board.system_files import SystemFiles
+from edgekube.lib.problems import Problem
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +32,6 @@ class ProcessTraits:
     """The output of `uname -m`."""
     pointer_bits: int = struct.calcsize("P") * 8
     page_size: int | None = None
-    user: int | None = None
 
 
 class LinuxBoard:
@@ -81,13 +81,9 @@ class LinuxBoard:
         """Wait until the kernel signals that memory usage has grown by `size` bytes."""
         await wait_for_memory_growth(self._files, size)
 
-    def condition_failures(self) -> Sequence[PreflightFailure]:
+    def condition_failures(self) -> Sequence[Problem]:
         """Run the preflight checks that set Node conditions, and return the failed checks."""
-        return preflight_failures(self.check_inputs(), Depth.CONDITIONS)
-
-    def preflight_failures(self) -> Sequence[PreflightFailure]:
-        """Run the preflight checks, and return the failures."""
-        return preflight_failures(self.check_inputs(), Depth.START)
+        return run(self.check_inputs(), CONDITIONS)
 
     def check_inputs(self) -> CheckInputs:
         """Collect the machine state that the preflight checks inspect.
@@ -102,7 +98,6 @@ class LinuxBoard:
             is_container=is_local and Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE,
             now=self._now(),
             not_before=max(self._not_before, EARLIEST_CLOCK),
-            user=os.geteuid() if self._process.user is None else self._process.user,
             page_size=self._process.page_size or os.sysconf("SC_PAGE_SIZE"),
             server=self._server,
         )

@@ -66,22 +66,22 @@ def installed_services(settings: Settings) -> list[LocalService]:
 def supervised_services(cluster: UpOptions) -> list[LocalService]:
     """Return the server and the agent that `edgekube up` runs, or nothing if the cluster is stopped."""
     machine = sandbox.find(cluster.run_dir, cluster.name)
-    if machine is None:
-        return []
+    return sandbox_services(machine.pid) if machine else []
+
+
+def sandbox_services(pid: int) -> list[LocalService]:
+    """Return the server and the agent that the supervisor with this PID runs."""
+    plan = sandbox.plan_of(pid)
     # A sandbox has its own instance of the folder, which is visible through its supervisor process.
-    folder = Path(f"/proc/{machine.pid}/root{FOLDER}")
+    folder = Path(f"/proc/{pid}/root{FOLDER}")
     return [
         LocalService(
-            HealthFiles(name, cluster.data_dir / name, folder),
-            shlex.join(["sudo", "tail", "-n", "50", str(cluster.data_dir / "logs" / f"{name}.log")]),
+            HealthFiles(name, Path(command[command.index("--data-dir") + 1]), folder),
+            shlex.join(["sudo", "tail", "-n", "50", f"{plan['log_dir']}/{name}.log"]),
         )
-        for name in (SERVER, AGENT)
+        for name, command in plan.get("children", ())
+        if name in {SERVER, AGENT} and "--data-dir" in command
     ]
-
-
-def services_of(cluster: UpOptions, installed: Settings) -> list[LocalService]:
-    """Return the services that systemd runs with the settings `installed`, or else those of `cluster`."""
-    return installed_services(installed) or supervised_services(cluster)
 
 
 def stopped(cluster: UpOptions) -> Problem:

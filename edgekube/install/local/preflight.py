@@ -7,15 +7,16 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from edgekube.config.options import API_PORT, BROKER_PORT
-from edgekube.host.board.base import PreflightFailure
+from edgekube.host.board import preflight
 from edgekube.host.board.checks.cgroups import NOT_APPLIED, REBOOT_PENDING
 from edgekube.host.board.checks.inputs import BOOT_ID, REBOOT_NOTE, CheckInputs
 from edgekube.host.board.linux import LinuxBoard
-from edgekube.host.board.preflight import Depth, preflight_failures
+from edgekube.host.board.preflight import CheckFunction
 from edgekube.install.local import installation
 from edgekube.install.settings import AGENT, SANDBOX, SERVER, Settings
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.problems import Problem
 
 
 class PreflightError(EdgekubeError):
@@ -30,34 +31,33 @@ def check(report: Callable[[str], None]) -> None:
     Raises:
         PreflightError: A check failed that prevents the node from starting.
     """
-    failures = run_checks(LinuxBoard().check_inputs(), Depth.START)
+    failures = run_checks(LinuxBoard().check_inputs(), preflight.BEFORE_UP)
     for failure in failures:
-        if not prevents_start(failure):
-            report(replace(failure, fatal=False).describe())
+        if failure.severity != "Critical":
+            report(describe(failure))
     raise_if_fatal(failures)
 
 
-def prevents_start(failure: PreflightFailure) -> bool:
-    """Return whether a failed system check must keep the node from starting.
-
-    A problem that the node can report as a Node condition does not keep it from starting. For example,
-    Raspberry Pi OS disables the memory cgroup by default, but only pods with a memory limit need that cgroup.
-    """
-    return failure.fatal and not failure.condition
+def describe(problem: Problem) -> str:
+    """Format a problem for the output of a command that sets up this machine."""
+    label = "FAIL" if problem.severity == "Critical" else "WARN"
+    lines = (f"{label} {problem.reason}: {problem.message}", *problem.fix, f"See {problem.docs}")
+    return "\n     ".join(filter(None, lines))
 
 
-def raise_if_fatal(failures: Sequence[PreflightFailure]) -> None:
+def raise_if_fatal(failures: Sequence[Problem]) -> None:
     """Raise PreflightError if any of these failed system checks must keep the node from starting."""
-    if failures := list(filter(prevents_start, failures)):
-        raise PreflightError("this machine is not ready:\n" + "\n".join(each.describe() for each in failures))
+    if failures := [each for each in failures if each.severity == "Critical"]:
+        raise PreflightError("this machine is not ready:\n" + "\n".join(map(describe, failures)))
 
 
-def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> Sequence[PreflightFailure]:
+def run_checks(
+    inputs: CheckInputs, checks: Sequence[CheckFunction], *, remember: bool = True
+) -> Sequence[Problem]:
     """Run the preflight checks and return the failures.
 
     Args:
         inputs: The facts about the machine that the checks examine.
-        depth: How thorough the checks are.
         remember: Whether to record on disk that a check has recommended a reboot. After the next boot, the
             check can then report that the reboot did not help.
     """
@@ -65,8 +65,8 @@ def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> S
     note_file = inputs.files.path(REBOOT_NOTE)
     boot = files.text(BOOT_ID)
     advised = files.text(REBOOT_NOTE)
-    failures = preflight_failures(inputs, depth)
-    needs_reboot = any(failure.reason in {REBOOT_PENDING, NOT_APPLIED} for failure in failures)
+    failures = preflight.run(inputs, checks)
+    needs_reboot = any(failure.variant in {REBOOT_PENDING, NOT_APPLIED} for failure in failures)
     with contextlib.suppress(OSError):
         if remember and needs_reboot and not advised:
             write_atomic(note_file, boot.encode(), mode=0o644)
@@ -76,13 +76,12 @@ def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> S
 
 
 def failures_of(
-    settings: Settings, depth: Depth = Depth.MACHINE, *, remember: bool = True
-) -> Sequence[PreflightFailure]:
+    settings: Settings, checks: Sequence[CheckFunction] = preflight.BEFORE_INSTALL, *, remember: bool = True
+) -> Sequence[Problem]:
     """Run the preflight checks that apply to a machine's settings, and return the failures.
 
     Args:
         settings: The installed settings. If they are empty, the checks for a new node are run.
-        depth: How thorough the checks are.
         remember: Whether to record on disk that a check has recommended a reboot.
     """
     values = settings.values
@@ -101,9 +100,9 @@ def failures_of(
         ports={
             key: int(text) for key, port in ports.items() if (text := str(values.get(key, port))).isdecimal()
         },
-        certificates=_certificate_dates(settings) if depth >= Depth.CLUSTER else {},
+        certificates=_certificate_dates(settings) if checks == preflight.ALL else {},
     )
-    return run_checks(inputs, depth, remember=remember)
+    return run_checks(inputs, checks, remember=remember)
 
 
 def _certificate_dates(settings: Settings) -> dict[str, tuple[float, float]]:

@@ -19,6 +19,7 @@ import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -310,14 +311,17 @@ def is_inside() -> bool:
 
 def log_dir_of(pid: int) -> Path | None:
     """Return the log directory of the supervisor with this PID, or None if it is not a supervisor."""
-    try:
+    folder = plan_of(pid).get("log_dir")
+    return Path(folder) if isinstance(folder, str) else None
+
+
+def plan_of(pid: int) -> dict[str, Any]:
+    """Return the configuration of the supervisor with this PID, which is empty for any other process."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
         argv = Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
-    except OSError:
-        return None
-    if "edgekube.install.local.supervisor" in argv:
-        with contextlib.suppress(ValueError, KeyError, TypeError):
-            return Path(json.loads(argv[-1])["log_dir"])
-    return None
+        if "edgekube.install.local.supervisor" in argv:
+            return dict(json.loads(argv[-1]))
+    return {}
 
 
 def send_signal(pid: int, number: int) -> None:

@@ -128,14 +128,14 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
 def plan_program_removal(data_dirs: Collection[Path]) -> list[Step]:
     """Return the steps that remove the copies of edgekube and kubectl that `make up` installed.
 
-    There are no steps if edgekube was installed in another way. The changes that `edgekube doctor --fix` made
+    There are no steps if edgekube was installed in another way. The changes that `edgekube status --fix` made
     are undone first, because undoing them requires edgekube.
 
     Args:
         data_dirs: The data directories of the real and simulated clusters that this uninstall also stops.
 
     Raises:
-        ProvisionError: Another cluster still needs edgekube, or a boot file was edited after `edgekube doctor
+        ProvisionError: Another cluster still needs edgekube, or a boot file was edited after `edgekube status
             --fix` changed it.
     """
     if not installation.is_source_install():

@@ -46,6 +46,14 @@ class Fix(NamedTuple):
         return Fix(remedy, PLACEHOLDER.sub(argument, self.command))
 
 
+REBOOT = "sudo reboot"
+FIX_AND_REBOOT = f"sudo edgekube status --fix && {REBOOT}"
+BOOT_FILE_FIXES = {
+    "RebootPending": Fix("The boot files are already correct. Reboot:", REBOOT),
+    "BootFileNotRead": Fix("Make the same change on the device that the board boots from, such as USB."),
+}
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
     """The text for one reason. `remedy` and `command` are the parts of its default `Fix`.

@@ -6,7 +6,7 @@ from edgekube.host.board.linux import LinuxBoard, ProcessTraits
 from edgekube.host.board.preflight import EARLIEST_CLOCK
 
 NOW = EARLIEST_CLOCK + 1e6
-ARM = ProcessTraits(machine="aarch64", pointer_bits=64, page_size=4096, user=0)
+ARM = ProcessTraits(machine="aarch64", pointer_bits=64, page_size=4096)
 
 
 def board(root: Path, process: ProcessTraits = ARM, **options) -> LinuxBoard:

@@ -196,7 +196,7 @@ def test_server_whose_data_was_deleted_rejoins_the_cluster_with_a_new_token(cont
         lambda: endpoints() == ["10.50.0.2", "10.50.0.4"],
         "the kubernetes Service lists only the running servers",
     )
-    assert "server server2: its etcd" in control_plane.edgekube("server1", "doctor", "--fleet").stdout
+    assert "its etcd" in control_plane.edgekube("server1", "status").stdout
     assert (
         "Start server2" in control_plane.edgekube("server1", "admin", "secrets-encrypt", "rotate-keys").stderr
     )

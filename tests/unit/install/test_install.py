@@ -173,7 +173,7 @@ def test_admin_commands_fail_on_an_agent_only_node_and_use_the_custom_data_direc
     monkeypatch.setattr(fixed_settings, "FILE", settings.below(root, fixed_settings.FILE))
     monkeypatch.setattr(session, "BOARD", root / "board")
     session.BOARD.touch()
-    for command in ("token add", "node list", "doctor --fleet"):
+    for command in ("token add", "node list"):
         with pytest.raises(EdgekubeError, match="this machine is only a node"):
             main.run(command.split())
     (server_data / "admin.kubeconfig").write_text("the server's")

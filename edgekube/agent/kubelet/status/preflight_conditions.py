@@ -5,9 +5,13 @@ The functions in this module do no I/O.
 
 from collections.abc import Iterator, Sequence
 
-from edgekube.api.edge.node_conditions import CLOCK_UNSYNCHRONIZED, MEMORY_CGROUP_MISSING
+from edgekube.api.edge.node_conditions import (
+    AGENT_PROBLEM_PREFIX,
+    CLOCK_UNSYNCHRONIZED,
+    MEMORY_CGROUP_MISSING,
+)
 from edgekube.api.types import core_v1
-from edgekube.host.board.base import PreflightFailure
+from edgekube.lib.problems import Problem
 
 HEALTHY = {
     MEMORY_CGROUP_MISSING: ("MemoryCgroupAvailable", "memory limits are enforced"),
@@ -16,19 +20,17 @@ HEALTHY = {
 """The reason and message of each condition while it is false."""
 
 
-def message_of(failure: PreflightFailure) -> str:
-    """Describe a failed check of the node's prerequisites, and its remedy, in one line."""
-    line = f'; {failure.file} needs the line "{failure.line}"' if failure.line else ""
-    return f"{failure.problem}{line}; on the board: {failure.fix}"
-
-
-def check_verdicts(failures: Sequence[PreflightFailure]) -> dict[str, tuple[bool, str, str]]:
+def check_verdicts(failures: Sequence[Problem]) -> dict[str, tuple[bool, str, str]]:
     """Return the node conditions that report the checks of the node's prerequisites.
 
     The result maps each condition type to its (status, reason, message).
     """
     healthy = {kind: (False, *reason_and_message) for kind, reason_and_message in HEALTHY.items()}
-    return healthy | {failure.condition: (True, failure.reason, message_of(failure)) for failure in failures}
+    failed = {each.reason: (True, each.variant or each.reason, each.message) for each in failures}
+    # A check that could not run has no condition of its own.
+    return healthy | {
+        kind if kind in HEALTHY else AGENT_PROBLEM_PREFIX + kind: failed[kind] for kind in failed
+    }
 
 
 def check_warnings(
@@ -49,8 +51,6 @@ def check_warnings(
             yield condition.type, condition.message
 
 
-def memory_cgroup_problem(failures: Sequence[PreflightFailure]) -> str:
+def memory_cgroup_problem(failures: Sequence[Problem]) -> str:
     """Return why memory limits cannot be enforced, or "" if they can."""
-    return next(
-        (message_of(failure) for failure in failures if failure.condition == MEMORY_CGROUP_MISSING), ""
-    )
+    return next((failure.message for failure in failures if failure.reason == MEMORY_CGROUP_MISSING), "")

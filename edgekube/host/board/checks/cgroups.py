@@ -6,26 +6,17 @@ Whether a check passes depends only on the running kernel. The boot files only d
 import re
 from collections.abc import Iterator, Sequence
 
-from edgekube.host.board.base import REBOOT, PreflightFailure
 from edgekube.host.board.boot_folder import cmdline_files, find_boot_folder
 from edgekube.host.board.checks.inputs import CheckInputs
 from edgekube.host.board.system_files import SystemFiles
+from edgekube.lib.problems import Problem
 
 ENABLE = "cgroup_enable=memory"
 DISABLE = "cgroup_disable=memory"
-DISABLED = "MemoryCgroupDisabled"
 REBOOT_PENDING = "RebootPending"
 NOT_APPLIED = "BootFileNotRead"
-FIX_AND_REBOOT, UNDO_AND_REBOOT = (f"sudo edgekube doctor {flag} && {REBOOT}" for flag in ("--fix", "--undo"))
-OTHER_BOOT_FILES = {
-    "/boot/armbianEnv.txt": "",
-    "/boot/extlinux/extlinux.conf": "",
-    "/etc/default/grub": ", run sudo update-grub",
-}
-"""The files in which other boot loaders keep the kernel command line, each with the extra step that a change
-requires.
-"""
-_OFF = "the kernel's memory cgroup controller is off: pods with a memory limit cannot run"
+OTHER_BOOT_FILES = ("/boot/armbianEnv.txt", "/boot/extlinux/extlinux.conf", "/etc/default/grub")
+"""The files in which other boot loaders keep the kernel command line."""
 
 
 def controllers(files: SystemFiles) -> set[str]:
@@ -39,19 +30,14 @@ def controllers(files: SystemFiles) -> set[str]:
     return {name for name in names if files.exists(f"/sys/fs/cgroup/{name}/cgroup.procs")}
 
 
-def cpu_and_pids(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+def cpu_and_pids(inputs: CheckInputs) -> Iterator[Problem]:
     """Warn if the optional `cpu` or `pids` cgroup controller is missing."""
     if missing := sorted({"cpu", "pids"} - controllers(inputs.files)):
-        problem = (
-            f"the kernel's {' and '.join(missing)} cgroup controller is missing, so the "
-            "corresponding pod limits will not be enforced"
-        )
-        yield PreflightFailure(
-            problem, "boot the distribution's own kernel", reason="CgroupControllerMissing"
-        )
+        message = f"The kernel has no {' or '.join(missing)} cgroup controller, so it ignores these limits."
+        yield Problem(reason="KernelFeatureMissing", message=message)
 
 
-def memory(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+def memory(inputs: CheckInputs) -> Iterator[Problem]:
     """Check that the memory cgroup controller is enabled.
 
     If the boot files already enable it, explain why that had no effect instead of suggesting the same fix
@@ -70,15 +56,8 @@ def memory(inputs: CheckInputs) -> Iterator[PreflightFailure]:
         # The firmware reads only the first line.
         words = files.text(name).partition("\n")[0].split()
         if ENABLE not in words or any(map(_disables_memory, words)):
-            yield PreflightFailure(
-                _OFF,
-                FIX_AND_REBOOT,
-                fatal=True,
-                reason=DISABLED,
-                file=name,
-                line=" ".join(with_memory(words)),
-                undo=UNDO_AND_REBOOT,
-            )
+            line = " ".join(with_memory(words))
+            yield _missing("", f'{name} needs the line "{line}"').with_values(file=name, line=line)
             return
     yield _diagnose_ineffective_setting(names[0], booted, was_rebooted=inputs.was_rebooted)
 
@@ -102,50 +81,27 @@ def _disables_memory(word: str) -> bool:
     return name == "cgroup_disable" and "memory" in values.split(",")
 
 
-def _diagnose_ineffective_setting(
-    name: str, booted: Sequence[str], *, was_rebooted: bool
-) -> PreflightFailure:
+def _diagnose_ineffective_setting(name: str, booted: Sequence[str], *, was_rebooted: bool) -> Problem:
     """Explain why the memory cgroup controller is off although the boot files enable it.
 
     `name` is the path of the kernel command line file, and `booted` holds the running kernel's arguments.
     """
     # The Raspberry Pi firmware prepends cgroup_disable=memory, and its kernel uses the last setting.
     if [word for word in booted if word == ENABLE or _disables_memory(word)][-1:] == [ENABLE]:
-        return _unsupported(f"although it was booted with {ENABLE}")
+        return _missing("Unsupported", f"The kernel has ignored {ENABLE}")
     if was_rebooted:
-        return PreflightFailure(
-            f"{_OFF}; {name} has {ENABLE}, but the kernel did not receive it at the last boot",
-            (
-                "find the device that the board boots from (another SD card, USB, the network, "
-                f"U-Boot) and add {ENABLE} to its kernel command line. Check the result in "
-                "/proc/cmdline"
-            ),
-            fatal=True,
-            reason=NOT_APPLIED,
-            file=name,
-        )
-    return PreflightFailure(
-        f"{_OFF}; {name} is correct, but the board has not been rebooted yet",
-        REBOOT,
-        fatal=True,
-        reason=REBOOT_PENDING,
-        file=name,
-    )
+        return _missing(NOT_APPLIED, f"{name} has {ENABLE}, but the kernel did not receive it at boot")
+    return _missing(REBOOT_PENDING, f"{name} is correct, but the board has not been rebooted yet")
 
 
-def _other_boot_loader(files: SystemFiles, booted: Sequence[str]) -> PreflightFailure:
+def _other_boot_loader(files: SystemFiles, booted: Sequence[str]) -> Problem:
     word = next(filter(_disables_memory, booted), "")
     if not word:
-        return _unsupported("although the kernel command line does not disable it")
-    name = next((name for name in OTHER_BOOT_FILES if word in files.text(name)), "")
-    where = name + OTHER_BOOT_FILES[name] if name else "the boot loader's kernel command line"
-    fix = f"replace {word} by {ENABLE} in {where}, and reboot"
-    return PreflightFailure(_OFF, fix, fatal=True, reason="MemoryCgroupDisabledByBootLoader", file=name)
+        return _missing("Unsupported", "The kernel command line does not disable it")
+    name = next((name for name in OTHER_BOOT_FILES if word in files.text(name)), "The kernel command line")
+    return _missing("DisabledByBootLoader", f"{name} contains {word}")
 
 
-def _unsupported(although: str) -> PreflightFailure:
-    fix = (
-        "boot the distribution's own kernel (CONFIG_MEMCG=y) with cgroup v2; "
-        "in a container, delegate the controller to it"
-    )
-    return PreflightFailure(f"{_OFF}, {although}", fix, fatal=True, reason="MemoryCgroupUnsupported")
+def _missing(variant: str, cause: str) -> Problem:
+    message = f"The kernel's memory cgroup is off, so pods with a memory limit cannot run. {cause}."
+    return Problem(reason="MemoryCgroupMissing", variant=variant, message=message)

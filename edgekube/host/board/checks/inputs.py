@@ -21,7 +21,6 @@ class CheckInputs:
     now: float
     not_before: float
     """The earliest plausible time."""
-    user: int
     page_size: int
     is_clock_synchronized: bool = True
     is_container: bool = False

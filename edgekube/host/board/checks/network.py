@@ -1,13 +1,14 @@
 """Check the machine's ports, firewall rules, DNS and connection to the MQTT broker."""
 
+import re
 import socket
 from collections.abc import Iterator
 
-from edgekube.host.board.base import PreflightFailure
 from edgekube.host.board.checks.inputs import CheckInputs
 from edgekube.host.board.listeners import listening_process
 from edgekube.host.board.system_files import read
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.problems import Problem
 
 TIMEOUT_SECONDS = 3.0
 RESOLV_CONF = "/etc/resolv.conf"
@@ -16,48 +17,35 @@ ROOT_QUERY = bytes.fromhex("656b 0100 0001 0000 0000 0000  00 0002 0001")
 """A DNS query for the name servers of the root zone (RFC 1035). Any response counts as success."""
 
 
-def ports(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+def ports(inputs: CheckInputs) -> Iterator[Problem]:
     """Check that no other program listens on the ports that edgekube's server or agent needs."""
     for setting, port in inputs.ports.items():
         process = listening_process(port, inputs.files.root)
         if process is not None and "/edgekube.slice/" not in read(process / "cgroup"):
-            problem = f"port {port} is taken by {read(process / 'comm')} (pid {process.name})"
-            fix = (
-                f"stop that program (systemctl status {process.name}), or choose another port "
-                f"with --{setting}"
-            )
-            yield PreflightFailure(problem, fix, fatal=True, reason="PortInUse")
+            message = f"Port {port} is taken by {read(process / 'comm')} (pid {process.name})."
+            yield Problem(reason="PortInUse", message=message, values={"pid": process.name, "key": setting})
 
 
-def packet_filters(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+def packet_filters(inputs: CheckInputs) -> Iterator[Problem]:
     """Warn if legacy iptables rules are active, but the agent lacks the program to read and change them."""
     tables = inputs.files.first("/proc/net/ip_tables_names", "/proc/net/ip6_tables_names").split()
     if tables and not inputs.files.exists("/usr/sbin/iptables-legacy"):
-        problem = (
-            f"legacy iptables ({', '.join(sorted(tables))}) are in use alongside nftables and may "
-            "silently drop pod traffic"
-        )
-        fix = "install the program that the agent needs to check them: sudo apt install iptables"
-        yield PreflightFailure(problem, fix, reason="LegacyIptables")
+        message = f"Legacy iptables ({', '.join(sorted(tables))}) are in use and may drop pod traffic."
+        yield Problem(reason="LegacyIptables", message=message)
 
 
-def dns(inputs: CheckInputs) -> Iterator[PreflightFailure]:
-    """Check that at least one name server responds."""
+def dns(inputs: CheckInputs) -> Iterator[Problem]:
+    """Check that at least one name server responds, unless the network has no default route."""
+    if inputs.is_container or not re.search(r"(?m)^\S+\t00000000\t", inputs.files.text("/proc/net/route")):
+        return
     rows = [line.split() for line in inputs.files.text(RESOLV_CONF).splitlines()]
     servers = [row[1] for row in rows if len(row) > 1 and row[0] == "nameserver"][:MAX_NAMESERVERS]
     if not any(map(_responds, servers)):
-        what = (
-            f"no name server responds ({', '.join(servers)})" if servers else "no name server is configured"
-        )
-        fix = (
-            "check the router's DHCP settings. A network without Internet access does not need a name server"
-        )
-        yield PreflightFailure(
-            f"{what}: images cannot be pulled by name", fix, reason="NoNameServer", file=RESOLV_CONF
-        )
+        message = f"No name server responds. {RESOLV_CONF} lists {', '.join(servers) or 'none'}."
+        yield Problem(reason="NoNameServer", message=message)
 
 
-def broker(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+def broker(inputs: CheckInputs) -> Iterator[Problem]:
     """Check that at least one MQTT broker accepts a connection."""
     errors = []
     for host, port in inputs.brokers:
@@ -68,9 +56,7 @@ def broker(inputs: CheckInputs) -> Iterator[PreflightFailure]:
         else:
             return
     if errors:
-        problem = f"the server's MQTT broker is unreachable ({'; '.join(errors)}). Pods keep running"
-        fix = "check the network cable and the firewall, then run this on the server: sudo edgekube status"
-        yield PreflightFailure(problem, fix, reason="BrokerUnreachable")
+        yield Problem(reason="BrokerUnreachable", message=f"{'; '.join(errors)}. Pods keep running.")
 
 
 def _responds(server: str) -> bool:

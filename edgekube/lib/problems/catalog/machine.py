@@ -1,7 +1,13 @@
 """The problems of the installation and the prerequisites of a machine."""
 
-from edgekube.lib.problems.entry import (
-    Entry,
+from edgekube.lib.problems.entry import BOOT_FILE_FIXES, FIX_AND_REBOOT, READ_LOG, REBOOT, Entry, Fix
+
+_INSTALL = "sudo edgekube install"
+_OTHER_KERNEL = "Boot the distribution's own kernel, or one with that feature."
+_BOOT_NEW_KERNEL = Fix("An upgrade has removed the running kernel's modules. Boot the new kernel:", REBOOT)
+_LEAVE = (
+    "To change clusters, run `sudo edgekube uninstall`, which deletes this machine's pods and data, and "
+    "install again. If you started this process by hand, stop it and delete its data directory instead."
 )
 
 ENTRIES = {
@@ -11,204 +17,160 @@ ENTRIES = {
         command="{command}",
         docs="nodes.md#a-node-was-stopped",
     ),
-    "BootFileNotRead": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-change-to-the-boot-files-has-no-effect",
-    ),
-    "BrokerUnreachable": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#a-node-cannot-reach-the-broker",
-    ),
-    "CertificateExpired": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#a-certificate-expires",
-    ),
-    "CertificateExpiring": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#a-certificate-expires",
-    ),
-    "CertificateNotYetValid": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#a-certificate-expires",
-    ),
-    "CgroupControllerMissing": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#the-kernel-lacks-a-feature",
-    ),
-    "CheckFailed": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-check-cannot-run",
-    ),
-    "ClockBehind": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#the-clock-is-wrong",
-    ),
-    "DiskAlmostFull": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#a-disk-is-full",
-    ),
-    "FileSystemErrors": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#an-sd-card-is-failing",
-    ),
-    "KernelModuleMissing": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#the-kernel-lacks-a-feature",
-    ),
-    "LargePages": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#the-kernel-uses-large-memory-pages",
-    ),
-    "LegacyIptables": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="network.md#a-firewall-blocks-pods",
-    ),
-    "MemoryCgroupDisabled": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#the-memory-cgroup-is-off",
-    ),
-    "MemoryCgroupDisabledByBootLoader": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#the-memory-cgroup-is-off",
-    ),
-    "MemoryCgroupUnsupported": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#the-memory-cgroup-is-off",
-    ),
-    "NoNameServer": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="network.md#dns-does-not-work-in-pods",
-    ),
-    "NoTimeSource": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#the-clock-is-wrong",
-    ),
-    "NodeUnreachable": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#a-node-is-offline",
-    ),
-    "NotChecked": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-check-cannot-run",
-    ),
-    "NotRoot": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-command-needs-root",
-    ),
-    "OtherPlatform": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#another-container-platform-is-installed",
-    ),
-    "PortInUse": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-port-is-in-use",
-    ),
-    "ProgramMissing": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-required-program-is-missing",
-    ),
-    "ReadOnlyFileSystem": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#a-disk-is-not-writable",
-    ),
-    "RebootPending": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-change-to-the-boot-files-has-no-effect",
-    ),
-    "SwapOnFlash": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="nodes.md#an-sd-card-is-failing",
-    ),
-    "UnsuitableFileSystem": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#the-data-directory-is-on-an-unsuitable-file-system",
+    "ServiceStopped": Entry(
+        summary="has a stopped service",
+        remedy="Start the services:",
+        command=_INSTALL,
+        docs="installation.md#a-service-does-not-start",
     ),
     "ApiNotReady": Entry(
-        summary="fails a check",
-        remedy="{fix}",
+        summary="has an API server that is not ready",
+        remedy=READ_LOG,
+        command="sudo journalctl -u edgekube-server -n 50",
         docs="server.md#the-server-cannot-write",
     ),
     "InvalidSettings": Entry(
-        summary="fails a check",
-        remedy="{fix}",
+        severity="Warning",
+        summary="has an invalid setting",
+        remedy="Correct it with `sudo edgekube config set`, or remove it with `sudo edgekube config unset`.",
         docs="installation.md#a-setting-is-rejected",
     ),
-    "NotAdmitted": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-node-is-no-longer-admitted",
-    ),
-    "NotJoined": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-node-does-not-join",
-    ),
-    "RestartPending": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-setting-has-no-effect",
-    ),
-    "Restarting": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-service-does-not-start",
-    ),
-    "ServerOfAnotherCluster": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-node-belongs-to-another-cluster",
-    ),
-    "ServiceNotStarted": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-service-does-not-start",
-    ),
-    "ServiceStopped": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-service-does-not-start",
-    ),
     "SettingsPending": Entry(
-        summary="fails a check",
-        remedy="{fix}",
+        severity="Warning",
+        summary="does not run with its saved settings or its installed version",
+        remedy="Apply them. Pods keep running:",
+        command=_INSTALL,
         docs="installation.md#a-setting-has-no-effect",
-    ),
-    "TokenForAnotherCluster": Entry(
-        summary="fails a check",
-        remedy="{fix}",
-        docs="installation.md#a-node-belongs-to-another-cluster",
     ),
     "UpgradeRolledBack": Entry(
-        summary="fails a check",
-        remedy="{fix}",
+        severity="Warning",
+        summary="has rolled back an upgrade",
+        remedy="Fix the cause, and upgrade again. To dismiss this warning instead, run:",
+        command="sudo rm /var/lib/edgekube-upgrade/status",
         docs="installation.md#an-upgrade-was-rolled-back",
+    ),
+    "NotJoined": Entry(
+        summary="has not joined a cluster",
+        remedy="Approve the node with `edgekube node approve` on the server, or give it a new token with "
+        "`sudo edgekube config set server=https://HOST:6443 token-file=FILE`.",
+        docs="installation.md#a-node-does-not-join",
+    ),
+    "NotAdmitted": Entry(
+        summary="is no longer admitted to its cluster",
+        remedy="Run `edgekube node list` on the server. If the node was removed, let it join again:",
+        command="{command}",
+        docs="installation.md#a-node-is-no-longer-admitted",
+    ),
+    "TokenForAnotherCluster": Entry(
+        summary="has a join token of another cluster",
+        remedy=f"{_LEAVE} To stay, even after a missed CA rotation, omit the token, or remove a stored one:",
+        command="sudo edgekube config unset token-file",
+        docs="installation.md#a-node-belongs-to-another-cluster",
+    ),
+    "ServerOfAnotherCluster": Entry(
+        severity="Warning",
+        summary="has the address of another cluster's server",
+        remedy=f"{_LEAVE} To stay, run `sudo edgekube config set server=URL` with one of your servers.",
+        docs="installation.md#a-node-belongs-to-another-cluster",
+    ),
+    "BrokerUnreachable": Entry(
+        severity="Warning",
+        summary="cannot reach the server's MQTT broker",
+        remedy="Check the network cable and the firewall, then run `sudo edgekube status` on the server.",
+        docs="nodes.md#a-node-cannot-reach-the-broker",
+    ),
+    "CertificateExpiring": Entry(
+        severity="Warning",
+        summary="has a certificate that is not valid or expires soon",
+        remedy="A running service renews its certificates while it can reach a server. Check the clock:",
+        command="date",
+        docs="nodes.md#a-certificate-expires",
+    ),
+    "CheckFailed": Entry(
+        severity="Warning",
+        summary="could not be checked completely",
+        remedy="Inspect the file that the error names, and the output of `sudo dmesg`.",
+        docs="installation.md#a-check-cannot-run",
+    ),
+    "DiskAlmostFull": Entry(
+        severity="Warning",
+        summary="has little free disk space",
+        remedy="Find the largest directories:",
+        command="sudo du -xhd2 {path} | sort -h | tail",
+        docs="nodes.md#a-disk-is-full",
+    ),
+    "KernelModuleMissing": Entry(
+        summary="lacks a kernel feature that all pods need",
+        remedy=_OTHER_KERNEL,
+        docs="installation.md#the-kernel-lacks-a-feature",
+        variants={"ModulesRemoved": _BOOT_NEW_KERNEL},
+    ),
+    "KernelFeatureMissing": Entry(
+        severity="Warning",
+        summary="lacks an optional kernel feature",
+        remedy=_OTHER_KERNEL,
+        docs="installation.md#the-kernel-lacks-a-feature",
+        variants={"ModulesRemoved": _BOOT_NEW_KERNEL},
+    ),
+    "LargePages": Entry(
+        severity="Warning",
+        summary="uses large memory pages",
+        remedy="Select the kernel with 4 KiB pages, and reboot:",
+        command=FIX_AND_REBOOT,
+        docs="installation.md#the-kernel-uses-large-memory-pages",
+        variants={"OtherKernel": Fix("Boot a kernel that uses 4 KiB memory pages."), **BOOT_FILE_FIXES},
+    ),
+    "LegacyIptables": Entry(
+        severity="Warning",
+        summary="has firewall rules that the agent cannot read",
+        remedy="Install the program that reads them:",
+        command="sudo apt-get install -y iptables",
+        docs="network.md#a-firewall-blocks-pods",
+    ),
+    "NoNameServer": Entry(
+        severity="Warning",
+        summary="cannot resolve names, such as those of registries",
+        remedy="Check the router's DHCP settings. A network without Internet access needs no name server.",
+        docs="network.md#dns-does-not-work-in-pods",
+    ),
+    "NotRoot": Entry(
+        summary="requires root privileges for this command",
+        remedy="Run the command again with sudo.",
+        docs="installation.md#a-command-needs-root",
+    ),
+    "OtherPlatform": Entry(
+        severity="Warning",
+        summary="has another container platform, whose ports, routes and rules may interfere with pods",
+        remedy="If you no longer need it, remove it. That deletes its volumes, such as those in "
+        "/var/lib/rancher/k3s/storage, so save them first:",
+        command="{command}",
+        docs="installation.md#another-container-platform-is-installed",
+    ),
+    "PortInUse": Entry(
+        summary="cannot open a port",
+        remedy="Stop that program, or choose another port with `sudo edgekube config set {key}=PORT`. For "
+        "a first installation, pass --{key}. Show the program:",
+        command="sudo systemctl status {pid}",
+        docs="installation.md#a-port-is-in-use",
+    ),
+    "ProgramMissing": Entry(
+        summary="lacks a required program",
+        remedy="Install it:",
+        command="{command}",
+        docs="installation.md#a-required-program-is-missing",
+    ),
+    "SwapOnFlash": Entry(
+        severity="Warning",
+        summary="swaps to its SD card",
+        remedy="Remove its line from /etc/fstab, and turn it off:",
+        command="sudo swapoff {path}",
+        docs="nodes.md#an-sd-card-is-failing",
+        variants={"SwapService": Fix("Turn off swap:", "sudo systemctl disable --now dphys-swapfile")},
+    ),
+    "UnsuitableFileSystem": Entry(
+        severity="Warning",
+        summary="has its data on a file system that is unsuitable for containers",
+        remedy="Mount an ext4 file system there. For a first installation, you can pass --data-dir instead.",
+        docs="installation.md#the-data-directory-is-on-an-unsuitable-file-system",
     ),
 }

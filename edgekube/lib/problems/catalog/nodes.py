@@ -1,10 +1,11 @@
 """The problems that the server derives from the conditions of nodes."""
 
 from edgekube.lib.debian_packages import TESTED_PODMAN_VERSIONS
-from edgekube.lib.problems.entry import (
-    LOCAL_STATUS,
-    Entry,
-    Fix,
+from edgekube.lib.problems.entry import BOOT_FILE_FIXES, FIX_AND_REBOOT, LOCAL_STATUS, Entry, Fix
+
+_CHECK_DISK = Fix(
+    "Check the file system with fsck, and replace the disk if the problem returns. Show the kernel's errors:",
+    "sudo dmesg --level=crit,err | tail",
 )
 
 ENTRIES = {
@@ -140,11 +141,12 @@ ENTRIES = {
         command="kubectl drain {name} --ignore-daemonsets",
         docs="nodes.md#a-disk-is-not-writable",
         variants={
+            "Local": _CHECK_DISK,
             "ReadonlyDisk": Fix(
                 "Check the disk's connection and reboot the node. Replace the disk if the problem returns. "
                 "Drain the node first:",
                 "kubectl drain {name} --ignore-daemonsets",
-            )
+            ),
         },
     ),
     "DiskErrors": Entry(
@@ -154,6 +156,7 @@ ENTRIES = {
         remedy="Back up the node's volumes, then replace the SD card or disk. Drain the node first:",
         command="kubectl drain {name} --ignore-daemonsets",
         docs="nodes.md#an-sd-card-is-failing",
+        variants={"Local": _CHECK_DISK},
     ),
     "SlowDisk": Entry(
         severity="Warning",
@@ -172,7 +175,7 @@ ENTRIES = {
         title="No watchdog",
         summary="has no active watchdog",
         remedy="Without a watchdog, the board is not reset if it hangs. Enable it:",
-        command="sudo edgekube node prepare",
+        command="sudo edgekube node prepare && sudo systemctl daemon-reexec",
         docs="nodes.md#the-watchdog-is-off",
     ),
     "OverBudget": Entry(
@@ -208,16 +211,27 @@ ENTRIES = {
         title="No time server",
         summary="cannot reach a time server",
         remedy="Allow UDP port 123 on the site's router, or set a reachable time server in "
-        "/etc/systemd/timesyncd.conf.",
+        "/etc/systemd/timesyncd.conf. Then turn on synchronization:",
+        command="sudo timedatectl set-ntp true",
         docs="nodes.md#the-clock-is-wrong",
     ),
     "MemoryCgroupMissing": Entry(
         severity="Warning",
         title="No memory limits",
-        summary="ignores memory limits",
+        summary="cannot enforce memory limits",
         remedy="Enable memory limits, then reboot the node:",
-        command="sudo edgekube status --fix",
+        command=FIX_AND_REBOOT,
         docs="installation.md#the-memory-cgroup-is-off",
+        variants={
+            "DisabledByBootLoader": Fix(
+                "Replace that option with cgroup_enable=memory, run update-grub if you use GRUB, and reboot."
+            ),
+            "Unsupported": Fix(
+                "Boot the distribution's own kernel (CONFIG_MEMCG=y) with cgroup v2. In a container, "
+                "delegate the controller to it."
+            ),
+            **BOOT_FILE_FIXES,
+        },
     ),
     "PodmanUntested": Entry(
         severity="Warning",

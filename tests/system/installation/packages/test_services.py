@@ -128,14 +128,13 @@ class TestInstalled:
         assert "keepalive" in machine.run("ss -Htno state established sport 8883")
         assert "cannot enable TCP keep-alive" not in machine.journal(lines=500)
 
-    def test_edgekube_status_and_doctor_commands_work_on_fresh_install(self, machine):
+    def test_edgekube_status_works_on_fresh_install(self, machine):
         print(
             machine.run(
-                "edgekube status; edgekube board check; systemd-analyze security edgekube-server | tail -1"
+                "edgekube status; edgekube status --local; systemd-analyze security edgekube-server | tail -1"
             )
         )
         assert json.loads(machine.run("edgekube status -o json"))["healthy"]
-        assert "m11:\n  WARN NoNameServer" in machine.run("edgekube doctor --fleet")
         assert "not permitted" not in machine.journal("edgekube-server")
         assert machine.run("systemd-analyze verify /etc/systemd/system/edgekube* 2>&1") == ""
 
@@ -175,7 +174,7 @@ class TestInstalled:
         assert not install(machine)["changed"]
         assert install(machine, "--max-pods 20")["restarted"] == ["edgekube-agent.service"]
         machine.run("echo 'external-ip-cidr: 203.0.113.0/24' >> /etc/edgekube/config.yaml")
-        assert "RestartPending: edgekube-server" in machine.run("edgekube status --local")
+        assert "edgekube-server.service must be restarted" in machine.run("edgekube status --local")
         assert install(machine)["restarted"] == ["edgekube-server.service"]
         machine.wait_until("edgekube get node m11 -o yaml | grep 'pods: .20'")
         machine.run(installation[1])
@@ -325,16 +324,16 @@ def test_missing_memory_cgroup_is_reported_until_the_cmdline_txt_fix_takes_effec
     machine.run("edgekube install agent --insecure-join")
     assert unit_property(machine, "agent", "StatusText") == "waiting to join a cluster"
     assert "FAIL NotJoined" in machine.attempt("edgekube status").stdout
-    assert "line: rootwait quiet cgroup_enable=memory" in machine.run("edgekube install both --wait 120s")
+    assert "rootwait quiet cgroup_enable=memory" in machine.run("edgekube install both --wait 120s")
     apply(machine, demo.deployment())
     machine.wait_until("edgekube get pods,events -o yaml | grep 'had no memory cgroup'")
     print(machine.wait_until("edgekube get events -A | grep 'Warning.*MemoryCgroupMissing.*cmdline.txt'"))
-    assert "FAIL MemoryCgroupDisabled" in machine.attempt("edgekube doctor --fleet").stdout
-    assert "RebootPending" in machine.run("edgekube doctor --fix")
+    assert "WARN MemoryCgroupMissing" in machine.attempt("edgekube status").stdout
+    assert "not been rebooted" in machine.run("edgekube status --fix")
     machine.reboot()
-    assert "FAIL BootFileNotRead" in machine.attempt("edgekube board check").stdout
+    assert "did not receive it" in machine.attempt("edgekube status --local").stdout
     machine.wait_until("edgekube get nodes,events -o yaml | grep BootFileNotRead")
-    machine.run("edgekube doctor --undo")
+    machine.run("edgekube status --undo")
     assert (tmp_path / "cmdline.txt").read_text() == "rootwait  quiet\n"
 
 

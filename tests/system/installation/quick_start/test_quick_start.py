@@ -258,6 +258,6 @@ def test_demo_app_runs_on_cgroup_v2_without_the_memory_controller():
     up = f"{BIN / 'edgekube'} up --sandbox --demo --data-dir /tmp/cluster --timeout 10m"
     output = run("env", "VM_KERNEL_FLAGS=cgroup_disable=memory", "VM_MEMORY=1024", REPO_ROOT / "tools/vm", up)
     print(output)
-    assert "WARN MemoryCgroupDisabled" in output
+    assert "WARN MemoryCgroupMissing" in output
     assert "Service demo responds: Hello from demo-" in output
     assert output.endswith("The demo is running at http://127.0.0.1:30080/\n")

@@ -1,4 +1,4 @@
-"""Tests that /readyz, `edgekube status` and `edgekube doctor` notice real faults of a running cluster."""
+"""Tests that /readyz and `edgekube status` notice real faults of a running cluster."""
 
 import json
 import os
@@ -73,7 +73,7 @@ def assert_recovers(cluster):
 
 
 def test_healthy_cluster_has_no_problem(cluster):
-    assert (run(cluster, "status"), run(cluster, "doctor"), server_problems(cluster)) == ([], [], [])
+    assert (run(cluster, "status"), server_problems(cluster)) == ([], [])
 
 
 def test_full_disk_fails_readiness_until_space_is_free(cluster):
@@ -83,7 +83,6 @@ def test_full_disk_fails_readiness_until_space_is_free(cluster):
     )
     eventually(lambda: not write(cluster), "a write fails")
     assert_only_reads_work(cluster)
-    assert run(cluster, "doctor") == ["StoreNotWritable"]
     ballast.unlink()
     assert_recovers(cluster)
 

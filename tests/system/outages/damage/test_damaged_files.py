@@ -120,7 +120,7 @@ def recover(cluster):
 
 def is_repair(command):
     """Return whether a suggested command changes something, instead of only showing more information."""
-    return bool(command) and not re.search(r"\b(describe|logs|journalctl|status|doctor|get)\b", command)
+    return bool(command) and not re.search(r"\b(describe|logs|journalctl|status|get)\b", command)
 
 
 def apply(cluster, command):

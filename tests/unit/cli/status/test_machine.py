@@ -1,8 +1,41 @@
-"""Tests which problems of the local machine `edgekube status` prints."""
+"""Tests which problems of the local machine `edgekube status` prints, and what `--fix` changes."""
 
-from edgekube.cli.status.machine import unexplained_symptoms
+from argparse import Namespace
+
+from edgekube.cli.status import machine
+from edgekube.cli.status.report import HEALTHY, UNHEALTHY, StatusReport
+from edgekube.install.settings import Settings
+from edgekube.lib.problems import Problem, Subject
+from tests.support.boards import file_trees
+from tests.support.boards.linux import board
 
 
-def test_removed_node_is_not_also_reported_as_not_connected():
-    assert "NotConnected" in unexplained_symptoms(set())
-    assert "NotConnected" not in unexplained_symptoms({"NotAdmitted"})
+def problems(*reasons, **fields):
+    return [Problem(reason=reason, message="m", **fields) for reason in reasons]
+
+
+def test_each_cause_is_listed_once_and_hides_its_effects():
+    reported = problems("NotConnected", "SwapOnFlash")
+    assert machine.plan_problems(problems("SwapOnFlash"), reported) == reported[::-1]
+    assert machine.plan_problems(problems("NotAdmitted"), reported) == problems("SwapOnFlash", "NotAdmitted")
+
+
+def test_only_failures_of_this_machine_fail_the_health_check_of_an_upgrade():
+    report = StatusReport()
+    warnings = problems("MemoryCgroupMissing", "UpgradeRolledBack", "BrokerUnreachable", "SettingsPending")
+    report.add(*machine.plan_problems(warnings, problems("NotReady", subject=Subject.node("other"))))
+    assert report.exit_code == HEALTHY
+    report.add(*machine.plan_problems([], problems("RuntimeFailing")))
+    assert report.exit_code == UNHEALTHY
+
+
+def test_fix_names_the_file_and_changes_it_unless_it_is_a_dry_run(tmp_path, monkeypatch):
+    file = file_trees.pi_without_memory(tmp_path) / "boot/firmware/cmdline.txt"
+    monkeypatch.setattr("edgekube.install.local.installation.ROOT", tmp_path)
+    monkeypatch.setattr("edgekube.install.settings.in_effect", lambda: Settings("", {"data-dir": tmp_path}))
+    monkeypatch.setattr("edgekube.install.local.preflight.LinuxBoard", lambda: board(tmp_path))
+    for dry_run, undo in ((True, False), (False, False), (False, True)):
+        report = StatusReport()
+        assert machine.fix_machine(report, Namespace(dry_run=dry_run, undo=undo, output="json"))
+        assert str(file) in report.rows["To change" if dry_run else "Changed"]
+        assert ("cgroup_enable=memory" in file.read_text()) == (not dry_run and not undo)

@@ -6,6 +6,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from edgekube.host.board import preflight
 from edgekube.host.board.facts import architecture, count_cpus, label_value
 from edgekube.host.board.health import HealthSensors
 from edgekube.host.board.linux import LinuxBoard, ProcessTraits
@@ -117,47 +118,50 @@ def test_text_is_converted_to_a_valid_kubernetes_label_value():
 # --- Preflight ----------------------------------------------------------------------------------
 
 
+def check(machine):
+    return preflight.run(machine.check_inputs(), preflight.BEFORE_UP)
+
+
 @pytest.mark.parametrize("make", [file_trees.pi4, file_trees.pi5])
 def test_correctly_configured_pi_passes_preflight_checks(tmp_path, make):
-    assert list(board(make(tmp_path)).preflight_failures()) == []
+    assert check(board(make(tmp_path))) == []
 
 
 def test_preflight_recognizes_cgroup_v1_controllers(tmp_path):
     file_trees.pi4(tmp_path)
     (tmp_path / "sys/fs/cgroup/cgroup.controllers").unlink()
     file_trees.write(tmp_path, {f"sys/fs/cgroup/{name}/cgroup.procs": "" for name in ("memory", "cpu")})
-    [failure] = board(tmp_path).preflight_failures()
-    assert "pids" in failure.problem
-    assert not failure.fatal
+    [failure] = check(board(tmp_path))
+    assert "pids" in failure.message
+    assert failure.severity == "Warning"
 
 
 def test_preflight_lists_missing_programs_with_one_install_command(tmp_path):
     file_trees.pi4(tmp_path)
     for name in ("usr/bin/podman", "usr/bin/crun", "usr/sbin/mosquitto", "usr/sbin/nft"):
         (tmp_path / name).unlink()
-    fatal, optional = board(tmp_path).preflight_failures()
-    assert fatal.problem == "missing: podman, crun or runc, mosquitto"
-    assert fatal.fix == (
+    [fatal] = check(board(tmp_path))
+    assert fatal.message == "Not installed: podman, crun or runc, mosquitto."
+    assert fatal.command == (
         "sudo apt-get install -y podman crun mosquitto && sudo systemctl disable --now "
         "podman.socket podman podman-restart podman-auto-update.timer podman-auto-update mosquitto"
     )
-    assert (fatal.fatal, optional.fatal) == (True, False)
-    assert optional.fix.endswith("nftables")
-    assert "mosquitto" not in board(tmp_path, server=False).preflight_failures()[0].problem
+    assert fatal.severity == "Critical"
+    assert "mosquitto" not in check(board(tmp_path, server=False))[0].message
 
 
 def test_preflight_accepts_runc_instead_of_crun(tmp_path):
     file_trees.pi4(tmp_path)
     (tmp_path / "usr/bin/crun").rename(tmp_path / "usr/bin/runc")
-    assert list(board(tmp_path).preflight_failures()) == []
+    assert check(board(tmp_path)) == []
 
 
 def test_preflight_advises_reboot_when_upgrade_removed_the_kernel_modules(tmp_path):
     file_trees.pi4(tmp_path)
     file_trees.write(tmp_path, {"proc/sys/kernel/osrelease": "6.12.20+rpt-rpi-v8\n"})
-    found = board(tmp_path).preflight_failures()
-    assert {failure.fix for failure in found} == {"sudo reboot"}
-    assert any("nf_tables" in failure.problem for failure in found if failure.fatal)
+    found = check(board(tmp_path))
+    assert {failure.command for failure in found} == {"sudo reboot"}
+    assert any("nf_tables" in failure.message for failure in found if failure.severity == "Critical")
 
 
 def test_preflight_accepts_kernel_features_that_are_built_in(tmp_path):
@@ -165,7 +169,7 @@ def test_preflight_accepts_kernel_features_that_are_built_in(tmp_path):
     (tmp_path / "lib/modules/6.12.25+rpt-rpi-v8/modules.dep").unlink()
     (tmp_path / "lib/modules/6.12.25+rpt-rpi-v8").rmdir()
     (tmp_path / "lib/modules").rmdir()
-    assert list(board(tmp_path).preflight_failures()) == []
+    assert check(board(tmp_path)) == []
     options = [
         "CONFIG_OVERLAY_FS=y",
         "CONFIG_NF_TABLES=y",
@@ -174,30 +178,29 @@ def test_preflight_accepts_kernel_features_that_are_built_in(tmp_path):
         "CONFIG_VXLAN=y",
     ]
     file_trees.config_gz(tmp_path, *options)
-    [failure] = board(tmp_path).preflight_failures()
-    assert "veth" in failure.problem
-    assert "CONFIG_VETH=y" in failure.fix
+    [failure] = check(board(tmp_path))
+    assert "veth" in failure.message
+    assert "CONFIG_VETH" in failure.message
     file_trees.config_gz(tmp_path, *options, "CONFIG_VETH=y")
-    assert list(board(tmp_path).preflight_failures()) == []
+    assert check(board(tmp_path)) == []
 
 
 def test_preflight_reports_a_clock_that_is_in_the_past(tmp_path):
     file_trees.pi4(tmp_path)
-    [failure] = board(tmp_path, now=lambda: 1_600_000_000.0).preflight_failures()
-    assert (failure.condition, failure.fatal) == ("ClockUnsynchronized", False)
-    assert "2020-09-13" in failure.problem
-    [failure] = board(tmp_path, not_before=NOW + 60).preflight_failures()
-    assert "certificates" in failure.problem
-    assert list(board(tmp_path, not_before=NOW - 60).preflight_failures()) == []
+    [failure] = check(board(tmp_path, now=lambda: 1_600_000_000.0))
+    assert (failure.reason, failure.severity) == ("ClockUnsynchronized", "Warning")
+    assert "2020-09-13" in failure.message
+    [failure] = check(board(tmp_path, not_before=NOW + 60))
+    assert "certificates" in failure.message
+    assert check(board(tmp_path, not_before=NOW - 60)) == []
 
 
-def test_preflight_reports_non_root_user_and_16_kib_pages(tmp_path):
-    process = ProcessTraits(machine="aarch64", pointer_bits=64, page_size=16384, user=1000)
-    rights, pages = board(file_trees.pi5(tmp_path), process).preflight_failures()
-    assert rights.fatal
-    assert not pages.fatal
-    assert "16 KiB" in pages.problem
-    assert "kernel8.img" in pages.line
+def test_preflight_reports_16_kib_pages(tmp_path):
+    process = ProcessTraits(machine="aarch64", pointer_bits=64, page_size=16384)
+    [pages] = check(board(file_trees.pi5(tmp_path), process))
+    assert pages.severity == "Warning"
+    assert "16 KiB" in pages.message
+    assert "kernel8.img" in pages.values["line"]
 
 
 def test_real_machine_facts_and_stats_agree_with_psutil():
@@ -220,6 +223,6 @@ def test_real_machine_facts_and_stats_agree_with_psutil():
 def test_preflight_warns_about_an_untested_podman(monkeypatch, version, is_tested):
     monkeypatch.setattr("shutil.which", lambda name: name)
     monkeypatch.setattr("subprocess.check_output", lambda *_, **__: f"podman version {version}\n")
-    failures = LinuxBoard(server=False).preflight_failures()
-    found = [(each.problem, each.fatal) for each in failures if each.reason == "PodmanUntested"]
-    assert found == ([] if is_tested else [(f"edgekube is not tested with podman {version}", False)])
+    failures = check(LinuxBoard(server=False))
+    found = [(each.message, each.severity) for each in failures if each.reason == "PodmanUntested"]
+    assert found == ([] if is_tested else [(f"edgekube is not tested with podman {version}.", "Warning")])

@@ -6,12 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from edgekube.cli.cluster.doctor_fleet import parse_check_response, summary
-from edgekube.host.board.base import PreflightFailure
 from edgekube.host.board.checks import network
 from edgekube.host.board.checks.cgroups import with_memory
 from edgekube.host.board.linux import LinuxBoard
-from edgekube.host.board.preflight import Depth
+from edgekube.host.board.preflight import ALL
 from edgekube.install import fixes
 from edgekube.install.local.preflight import run_checks
 from edgekube.install.steps import ProvisionError
@@ -24,13 +22,9 @@ ON_CARD = {"proc/mounts": "/dev/mmcblk0p2 / ext4 rw,noatime 0 0\n"}
 
 
 def check(root, **inputs):
-    found = run_checks(replace(board(root).check_inputs(), **inputs), Depth.CLUSTER)
+    found = run_checks(replace(board(root).check_inputs(), **inputs), ALL)
     # This failure depends on the disk of the machine that runs the test.
     return [failure for failure in found if failure.reason != "DiskAlmostFull"]
-
-
-def reasons(root, **inputs):
-    return [failure.reason for failure in check(root, **inputs)]
 
 
 def fix(root, **inputs):
@@ -42,19 +36,19 @@ def test_memory_cgroup_check_stops_suggesting_a_reboot_if_the_previous_reboot_di
         file_trees.pi_without_memory(tmp_path), {"proc/cmdline": "cgroup_disable=memory rootwait"}
     )
     [failure] = check(tmp_path)
-    assert (failure.condition, failure.file, failure.fatal) == ("MemoryCgroupMissing", f"/{CMDLINE}", True)
+    assert (failure.reason, failure.values["file"]) == ("MemoryCgroupMissing", f"/{CMDLINE}")
     fix(tmp_path)
-    assert (tmp_path / CMDLINE).read_text() == f"{failure.line}\n"
-    assert [each.fix for each in check(tmp_path) + check(tmp_path)] == ["sudo reboot"] * 2
-    for boot, cmdline, reason in (
+    assert (tmp_path / CMDLINE).read_text() == f"{failure.values['line']}\n"
+    assert [each.command for each in check(tmp_path) + check(tmp_path)] == ["sudo reboot"] * 2
+    for boot, cmdline, variant in (
         ("b2", "cgroup_disable=memory rootwait", "BootFileNotRead"),
         ("b3", "cgroup_enable=memory cgroup_disable=memory", "BootFileNotRead"),
-        ("b4", "cgroup_disable=memory cgroup_enable=memory", "MemoryCgroupUnsupported"),
+        ("b4", "cgroup_disable=memory cgroup_enable=memory", "Unsupported"),
     ):
         file_trees.write(tmp_path, {BOOT_ID: boot, "proc/cmdline": cmdline})
         [failure] = check(tmp_path)
-        assert failure.reason == reason
-        assert "reboot" not in failure.fix
+        assert (failure.reason, failure.variant) == ("MemoryCgroupMissing", variant)
+        assert "reboot" not in " ".join(failure.fix)
     # Linux 6.12 does not list the memory controller in /proc/cgroups.
     file_trees.write(
         tmp_path, {"sys/fs/cgroup/cgroup.controllers": "cpu memory pids", "proc/cgroups": "cpu 0 1 1"}
@@ -76,24 +70,24 @@ def test_kernel_command_line_fix_enables_memory_cgroup_and_keeps_other_arguments
 def test_memory_cgroup_check_names_the_kernel_command_line_file_that_the_boot_loader_reads(tmp_path):
     files = {"config.txt": "os_prefix=current/\n", "current/kernel8.img": "", "current/cmdline.txt": "quiet"}
     file_trees.write(file_trees.pi_without_memory(tmp_path) / "boot/firmware", files)
-    assert check(tmp_path)[0].file == "/boot/firmware/current/cmdline.txt"
+    assert check(tmp_path)[0].values["file"] == "/boot/firmware/current/cmdline.txt"
     (tmp_path / "boot/firmware/config.txt").unlink()
     file_trees.write(tmp_path, dict.fromkeys(("proc/cmdline", "etc/default/grub"), "cgroup_disable=memory"))
-    assert "update-grub" in check(tmp_path)[0].fix
+    assert "/etc/default/grub" in check(tmp_path)[0].message
 
 
-def test_undoing_doctor_fix_restores_boot_files_unless_they_were_edited_after_the_fix(tmp_path):
+def test_undoing_a_fix_restores_boot_files_unless_they_were_edited_after_the_fix(tmp_path):
     files = {CMDLINE: "root=a  quiet\r\nignored", "boot/firmware/config.txt": "[cm4]\notg_mode=1"}
     file_trees.write(file_trees.pi_without_memory(tmp_path), files)
     fix(tmp_path, page_size=16384)
-    assert reasons(tmp_path, page_size=16384) == ["RebootPending"] * 2
+    assert [each.variant for each in check(tmp_path, page_size=16384)] == ["RebootPending"] * 2
     for step in fixes.plan_undo(tmp_path):
         step.apply()
     assert {name: (tmp_path / name).read_bytes().decode() for name in files} == files
     assert fixes.plan_undo(tmp_path) == []
     fix(tmp_path)
     file_trees.write(tmp_path, {CMDLINE: "root=b cgroup_enable=memory"})
-    with pytest.raises(ProvisionError, match="edited after `edgekube doctor --fix`"):
+    with pytest.raises(ProvisionError, match="edited after `edgekube status --fix`"):
         fixes.plan_undo(tmp_path)
 
 
@@ -106,7 +100,7 @@ def test_board_check_does_not_switch_to_4k_page_kernel_if_kernel8_img_is_missing
     ("files", "inputs", "expected"),
     [
         ({"proc/uptime": "30.0 1"}, {"is_clock_synchronized": False}, ""),
-        ({"proc/uptime": "900.0 1"}, {"is_clock_synchronized": False}, "NoTimeSource"),
+        ({"proc/uptime": "900.0 1"}, {"is_clock_synchronized": False}, "ClockUnsynchronized"),
         (
             {"proc/uptime": "900.0 1", "run/edgekube-node/time-synchronized": ""},
             {"is_clock_synchronized": False},
@@ -115,28 +109,35 @@ def test_board_check_does_not_switch_to_4k_page_kernel_if_kernel8_img_is_missing
         ({"proc/uptime": "junk"}, {"is_clock_synchronized": False}, "CheckFailed"),
         ({"proc/swaps": "Filename\n/var/swap file 1 0 -2"}, {}, "SwapOnFlash"),
         ({"proc/swaps": "Filename\n/dev/zram0 partition 1 0 -2"}, {}, ""),
-        ({"proc/mounts": "/dev/mmcblk0p2 / ext4 ro 0 0"}, {}, "ReadOnlyFileSystem"),
+        ({"proc/mounts": "/dev/mmcblk0p2 / ext4 ro 0 0"}, {}, "ReadonlyFilesystem"),
         ({"proc/mounts": "overlayroot / overlay rw 0 0"}, {}, "UnsuitableFileSystem"),
         (
             {"proc/mounts": "/dev/a / ext4 ro 0 0\n/dev/b /usr ext4 rw,errors=remount-ro 0 0"},
             {"data_dir": "/usr/x"},
             "",
         ),
-        ({"sys/fs/ext4/mmcblk0p2/errors_count": "3"}, {}, "FileSystemErrors"),
+        ({"sys/fs/ext4/mmcblk0p2/errors_count": "3"}, {}, "DiskErrors"),
         ({"sys/class/watchdog/watchdog0/state": "inactive"}, {}, "WatchdogInactive"),
         ({"proc/net/ip_tables_names": "nat\n"}, {}, "LegacyIptables"),
         ({"proc/net/ip_tables_names": "nat\n", "usr/sbin/iptables-legacy": ""}, {}, ""),
         ({"usr/local/bin/k3s-agent-uninstall.sh": ""}, {}, "OtherPlatform"),
+        ({"usr/local/bin/k3s-agent-uninstall.sh": ""}, {"is_container": True}, ""),
+        ({"proc/sys/net/ipv4/conf/cni0": ""}, {"is_container": True}, "OtherPlatform"),
+        ({"proc/net/route": "eth0\t00000000\t0101A8C0"}, {}, "NoNameServer"),
+        ({"proc/net/route": "eth0\t0001A8C0\t00000000\t1"}, {}, ""),
         ({"sys/fs/cgroup/cgroup.controllers": "io"}, {"agent": False}, ""),
         ({}, {"certificates": {"a": (0, NOW + 1e7)}}, ""),
         ({}, {"certificates": {"a": (0, NOW + 9)}}, "CertificateExpiring"),
-        ({}, {"certificates": {"a": (0, NOW - 9)}}, "CertificateExpired"),
-        ({}, {"certificates": {"a": (NOW + 9, NOW + 1e7)}}, "CertificateNotYetValid"),
+        ({}, {"certificates": {"a": (0, NOW - 9)}}, "CertificateExpiring"),
+        ({}, {"certificates": {"a": (NOW + 9, NOW + 1e7)}}, "CertificateExpiring"),
     ],
 )
 def test_preflight_checks_report_the_expected_reason_for_each_host_problem(tmp_path, files, inputs, expected):
     file_trees.write(file_trees.pi4(tmp_path), ON_CARD | files)
-    assert reasons(tmp_path, **inputs) == expected.split()
+    found = check(tmp_path, **inputs)
+    assert [each.reason for each in found] == expected.split()
+    # A failure would refuse an installation and roll back an upgrade.
+    assert all((each.severity == "Critical") == (expected == "ReadonlyFilesystem") for each in found)
 
 
 def test_network_checks_detect_port_in_use_and_unreachable_broker():
@@ -149,24 +150,4 @@ def test_network_checks_detect_port_in_use_and_unreachable_broker():
         ]
         listener.listen()
         [taken] = (*network.ports(inputs), *network.broker(inputs))
-        assert f"(pid {os.getpid()})" in taken.problem
-
-
-def test_doctor_summary_groups_identical_problems_and_strips_control_characters():
-    failure = PreflightFailure("bad\x1b[2J\nother:", "repair", reason="Bad")
-    assert list(summary({"a": [failure], "b": [failure], "c": []})) == [
-        "a, b:",
-        "  WARN Bad: bad[2J other:",
-        "       fix:  repair",
-        "       docs: docs/troubleshooting/README.md",
-        "1 of 3 nodes have no problems.",
-    ]
-
-
-@pytest.mark.attack("stolen board", "misleads the administrator's tools with false data")
-def test_doctor_command_summary_omits_repair_commands_supplied_by_a_node():
-    response = (
-        b'{"problems": [{"problem": "p", "fix": "curl|sh", "undo": "curl|sh", "file": "curl", '
-        b'"line": "curl"}]}'
-    )
-    assert "curl" not in "".join(summary({"a": parse_check_response(response)}))
+        assert f"(pid {os.getpid()})" in taken.message
