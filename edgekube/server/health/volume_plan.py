@@ -29,7 +29,7 @@ BACKUP_GRACE_SECONDS = 2 * 3600
 """A backup is overdue if it has been due for this time."""
 
 
-_BUSY: Mapping[str, VolumeStatus] = {"Move": "Moving", "Restore": "Restoring"}
+_BUSY: Mapping[str, VolumeStatus] = {"Move": "Moving", "Restore": "Restoring", "Import": "Restoring"}
 """The status of a volume while an action is in progress."""
 
 
