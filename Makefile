@@ -99,6 +99,7 @@ lint: $(VENV)/test.stamp
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports
 	tools/side-by-side '$(BIN)/mypy' '$(BIN)/python -m tools.generate --check && $(BIN)/python -m tools.stale_names'
+	$(BIN)/python -m tools.stale_commands
 
 ## Format the code, and fix the lint errors that ruff can fix.
 format: $(VENV)/test.stamp

@@ -225,8 +225,8 @@ class CommandParser(Parser):
             return build_parser(command).parse(rest)
         names = [each.word for each in subcommands_of(command)]
         if names and (word := split_command_name(words)[0]):
-            hint = habits.advice([*command.name.split(), *words])
-            hint = hint or suggestion(word, [*names, *(habits.KUBECTL_COMMANDS if command == ROOT else ())])
+            known = COMMAND_WORDS if command == ROOT else names
+            hint = "" if habits.advice([*command.name.split(), *words]) else suggestion(word, known)
             self.error(f'unknown {"command" if command == ROOT else "subcommand"} "{word}"{hint}')
         if {"-h", "--help"} & set(split_command(words)[0]):
             # While argparse parses intermixed arguments, it changes the attributes that the page shows.

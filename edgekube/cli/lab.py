@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 from edgekube.cli.commands import NOTHING, Command
 from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine.host import add_network, need_root
-from edgekube.cli.output import print_table
+from edgekube.cli.names import node_name, not_found, select
+from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.progress import Progress
 from edgekube.config.paths import LAB_STATE
@@ -180,7 +181,8 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         sudo edgekube lab list
         """,
     )
-    _add_lab_selection(parser, "status")
+    _add_lab_selection(parser, "list")
+    add_output(parser)
 
 
 def add_power(parser: argparse.ArgumentParser) -> None:
@@ -295,7 +297,10 @@ def _add_lab_selection(parser: argparse.ArgumentParser, action: str) -> None:
 def _add_machine(parser: argparse.ArgumentParser, action: str) -> None:
     _add_lab_selection(parser, action)
     parser.add_argument(
-        "machine", metavar="MACHINE", help="the machine's name, as shown by `edgekube lab list`"
+        "machine",
+        type=node_name,
+        metavar="MACHINE",
+        help="the machine's name, as shown by `edgekube lab list`",
     )
 
 
@@ -331,6 +336,8 @@ def _directory(options: argparse.Namespace) -> Path:
             )
         name = existing[0] if existing else NAME
     link = LABS / name
+    if options.name and options.action != "up" and not os.path.lexists(link):
+        raise not_found("lab", name, existing)
     return link.readlink() if link.is_symlink() else link
 
 
@@ -478,23 +485,22 @@ def run_list(options: argparse.Namespace) -> int:
     for machine in lab.topology.values():
         state = lab.machine(machine.name)
         running = lab.running(machine.name)
-        ready = (
-            ("True" if lab.ready(machine.name) else "False") if machine.name in lab.names and running else "-"
-        )
         rows.append(
-            [
-                machine.name,
-                machine.role,
-                ",".join(f"lan{cable.lan + 1}" for cable in machine.cables) or "-",
-                machine.address or "-",
-                "on" if running else "off",
-                state.link,
-                f"{state.loss:g}%",
-                f"{state.latency:g}ms",
-                ready,
-            ]
+            {
+                "machine": machine.name,
+                "role": str(machine.role),
+                "lan": [f"lan{cable.lan + 1}" for cable in machine.cables],
+                "address": machine.address,
+                "power": "on" if running else "off",
+                "cable": state.link,
+                "loss": f"{state.loss:g}%",
+                "latency": f"{state.latency:g}ms",
+                "ready": lab.ready(machine.name) if machine.name in lab.names and running else None,
+            }
         )
-    print_table(["MACHINE", "ROLE", "LAN", "ADDRESS", "POWER", "CABLE", "LOSS", "LATENCY", "READY"], rows)
+    print_records(options, rows, empty="The lab has no machines.")
+    if options.output:
+        return 0
     merge = sudo_command_line(
         "user", "kubeconfig", "--merge", "--data-dir", str(lab.server_paths.root.parent)
     )
@@ -506,42 +512,43 @@ def run_list(options: argparse.Namespace) -> int:
 
 def run_exec(options: argparse.Namespace) -> int:
     """Replace this process with a command on a simulated machine."""
-    directory = _selected_lab(options)
     if not options.command:
         raise UsageError(
             f"specify the command after two dashes: sudo edgekube lab exec {options.machine} -- COMMAND"
         )
-    line = _find(directory).command(options.machine, options.command)
+    line = _lab_of_machine(options).command(options.machine, options.command)
     os.chdir("/")
     os.execvp(line[0], line)  # noqa: S606 - replaces this process so that the terminal works
 
 
 def run_power(options: argparse.Namespace) -> int:
     """Turn a simulated machine off or on."""
-    directory = _selected_lab(options)
-    _find(directory).power(options.machine, options.state)
+    _lab_of_machine(options).power(options.machine, options.state)
     return 0
 
 
 def run_cable(options: argparse.Namespace) -> int:
     """Disconnect or reconnect a simulated machine."""
-    directory = _selected_lab(options)
-    _find(directory).link(options.machine, options.state)
+    _lab_of_machine(options).link(options.machine, options.state)
     return 0
 
 
 def run_loss(options: argparse.Namespace) -> int:
     """Set the packet loss of a simulated machine."""
-    directory = _selected_lab(options)
-    _find(directory).loss(options.machine, options.percent)
+    _lab_of_machine(options).loss(options.machine, options.percent)
     return 0
 
 
 def run_latency(options: argparse.Namespace) -> int:
     """Set the latency of a simulated machine."""
-    directory = _selected_lab(options)
-    _find(directory).latency(options.machine, round(options.delay * 1000, 6))
+    _lab_of_machine(options).latency(options.machine, round(options.delay * 1000, 6))
     return 0
+
+
+def _lab_of_machine(options: argparse.Namespace) -> "Lab":
+    lab = _find(_selected_lab(options))
+    select("machine", options.machine, lab.topology)
+    return lab
 
 
 def _find(directory: Path) -> "Lab":

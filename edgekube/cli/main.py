@@ -44,13 +44,13 @@ def _run_kubectl_command(words: Sequence[str]) -> int:
         ):
             _print_own_version()
         return kubectl.run(program, words, command=name)
-    if name and name not in {each.name for each in BUILT_IN}:
+    if name and name not in {"rollout", *(each.name for each in BUILT_IN)}:
         raise UsageError(
             f'"{name}" requires kubectl, which was not found on PATH.{habits.advice(["kubectl", *words])}\n'
             f"{kubectl.INSTALL_HINT}"
         )
     try:
-        return _run_own_command(["kubectl", *(words or ["--help"])])
+        return _run_own_command(words if name == "rollout" else ["kubectl", *(words or ["--help"])])
     except NotSupported as error:
         raise NotSupported(
             f'{error}\nkubectl was not found on PATH, and the built-in "{name}" supports only some of its '
@@ -60,8 +60,13 @@ def _run_kubectl_command(words: Sequence[str]) -> int:
 
 def _run_own_command(words: Sequence[str]) -> int:
     command, arguments = resolve(ROOT, words)
-    options = build_parser(command).parse(arguments)
-    return int(function_of(command, "run")(options))
+    try:
+        options = build_parser(command).parse(arguments)
+        return int(function_of(command, "run")(options))
+    except NotSupported as error:
+        message, _, rest = str(error).partition("\n")
+        hint = habits.advice([*command.name.split(), *arguments]) if arguments else ""
+        raise NotSupported(f"{message}{hint}\n{rest}".rstrip()) from error
 
 
 def _print_own_version() -> None:

@@ -3,11 +3,13 @@
 A name that does not exist is an error with a suggestion. It never results in an empty list.
 """
 
+import argparse
+import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from edgekube.api.errors import Forbidden
+from edgekube.api.errors import Forbidden, NotFound
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import Session
 from edgekube.lib.errors import suggestion
@@ -21,6 +23,9 @@ class Name(NamedTuple):
     kind: str
     namespace: str
     name: str
+
+    def __str__(self) -> str:
+        return "/".join(filter(None, self))
 
 
 def parse_name(text: str, kinds: Sequence[str] = (), *, namespace: str = "") -> Name:
@@ -44,13 +49,16 @@ def parse_name(text: str, kinds: Sequence[str] = (), *, namespace: str = "") -> 
 
 
 def node_name(text: str) -> str:
-    """Return the name in `pi1`, `node/pi1` or `Node pi1`. This is the argparse type of every node."""
-    if not text:
-        return text
+    """Return the name in `pi1`, `node/pi1` or `Node pi1`. The result is safe in a URL or a command line."""
     parsed = parse_name(text, ("node", "no", "board", "server"))
-    if parsed.namespace:
-        raise UsageError(f'"{text}" is not a valid node name')
+    if parsed.namespace or not re.fullmatch(r"[a-z0-9][-a-z0-9.]{0,252}", parsed.name):
+        raise UsageError(f'"{text}" is not a valid node name. To list the nodes, run: edgekube node list')
     return parsed.name
+
+
+def optional_node_name(text: str) -> str:
+    """Parse a node argument whose default is "", which argparse also passes to the type."""
+    return node_name(text) if text else ""
 
 
 def not_found(what: str, text: str, known: Iterable[str]) -> UsageError:
@@ -79,6 +87,25 @@ def select(what: str, text: str, known: Iterable[str], *, prefix: bool = False) 
     if len(matches) > 1:
         raise UsageError(f'{what} "{text}" is ambiguous. It matches {", ".join(matches[:MAX_LISTED_NAMES])}')
     return matches[0]
+
+
+def get_object(session: Session, collection: str, *, what: str, name: str) -> Any:
+    """Return an object of the collection at a URL path, or raise UsageError with similar names."""
+    if name:
+        with suppress(NotFound):
+            return session.get(f"{collection}/{name}")
+    known = []
+    with suppress(Forbidden):
+        known = session.names(collection)
+    raise not_found(what, name, known)
+
+
+def listed_namespace(session: Session, options: argparse.Namespace) -> str:
+    """Return the existing namespace that a listing covers, or "" with `--all-namespaces`."""
+    if options.all_namespaces:
+        return ""
+    require_namespace(session, session.namespace)
+    return session.namespace
 
 
 def require_namespace(session: Session, name: str) -> None:

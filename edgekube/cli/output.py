@@ -64,6 +64,8 @@ def print_records(options: argparse.Namespace, items: Sequence[Mapping[str, Any]
 
 def format_cell(value: object) -> str:
     """Format a value or a list of strings for a table."""
+    if value is None:
+        return "-"
     return (",".join(value) if isinstance(value, list) else str(value)) or "<none>"
 
 

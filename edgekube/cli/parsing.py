@@ -168,7 +168,8 @@ class Parser(argparse.ArgumentParser):
             return (word,)
         if value == "true":
             return (name,)
-        return (f"--no-{name[2:]}",) if f"--no-{name[2:]}" in self.flags else ()
+        negation = f"--no-{next((each for each in action.option_strings if each[1] == '-'), '')[2:]}"
+        return (negation,) if negation in self.flags else ()
 
 
 def arguments_of(parser: argparse.ArgumentParser) -> Sequence[argparse.Action]:

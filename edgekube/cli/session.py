@@ -112,6 +112,10 @@ class Session:
         """
         return self.client.get(path, query, accept=accept)
 
+    def patch(self, path: str, patch: Mapping[str, Any]) -> Any:
+        """Apply a JSON merge patch to the object at a URL path, and return the result."""
+        return self.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
+
     def names(self, path: str) -> list[str]:
         """Return the names of the objects in the collection at a URL path."""
         return [item["metadata"]["name"] for item in self.get(path, METADATA_LIST)["items"] or ()]

@@ -11,7 +11,8 @@ from edgekube.api.edge.join_tokens import NODE_NAMES, SERIALS, SERVER_TOKEN_SECO
 from edgekube.api.errors import NotFound
 from edgekube.cli.admin import etcd
 from edgekube.cli.commands import Command
-from edgekube.cli.output import print_table
+from edgekube.cli.names import not_found
+from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.cli.session import Session, open_server_session
 from edgekube.lib.clock import format_time, utcnow
@@ -125,6 +126,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         edgekube token list
         """,
     )
+    add_output(parser)
 
 
 def add_remove(parser: argparse.ArgumentParser) -> None:
@@ -139,7 +141,7 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
         edgekube token remove k3x9ab
         """,
     )
-    parser.add_argument("id", help="the token's ID, as shown by `edgekube token list`")
+    parser.add_argument("id", help="the whole token, or its ID from `edgekube token list`")
 
 
 def add_ca_hash(parser: argparse.ArgumentParser) -> None:
@@ -173,22 +175,29 @@ def run_ca_hash(options: argparse.Namespace) -> int:
 
 def run_remove(options: argparse.Namespace) -> int:
     """Delete a join token."""
+    # A whole token has the form edge1::HASH::ID.SECRET.
+    token_id = options.id.rpartition("::")[2].partition(".")[0].removeprefix("bootstrap-token-")
     with open_server_session(options) as session:
-        session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{options.id}")
-    print(f'token "{options.id}" deleted')
+        try:
+            session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{token_id}")
+        except NotFound as error:
+            raise not_found("token", token_id, (each["id"] for each in _list(session))) from error
+    print(f'token "{token_id}" deleted')
     return 0
 
 
 def run_list(options: argparse.Namespace) -> int:
     """List the join tokens."""
     with open_server_session(options) as session:
-        items = session.get(SECRETS, fieldSelector="type=bootstrap.kubernetes.io/token")["items"]
-    rows = [
-        _row(TokenTerms.parse(item.get("data") or {}), is_deleted="deletionTimestamp" in item["metadata"])
-        for item in items
-    ]
-    print_table(["ID", "STATUS", "EXPIRES", "USES", "BOARDS", "DESCRIPTION"], rows)
+        print_records(options, _list(session), empty="There are no join tokens.")
     return 0
+
+
+def _list(session: Session) -> list[dict[str, str]]:
+    return [
+        _record(TokenTerms.parse(item.get("data") or {}), is_deleted="deletionTimestamp" in item["metadata"])
+        for item in session.get(SECRETS, fieldSelector="type=bootstrap.kubernetes.io/token")["items"]
+    ]
 
 
 def _create_for_server(session: Session, options: argparse.Namespace) -> object:
@@ -264,13 +273,13 @@ def _terms(options: argparse.Namespace) -> dict[str, str]:
     return {USES: str(uses or ""), NODE_NAMES: ",".join(names), SERIALS: ",".join(serials)}
 
 
-def _row(terms: TokenTerms, *, is_deleted: bool) -> list[str]:
+def _record(terms: TokenTerms, *, is_deleted: bool) -> dict[str, str]:
     reason, _ = terms.unusable_reason(utcnow().timestamp()) or ("Active", "")
-    return [
-        terms.id,
-        "Deleted" if is_deleted else reason.removeprefix("Token"),
-        terms.fields.get("expiration") or "never",
-        "unlimited" if terms.uses is None else f"{len(terms.listed(USED_BY))}/{terms.uses}",
-        ",".join((*terms.listed(NODE_NAMES), *terms.listed(SERIALS))) or "any",
-        terms.fields.get("description", ""),
-    ]
+    return {
+        "id": terms.id,
+        "status": "Deleted" if is_deleted else reason.removeprefix("Token"),
+        "expires": terms.fields.get("expiration") or "never",
+        "uses": "unlimited" if terms.uses is None else f"{len(terms.listed(USED_BY))}/{terms.uses}",
+        "boards": ",".join((*terms.listed(NODE_NAMES), *terms.listed(SERIALS))) or "any",
+        "description": terms.fields.get("description", ""),
+    }

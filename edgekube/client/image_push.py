@@ -118,7 +118,7 @@ def wait_for_copies(client: RestClient, pushed: PushedImage, *, deadline: float)
         if (errors and 2 * len(errors) >= servers) or time.monotonic() >= deadline:
             raise TooFewCopies(
                 f"{pushed.spec.image} was pushed, but only {stored} of {servers or 1} servers store it. The "
-                f"servers keep trying to copy it. Check them with: kubectl get pushedimages{''.join(errors)}"
+                f"servers keep trying to copy it. Check them with: edgekube image list{''.join(errors)}"
             )
         time.sleep(POLL_SECONDS)
 

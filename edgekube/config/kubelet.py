@@ -4,8 +4,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from edgekube import __version__
 from edgekube.api.edge import node_ssh
 from edgekube.config.eviction_settings import EvictionSettings
+from edgekube.lib.version import package_version
 
 MOUNT_RECORDS = "network-volumes"
 PODS = "pods"
@@ -96,6 +98,7 @@ class KubeletConfig:
     ssh_ports: tuple[int, ...] = (node_ssh.DEFAULT_PORT,)
     """The loopback ports that API users can reach through the subresource `nodes/ssh`."""
     ssh_host_key_dir: Path = Path("/etc/ssh")
+    edgekube_version: str = field(default_factory=lambda: package_version() or __version__)
     kubelet_version: str = "v1.37.0+edgekube"
     relist_period: float = 60.0
     status_period: float = 300.0

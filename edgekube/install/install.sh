@@ -66,5 +66,12 @@ fi
 [ $# -gt 0 ] || { echo $result; exit 0; }
 edgekube install "$@"
 [ "$1" = server ] || for image in "$bundle"/images/*; do
-    [ ! -e "$image" ] || edgekube image import --other-architecture=skip "$image" >&2
+    [ -e "$image" ] || continue
+    # The agent loads the archives in this folder. It ignores the suffix .part, so it never reads a partial copy.
+    folder=$(edgekube config get data-dir)/agent/images
+    (umask 077 && mkdir -p "$folder")
+    cp "$image" "$folder/.part"
+    sync "$folder/.part"
+    mv "$folder/.part" "$folder/edgekube-bundle-$(basename "$image" .tar).tar"
+    sync "$folder"
 done

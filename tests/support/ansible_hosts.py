@@ -117,7 +117,7 @@ class Connection(ConnectionBase):
                 for at, each in hosts.items()
             ]
             is_list = "list" in arguments.get("argv", ())
-            output = json.dumps({"members": members}) if is_list else "uncordoned"
+            output = json.dumps({"items": members}) if is_list else "uncordoned"
             result |= {"rc": 0, "stdout": output, "stderr": ""}
         result["ansible_facts"] = result.get("ansible_facts", {}) | host.get("forged", {})
         return result

@@ -118,11 +118,6 @@ class Agent:
         yield Component("hardware", self.hardware.run)
         yield Component("offline", partial(self.offline.run, kubelet.workers, kubelet.budget))
         yield Component("kubelet", kubelet.run, after=self._wait_for_podman)
-        yield Component(
-            "image-commands",
-            partial(kubelet.image_commands.serve, self.options.data_dir),
-            after=self.started.wait,
-        )
         yield Component("local-api", self.local_api)
         yield Component("problems", partial(health.publish, self.problems, kubelet))
         yield until_done("heap", single_heap.keep_trimmed)

@@ -25,7 +25,6 @@ from edgekube.agent.kubelet.devices.manager import DeviceManager
 from edgekube.agent.kubelet.eviction.image_garbage_collection import ImageGc
 from edgekube.agent.kubelet.eviction.manager import EvictionManager
 from edgekube.agent.kubelet.eviction.signals import UsageMeter
-from edgekube.agent.kubelet.images.commands import ImageCommands
 from edgekube.agent.kubelet.images.imported import ImportedImages
 from edgekube.agent.kubelet.images.manager import NodeImages
 from edgekube.agent.kubelet.images.pull_records import PulledImages
@@ -131,7 +130,6 @@ class KubeletAssembly:
             events=self._events,
             budget=self._budget,
             devices=self._devices,
-            image_commands=self._image_commands,
             system_pods=self._system_pods,
             pod_workers=self._pod_workers,
             static=self._static,
@@ -339,6 +337,7 @@ class KubeletAssembly:
             self._runtime.images,
             self._config.images_dir,
             catalog_file=self._config.imported_images,
+            pods=lambda: self._known.image_users_if_loaded(),
             on_loaded=lambda: self._changes.images_loaded(),
             problems=self._hooks.problems,
         )
@@ -635,16 +634,6 @@ class KubeletAssembly:
             metrics=self._new_metrics_reporter().report,
             archives=lambda request, stream: self._local_volumes.load().serve_archive(request, stream),
             clock=self._clock,
-        )
-
-    @cached_property
-    def _image_commands(self) -> ImageCommands:
-        return ImageCommands(
-            self._runtime.images,
-            self._imported,
-            pods=self._known.image_users,
-            containers=self._containers.all,
-            on_removed=self._status_changed.set,
         )
 
     @cached_property

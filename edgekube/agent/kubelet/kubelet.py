@@ -14,7 +14,6 @@ from edgekube.agent.kubelet.admission.admitter import PodAdmission
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
 from edgekube.agent.kubelet.containers.freeze import Freezer
 from edgekube.agent.kubelet.devices.manager import DeviceManager, PrepareClaimed
-from edgekube.agent.kubelet.images.commands import ImageCommands
 from edgekube.agent.kubelet.offline.fencing import FenceDependencies
 from edgekube.agent.kubelet.pod.status_checkpoint import StatusCheckpoint
 from edgekube.agent.kubelet.pod.worker import PodWorker
@@ -82,7 +81,6 @@ class Kubelet:
         events: EventRecorder,
         budget: BudgetMeter,
         devices: DeviceManager,
-        image_commands: ImageCommands,
         system_pods: SystemPods,
         pod_workers: PodWorkers,
         static: StaticPods,
@@ -99,7 +97,6 @@ class Kubelet:
         self.events = events
         self.budget = budget
         self.devices = devices
-        self.image_commands = image_commands
         self.system_pods = system_pods
         self._pod_workers = pod_workers
         self._static = static

@@ -24,6 +24,8 @@ EXPIRY_ANNOTATION = "edgekube.io/certificate-expiry"
 """The Node annotation with the time at which the node's newest certificates expire, in RFC 3339 format."""
 ANNOTATIONS = frozenset({KEY_ANNOTATION, SERIAL_ANNOTATION, TOKEN_ANNOTATION, EXPIRY_ANNOTATION})
 """The annotations that are set when a board joins. The node is not allowed to change them."""
+VERSION_ANNOTATION = "edgekube.io/version"
+"""The Node annotation with the version of edgekube that the agent runs."""
 FIRMWARE_ANNOTATION = "edgekube.io/firmware"
 """The Node annotation with the version of the board's firmware."""
 REBOOT_ANNOTATION = "edgekube.io/reboot"

@@ -1,7 +1,6 @@
 """Implement `edgekube admin certificate`, which lists and rotates the certificates and CAs of a cluster."""
 
 import argparse
-import json
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -14,7 +13,7 @@ from edgekube.api.errors import Conflict
 from edgekube.cli.commands import Command
 from edgekube.cli.hints import repeat_with_sudo
 from edgekube.cli.machine.server_directory import server_directory
-from edgekube.cli.output import print_table
+from edgekube.cli.output import add_output, print_data, print_table
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.cli.session import open_server_session
 from edgekube.config.paths import CERTIFICATES_PATH, ServerPaths
@@ -78,7 +77,7 @@ def add_check(parser: argparse.ArgumentParser) -> None:
         edgekube admin certificate check -o json
         """,
     )
-    parser.add_argument("-o", "--output", choices=("json",), help="the output format (default: a table)")
+    add_output(parser)
 
 
 def add_rotate(parser: argparse.ArgumentParser) -> None:
@@ -186,8 +185,7 @@ def _status(options: argparse.Namespace) -> dict[str, Any]:
 def run_check(options: argparse.Namespace) -> int:
     """Print the certificates of the servers and nodes, and the state of a CA rotation."""
     status = _status(options)
-    if options.output:
-        print(json.dumps(status, indent=4))
+    if print_data(options, status):
         return 0
     servers = status["servers"]
     print_table(

@@ -1,13 +1,13 @@
 """Implement `edgekube admin etcd`, which lists the etcd members or removes a server."""
 
 import argparse
-import json
 import time
 from typing import Any
 
 from edgekube.api.errors import NotFound
 from edgekube.cli.commands import Command
-from edgekube.cli.output import print_table
+from edgekube.cli.names import parse_name
+from edgekube.cli.output import add_output, print_listing
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session, open_server_session
@@ -52,7 +52,6 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         edgekube admin etcd list --wait 3 --timeout 5m
         """,
     )
-    parser.add_argument("-o", "--output", choices=("json",), help="the output format (default: a table)")
     parser.add_argument(
         "--wait",
         type=int,
@@ -66,6 +65,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout", type=duration, default="120s", metavar="DURATION", help="the maximum time for `--wait`"
     )
+    add_output(parser)
 
 
 def add_remove(parser: argparse.ArgumentParser) -> None:
@@ -86,10 +86,8 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
 
 def run_remove(options: argparse.Namespace) -> int:
     """Remove one server from the cluster."""
-    if not options.name:
-        raise UsageError("specify the server to remove: edgekube admin etcd remove NAME")
     with open_server_session(options) as session:
-        call(session, "leave", options.name)
+        call(session, "leave", parse_name(options.name, ("server", "node")).name)
     print(f'server "{options.name}" removed. Erase its disk, which still holds the keys of the cluster')
     print("If the disk is lost or stolen, run: sudo edgekube admin certificate rotate-ca --overlap 0")
     return 0
@@ -99,10 +97,9 @@ def run_list(options: argparse.Namespace) -> int:
     """List the etcd members."""
     with Progress("Waiting for the members of etcd"):
         members = _wait(options) if options.wait else _members(options)
-    if options.output:
-        print(json.dumps({"members": members}, indent=4))
-    else:
-        print_table(HEADER, [_row(member) for member in members])
+    print_listing(
+        options, members, HEADER, [_row(member) for member in members], empty="etcd has no members."
+    )
     return 0
 
 

@@ -4,7 +4,7 @@ import argparse
 import json
 
 from edgekube.cli.commands import Command
-from edgekube.cli.output import print_table
+from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import open_server_session
@@ -35,13 +35,14 @@ def add_status(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        An asterisk marks the key that encrypts new Secrets.
+        The active key encrypts new Secrets.
         """,
         examples="""
         # List the keys
         edgekube admin secrets-encrypt status
         """,
     )
+    add_output(parser)
 
 
 def add_rotate_keys(parser: argparse.ArgumentParser) -> None:
@@ -63,9 +64,8 @@ def run_status(options: argparse.Namespace) -> int:
     """List the encryption keys."""
     with open_server_session(options) as session:
         keys = session.get(ENCRYPTION_PATH)["keys"]
-    print("Encryption Status: Enabled")
-    rows = [["*" if not number else "", "AES-GCM", name] for number, name in enumerate(keys)]
-    print_table(["ACTIVE", "KEY TYPE", "NAME"], rows)
+    items = [{"name": name, "type": "AES-GCM", "active": not number} for number, name in enumerate(keys)]
+    print_records(options, items, empty="The server has no keys.")
     return 0
 
 

@@ -2,14 +2,13 @@
 
 import argparse
 
-from edgekube.cli.commands import LINUX, Command
+from edgekube.cli.commands import Command
 from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
-    Command("push", "upload an image to the cluster, so that nodes need no registry", "image.push"),
-    Command("import", "import images from archives", "image.local", needs=LINUX),
-    Command("list", "list the images of the node", "image.local", needs=LINUX),
-    Command("remove", "remove images from the node", "image.local", needs=LINUX),
+    Command("push", "upload an image from Docker, podman or an archive", "image.push", aliases=("add",)),
+    Command("list", "list the pushed images, or the images on a node", "image.manage"),
+    Command("remove", "delete pushed images", "image.manage"),
 )
 
 
@@ -18,17 +17,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        These commands let pods run images without a registry. `push` uploads an image to the cluster, from
-        any computer. The others need root, and act on this machine's node or on all nodes of a lab.
+        These commands let pods run images without a registry, and work on any computer that has a kubeconfig.
+        If a node uses Docker or cannot reach a server, copy an archive to its folder
+        `/var/lib/edgekube/agent/images` instead.
         """,
         examples="""
         # Upload an image from Docker or podman to the cluster
         edgekube image push myapp:1
-
-        # Import an image that `podman save` wrote into this machine's node
-        sudo edgekube image import app.tar
-
-        # List the node's images
-        sudo edgekube image ls
         """,
     )

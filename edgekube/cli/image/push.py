@@ -1,9 +1,7 @@
-"""Implement `edgekube image push`, which uploads a container image to the cluster's servers.
-
-The other subcommands of `edgekube image` act on one node, and are in `edgekube.cli.image.local`.
-"""
+"""Implement `edgekube image push`, which uploads a container image to the cluster's servers."""
 
 import argparse
+import re
 import shutil
 import subprocess
 import sys
@@ -13,13 +11,14 @@ from pathlib import Path
 
 from edgekube.agent.kubelet.images.reference import invalid_reference_reason
 from edgekube.api.errors import Forbidden
+from edgekube.cli.names import require_namespace
 from edgekube.cli.parsing import UsageError, add_namespace, deadline_after, describe, duration
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import METADATA_LIST, Session, open_server_session
 from edgekube.cli.terminal import escape_controls
 
+ARCHIVE_NAME = re.compile(r"\.(tar(\.\w+)?|tgz|tbz|tzst)$")
 ENGINES = ("docker", "podman")
-METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 
 
 def add_push(parser: argparse.ArgumentParser) -> None:
@@ -38,11 +37,13 @@ def add_push(parser: argparse.ArgumentParser) -> None:
         # Push one image for 64-bit and 32-bit boards
         edgekube image push myapp:1 --archive arm64.tar --archive armv7.tar
 
-        # List the pushed images
-        kubectl get pushedimages
+        # Push the image in an archive under the name that it has there
+        edgekube image push myapp.tar
         """,
     )
-    parser.add_argument("image", metavar="IMAGE", help="the name of the image, such as myapp:1")
+    parser.add_argument(
+        "image", metavar="IMAGE", help="the name of the image, such as myapp:1, or an archive"
+    )
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
         "--archive",
@@ -75,9 +76,13 @@ def run_push(options: argparse.Namespace) -> int:
     from edgekube.lib.oci.image_layout import build_layout  # noqa: PLC0415
 
     image = options.image
+    if not options.archive and ARCHIVE_NAME.search(image):
+        options.archive = [image]
+        image = _name_in(Path(image))
     if problem := "the name contains a digest" if "@" in image else invalid_reference_reason(image):
         raise UsageError(f"cannot push {image}: {problem}. Use a name with a tag, such as myapp:1")
     with open_server_session(options) as session, tempfile.TemporaryDirectory(prefix="edgekube-") as name:
+        require_namespace(session, session.namespace)
         folder = Path(name)
         archives = [_archive_path(file, folder) for file in options.archive]
         archives = archives or [
@@ -112,6 +117,22 @@ def run_push(options: argparse.Namespace) -> int:
         )
     )
     return 0
+
+
+def _name_in(archive: Path) -> str:
+    """Return the name of the only image in an archive."""
+    from edgekube.lib.oci.saved_images import read_images  # noqa: PLC0415 - slow to import
+
+    try:
+        names = {name for image in read_images(archive) for name in image.names}
+    except ValueError as error:
+        raise UsageError(f"cannot push {archive}: {error}") from error
+    if len(names) != 1:
+        raise UsageError(
+            f"the archive names {', '.join(sorted(names)) or 'no image'}. Choose one name: "
+            f"edgekube image push IMAGE --archive {archive}"
+        )
+    return names.pop()
 
 
 def _archive_path(file: str, folder: Path) -> Path:

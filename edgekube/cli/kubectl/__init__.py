@@ -27,9 +27,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        If kubectl is installed, edgekube runs it with the cluster's kubeconfig. Otherwise, only the built-in
-        subcommands below work. You can omit the word `kubectl`, except before `certificate`, `config` and
-        `rollout`.
+        If kubectl is installed, edgekube runs it with the cluster's kubeconfig. Otherwise, only `rollout` and
+        the built-in subcommands below work. You can omit the word `kubectl`, except before `certificate` and
+        `config`.
         """,
         examples="""
         # List the pods of all namespaces

@@ -19,6 +19,7 @@ from edgekube.api.errors import (
 )
 from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.cli.names import node_name
 from edgekube.cli.parsing import UsageError, deadline_after, describe, duration
 from edgekube.cli.session import Session, open_server_session
 
@@ -69,7 +70,7 @@ def add_uncordon(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_nodes(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("node", nargs="+", metavar="NODE", type=_node_name, help="the names of the nodes")
+    parser.add_argument("node", nargs="+", metavar="NODE", type=node_name, help="the names of the nodes")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -103,13 +104,6 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="how long to wait for each node to be drained (default: no limit)",
     )
-
-
-def _node_name(word: str) -> str:
-    kind, _, name = word.rpartition("/")
-    if kind not in {"", "no", "node", "nodes"}:
-        raise argparse.ArgumentTypeError(f"expected the name of a node, got {word!r}")
-    return name
 
 
 def run_cordon(options: argparse.Namespace) -> int:
@@ -264,9 +258,7 @@ def _set_unschedulable(session: Session, nodes: Sequence[str], *, unschedulable:
         already = bool(session.get(session.path(ref)).get("spec", {}).get("unschedulable")) == unschedulable
         if not already:
             patch = {"spec": {"unschedulable": unschedulable or None}}
-            session.client.send(
-                "PATCH", session.path(ref), patch, content_type="application/merge-patch+json"
-            )
+            session.patch(session.path(ref), patch)
         print(
             f"{ref} {'already ' if already else ''}{'cordoned' if unschedulable else 'uncordoned'}",
             flush=True,

@@ -15,6 +15,7 @@ from edgekube.install import settings
 from edgekube.install.local import installation
 from edgekube.install.local.uninstall import plan_program_removal, plan_uninstall
 from edgekube.install.steps import Action
+from edgekube.lib.version import package_version
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -68,7 +69,7 @@ def run(options: argparse.Namespace) -> int:
                 "If the cluster still lists this node, run this on a server: edgekube "
                 f"node remove {member.node_name}"
             )
-        if installation.package_version():
+        if package_version():
             print("To remove the program as well, run: sudo apt-get purge --autoremove edgekube")
     return 0
 

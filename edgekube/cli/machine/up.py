@@ -100,9 +100,9 @@ def run(options: argparse.Namespace) -> int:
     else:
         print(f"\nThe cluster is ready. To stop it, run: {sudo_command_line('down', *data_dir_flags)}")
     if cluster.sandbox and cluster.offline:
-        command = sudo_command_line("image", "import", "FILE", *data_dir_flags)
+        command = command_line("image", "push", "IMAGE")
         print(
-            f"The cluster has no internet access and cannot pull images. To import an image, run: {command}"
+            f"The cluster has no internet access and cannot pull images. To upload an image, run: {command}"
         )
     if endpoint is not None and (cluster.publish_address or not cluster.sandbox):
         print_demo_url(endpoint)

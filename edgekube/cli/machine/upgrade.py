@@ -25,6 +25,7 @@ from edgekube.install.firmware import trial_gate
 from edgekube.install.local import installation
 from edgekube.install.settings import SERVER
 from edgekube.install.steps import ProvisionError, output_of
+from edgekube.lib.version import package_version
 
 DEFAULT_TIMEOUT_SECONDS = 300.0
 SETTLE_SECONDS = 30.0
@@ -97,7 +98,7 @@ def run(options: argparse.Namespace) -> int:
         return _check_health(options.timeout, is_offline=options.offline)
     if not options.source.exists():
         raise UsageError(f"{options.source} does not exist")
-    if not installation.package_version() or not installation.is_installed():
+    if not package_version() or not installation.is_installed():
         raise UsageError(
             "this command needs services that were installed from the Debian package. For other "
             "installations, see docs/how-to/upgrade.md"

@@ -1,7 +1,7 @@
-"""The `edgekube node` subcommands, which reach the SSH server of a node through the agent's connection.
+"""The `edgekube node` subcommands, which manage the cluster's nodes and prepare their SD cards.
 
-OpenSSH performs the login. `ssh` builds the OpenSSH options that run `proxy` as the ProxyCommand, and `proxy`
-relays the connection through the API server's subresource `nodes/ssh`. Read `proxy` first.
+Each subcommand has its own module. `ssh` builds the OpenSSH options that run `proxy` as the ProxyCommand, and
+`proxy` relays the connection through the API server's subresource `nodes/ssh`.
 """
 
 import argparse
@@ -10,7 +10,7 @@ from edgekube.cli.commands import LINUX, NOTHING, Command
 from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
-    Command("list", "list the cluster's boards and the boards that wait for approval", "node.list_nodes"),
+    Command("list", "list the nodes with their usage, and the boards that wait to join", "node.list_nodes"),
     Command("approve", "allow waiting boards to join the cluster", "node.approve"),
     Command("deny", "reject the join requests of waiting boards", "node.deny", aliases=("reject",)),
     Command("remove", "remove boards from the cluster and revoke their certificates", "node.remove"),
@@ -26,6 +26,7 @@ SUBCOMMANDS = (
         "node.try_boot",
         needs=LINUX,
     ),
+    Command("reboot", "reboot a node", "node.reboot", aliases=("restart",)),
     Command("ssh", "log in to a node through its connection to the server", "node.ssh"),
     Command("ssh-config", "print the settings for ssh, scp and rsync", "node.ssh"),
     Command("proxy", "connect standard input and output to a node's SSH server", "node.proxy"),
@@ -37,15 +38,17 @@ def add(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        These commands use the connection that the node's agent already has to the server, so the node needs
-        no open port. You need the ClusterRole `edgekube:node-ssh` or `cluster-admin`, and an account on the
-        node.
+        `prepare` and `try-boot` work on an SD card or on the board that runs the command. The others work on
+        any computer that has a kubeconfig. To add a node, prepare its card or run `edgekube install` on it.
         """,
         examples="""
-        # Log in to a node
-        edgekube node ssh pi@shop-17
+        # List the nodes, and the boards that wait for approval
+        edgekube node list
 
-        # Print the settings that let ssh, scp and rsync reach shop-17.edgekube
-        edgekube node ssh-config
+        # Admit the board that shows this verification code
+        edgekube node approve 7AYU-7XXK
+
+        # Log in to a node, even if it is behind NAT
+        edgekube node ssh pi@shop-17
         """,
     )

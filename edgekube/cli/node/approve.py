@@ -106,9 +106,7 @@ def run(options: argparse.Namespace) -> int:
             if annotations := _approval_annotations(session, application, name=name, options=options):
                 version = application.tree["metadata"]["resourceVersion"]
                 patch = {"metadata": {"resourceVersion": version, "annotations": annotations}}
-                application = Application(
-                    session.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
-                )
+                application = Application(session.patch(path, patch))
             if not application.conditions:
                 set_decision(
                     session, application, condition="Approved", message="Approved by edgekube node approve."

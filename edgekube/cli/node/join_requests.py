@@ -9,6 +9,7 @@ from typing import Any
 
 from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import normalized, printable
+from edgekube.cli.names import parse_name
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import Session
 
@@ -80,6 +81,9 @@ def select_application(applications: Sequence[Application], word: str) -> Applic
         NotWaiting: No request matches.
         UsageError: Several requests match.
     """
+    word = (
+        parse_name(word, ("node", "board", "csr", "certificatesigningrequest")).name if "/" in word else word
+    )
     # Match codes first, because an attacker could use another board's code as its name.
     found = [each for each in applications if normalized(each.code) == normalized(word)] or [
         each for each in applications if word and word in {each.name, each.requested_name, each.request}

@@ -7,14 +7,27 @@ from typing import Any
 from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import printable
 from edgekube.api.errors import Forbidden
+from edgekube.cli.names import node_name, not_found, select
 from edgekube.cli.node.join_requests import Application, list_applications
 from edgekube.cli.node.stranded_volumes import find_stranded
-from edgekube.cli.output import as_json, as_yaml, print_table
+from edgekube.cli.output import add_output, format_cell, print_data, print_table
 from edgekube.cli.parsing import describe
-from edgekube.cli.session import open_server_session
+from edgekube.cli.session import Session, open_server_session
 
 BOARDS = "/apis/edgekube.io/v1/boards"
-FORMATS = {"json": as_json, "yaml": as_yaml}
+UNKNOWN = "<unknown>"
+COLUMNS = ("NAME", "STATUS", "VERSION", "ADDRESS", "CPU", "MEMORY", "DISK", "TEMP", "PROBLEMS")
+WIDE_COLUMNS = ("SERIAL", "MODEL", "NETWORK", "WEAR", "DATA(today)", "DATA(month)", "WRITTEN(today)")
+WAITING_COLUMNS = ("NAME", "CODE", "SERIAL", "MODEL", "ADDRESS", "MESSAGE")
+USAGE_COLUMNS = {
+    "CPU": ("cpuPercent", "%"),
+    "MEMORY": ("memoryPercent", "%"),
+    "DISK": ("diskPercent", "%"),
+    "TEMP": ("temperatureCelsius", "C"),
+    "NETWORK": ("networkKbps", "kbit/s"),
+    "WEAR": ("flashWearPercent", "%"),
+}
+"""For each column, the field of a Board's `usage` and its unit."""
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -22,25 +35,31 @@ def add(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        The first table shows the boards that have joined, with their problems. The second shows the waiting
-        boards, with the verification codes for `edgekube node approve`.
+        The first table shows the nodes with their edgekube version, usage and problems. The second shows the
+        waiting boards, with the verification codes for `edgekube node approve`.
 
-        The JSON and YAML formats also list the volumes whose data is on each board.
+        `-o wide` adds the hardware, the wear of the SD card, and the network data and flash writes with their
+        budgets. The values of a metered node can be 5 minutes old, or 30 minutes if it is over its budget.
+        JSON and YAML also list the volumes whose data is on each node.
         """,
         examples="""
-        # List all boards
-        edgekube node list
+        # Show the busiest nodes first
+        edgekube node list --sort-by cpu
 
         # List the waiting boards for a script
         edgekube node list --waiting -o json
         """,
     )
-    parser.add_argument("-o", "--output", choices=tuple(FORMATS), help="the output format (default: tables)")
+    parser.add_argument("names", nargs="*", type=node_name, metavar="NAME", help="show only these nodes")
+    add_output(parser, "wide")
     parser.add_argument(
-        "-l",
-        "--selector",
-        default="",
-        help="filter the joined boards by this label selector (default: all boards)",
+        "-l", "--selector", default="", help="a label selector, such as site=barn (default: all nodes)"
+    )
+    parser.add_argument(
+        "--sort-by",
+        choices=("cpu", "memory", "disk"),
+        metavar="METRIC",
+        help="sort the nodes by this metric, in descending order (default: sort by name)",
     )
     parser.add_argument(
         "--waiting", action="store_true", help="show only boards that are waiting for approval"
@@ -48,34 +67,47 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the boards that have joined and the boards that are waiting for approval."""
+    """Print the nodes, and the boards that are waiting for approval."""
     with open_server_session(options) as session:
         items = [] if options.waiting else session.get(BOARDS, labelSelector=options.selector)["items"]
-        try:
-            waiting = [
-                _waiting_board_entry(each) for each in list_applications(session) if not each.conditions
-            ]
-        except Forbidden:
-            if options.waiting:
-                raise
-            waiting = []
-            print(
-                "You do not have permission to list the boards that are waiting for approval.",
-                file=sys.stderr,
-            )
+        if options.selector and not items:
+            labels = (each["metadata"].get("labels", {}) for each in session.get(BOARDS)["items"])
+            known = [f"{key}={value}" for each in labels for key, value in each.items()]
+            raise not_found("node with the label", options.selector, known)
+        waiting = _waiting_boards(session, options)
         joined = [_joined_board_entry(item) for item in items]
-        if options.output and joined:
+        if options.names:
+            for name in options.names:
+                select("node", name, (each["name"] for each in (*joined, *(waiting or ()))))
+            joined = [each for each in joined if each["name"] in options.names]
+            waiting = waiting and [each for each in waiting if each["name"] in options.names]
+        if options.output in {"json", "yaml"} and joined:
             by_name = {each["name"]: each for each in joined}
             for volume in find_stranded(session, by_name):
                 by_name[volume.node]["volumes"].append(volume.name)
-    if options.output:
-        sys.stdout.write(FORMATS[options.output]({"members": joined, "waiting": waiting}))
-        return 0
+    joined.sort(key=lambda node: -node["usage"].get(f"{options.sort_by}Percent", 0))
+    if not print_data(options, {"items": joined, "waiting": waiting}):
+        _print_tables(joined, waiting or [], is_wide=options.output == "wide")
+    return 0
+
+
+def _waiting_boards(session: Session, options: argparse.Namespace) -> list[dict[str, Any]] | None:
+    """Return the boards that wait for approval, or None if the user may not list them."""
+    try:
+        return [_waiting_board_entry(each) for each in list_applications(session) if not each.conditions]
+    except Forbidden:
+        if options.waiting:
+            raise
+        print("You do not have permission to list the boards that are waiting for approval.", file=sys.stderr)
+        return None
+
+
+def _print_tables(joined: list[dict[str, Any]], waiting: list[dict[str, Any]], *, is_wide: bool) -> None:
     if joined:
-        _print(joined, ("name", "status", "serial", "model", "address", "problems"))
+        _print([_cells(node) for node in joined], (*COLUMNS, *(WIDE_COLUMNS if is_wide else ())))
     if waiting:
         print(("\n" if joined else "") + "Waiting for approval:")
-        _print(waiting, ("name", "code", "serial", "model", "address", "message"))
+        _print([{key.upper(): value for key, value in each.items()} for each in waiting], WAITING_COLUMNS)
         pin = " [--pin PIN]" if any(each["needsPin"] for each in waiting) else ""
         print(
             "\nCheck that the board shows the same code as this table, then run: edgekube node "
@@ -85,15 +117,18 @@ def run(options: argparse.Namespace) -> int:
             print("If the board replaces an existing node, add: --name NODE --replace")
     if not joined and not waiting:
         print("No boards found.", file=sys.stderr)
-    return 0
 
 
 def _joined_board_entry(board: dict[str, Any]) -> dict[str, Any]:
     return {
         "name": board["metadata"]["name"],
-        **{field: board.get(field, "") for field in ("status", "serial", "model", "address")},
+        **{field: board.get(field, "") for field in ("status", "version", "serial", "model", "address")},
         "problems": [each["reason"] for each in board.get("problems", ())],
         "volumes": [],
+        "unschedulable": board.get("unschedulable", False),
+        # The last metrics of an offline node are out of date.
+        "usage": board.get("usage", {}) if board["status"] in {"Ready", "NotReady"} else {},
+        **{field: board.get(field) for field in ("dataBudgetBytes", "flashBudgetBytes")},
     }
 
 
@@ -112,11 +147,23 @@ def _waiting_board_entry(application: Application) -> dict[str, Any]:
     }
 
 
-def _print(rows: list[dict[str, Any]], fields: tuple[str, ...]) -> None:
-    print_table(
-        [field.upper() for field in fields], [[_cell(row[field]) for field in fields] for row in rows]
-    )
+def _cells(node: dict[str, Any]) -> dict[str, Any]:
+    usage = node["usage"]
+    cells = {key.upper(): value for key, value in node.items()}
+    for column, (field, unit) in USAGE_COLUMNS.items():
+        cells[column] = f"{usage[field]}{unit}" if field in usage else UNKNOWN
+    return cells | {
+        "STATUS": node["status"] + (",SchedulingDisabled" if node["unschedulable"] else ""),
+        "DATA(today)": _format_budget_usage(usage.get("dataTodayBytes"), node["dataBudgetBytes"]),
+        "DATA(month)": _format_budget_usage(usage.get("dataMonthBytes"), None),
+        "WRITTEN(today)": _format_budget_usage(usage.get("flashTodayBytes"), node["flashBudgetBytes"]),
+    }
 
 
-def _cell(value: str | list[str]) -> str:
-    return printable(value if isinstance(value, str) else ",".join(value), 500) or "<none>"
+def _format_budget_usage(used: int | None, budget: int | None) -> str:
+    """Format a byte count as `1.2MB`, or as `1.2MB/50MB` if there is a data or flash write budget."""
+    return (UNKNOWN if used is None else f"{used / 1e6:.1f}MB") + (f"/{budget / 1e6:g}MB" if budget else "")
+
+
+def _print(rows: list[dict[str, Any]], columns: tuple[str, ...]) -> None:
+    print_table(columns, [[printable(format_cell(row[column]), 500) for column in columns] for row in rows])

@@ -6,7 +6,6 @@ node's host keys to that file before it relays the greeting, so OpenSSH can veri
 
 import argparse
 import contextlib
-import re
 import sys
 import threading
 import time
@@ -14,11 +13,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from edgekube.api.edge import node_ssh
-from edgekube.api.errors import ServiceUnavailable, Timeout
+from edgekube.api.errors import Forbidden, NotFound, ServiceUnavailable, Timeout
+from edgekube.cli.names import node_name, select
 from edgekube.cli.parsing import UsageError, argument_type, describe, duration
-from edgekube.cli.session import open_server_session
+from edgekube.cli.session import Session, open_server_session
 from edgekube.client.errors import Unreachable
-from edgekube.client.rest import RestClient
 from edgekube.client.websocket import ERROR, STDERR, STDOUT, CommandStream
 from edgekube.config.values import port_number
 from edgekube.lib.errors import EdgekubeError
@@ -28,7 +27,6 @@ from edgekube.lib.formats.decoding import decode_json
 HOST_KEY_ALIAS = "edgekube-node"
 """The host name in the known_hosts files. Each node has its own file, so the name can be the same."""
 KNOWN_HOSTS_HEADER = b"# edgekube replaces this file at each connection.\n"
-NAME = re.compile(r"[a-z0-9][-a-z0-9.]{0,252}")
 RETRY_SECONDS = 1.0
 
 
@@ -76,18 +74,11 @@ def add_wait(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def checked_name(name: str) -> str:
-    """Return a node name. Raise UsageError if it is invalid, because it becomes part of a command line."""
-    if not NAME.fullmatch(name):
-        raise UsageError(f"{name!r} is not a valid node name. To list the nodes, run: edgekube get nodes")
-    return name
-
-
 def run(options: argparse.Namespace) -> int:
     """Relay standard input and output until the SSH server or the API server closes the connection."""
-    name = checked_name(options.name.removesuffix(options.suffix))
+    name = node_name(options.name.removesuffix(options.suffix))
     with open_server_session(options) as session:
-        stream = _open_stream(session.client, name, port=options.port, wait=options.wait)
+        stream = _open_stream(session, name, port=options.port, wait=options.wait)
         with contextlib.closing(stream):
             messages = iter(stream)
             channel, data = next(messages, (ERROR, b""))
@@ -100,11 +91,17 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-def _open_stream(client: RestClient, name: str, *, port: int, wait: float) -> CommandStream:
+def _open_stream(session: Session, name: str, *, port: int, wait: float) -> CommandStream:
     deadline = time.monotonic() + wait
     while True:
         try:
-            return CommandStream(client, f"/api/v1/nodes/{name}/{node_ssh.SUBRESOURCE}", {"port": str(port)})
+            return CommandStream(
+                session.client, f"/api/v1/nodes/{name}/{node_ssh.SUBRESOURCE}", {"port": str(port)}
+            )
+        except NotFound:
+            with contextlib.suppress(Forbidden):
+                select("node", name, session.names("/api/v1/nodes"))
+            raise
         except (ServiceUnavailable, Timeout, Unreachable):
             if time.monotonic() >= deadline:
                 raise

@@ -10,11 +10,11 @@ from edgekube.api.edge.board_annotations import KEY_ANNOTATION, TOKEN_ANNOTATION
 from edgekube.api.edge.join_tokens import NODE_NAMES, SECRET_TYPE, TokenTerms
 from edgekube.api.errors import Forbidden, NotFound
 from edgekube.cli.confirmation import confirm
+from edgekube.cli.names import get_object, node_name
 from edgekube.cli.node.stranded_volumes import find_stranded, stranded_table
-from edgekube.cli.parsing import UsageError, argument_type, describe
+from edgekube.cli.parsing import describe
 from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.token import SECRETS
-from edgekube.config.values import node_name
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -39,7 +39,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "names",
         nargs="+",
-        type=argument_type(node_name),
+        type=node_name,
         metavar="NAME",
         help="the names of the nodes to remove",
     )
@@ -61,9 +61,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Remove the named boards from the cluster."""
-    if not all(options.names):
-        raise UsageError("a board's name must not be empty")
     with open_server_session(options) as session:
+        for name in () if options.ignore_not_found else options.names:
+            get_object(session, "/api/v1/nodes", what="node", name=name)
         if not _confirm_volumes(session, options):
             return 1
         for name in options.names:
@@ -125,7 +125,7 @@ def _remove(session: Session, name: str) -> None:
     if meta.get("finalizers"):
         # Finalizers delay the Node's deletion. Remove the key so that the board loses access immediately.
         patch = {"metadata": {"annotations": {KEY_ANNOTATION: None}}}
-        session.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
+        session.patch(path, patch)
     session.client.request("DELETE", path)
     print(f'board "{name}" removed')
     if token := meta.get("annotations", {}).get(TOKEN_ANNOTATION):

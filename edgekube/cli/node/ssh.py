@@ -14,7 +14,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from edgekube.cli.node.proxy import HOST_KEY_ALIAS, add_wait, checked_name
+from edgekube.cli.names import node_name
+from edgekube.cli.node.proxy import HOST_KEY_ALIAS, add_wait
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.session import kubeconfig_files, missing_kubeconfig_message
 from edgekube.client import kubeconfig
@@ -41,6 +42,8 @@ def add_ssh(parser: argparse.ArgumentParser) -> None:
         The command runs `ssh`, which logs in with your usual key or password. It accepts only the host keys
         that the node's agent reports. The arguments after `--` are passed to `ssh`, and can be options or a
         command. The session ends if the agent or the server restarts.
+
+        The node needs no open port. You need the ClusterRole `edgekube:node-ssh` or `cluster-admin`.
         """,
         examples="""
         # Open a shell
@@ -85,7 +88,7 @@ def add_ssh_config(parser: argparse.ArgumentParser) -> None:
 def run_ssh(options: argparse.Namespace) -> int:
     """Run `ssh`, and return its exit code. On Unix, `ssh` replaces this process."""
     user, _, name = options.target.rpartition("@")
-    host = checked_name(name) + SUFFIX
+    host = node_name(name) + SUFFIX
     program = shutil.which("ssh")
     if program is None:
         raise UsageError("ssh was not found on PATH. Install OpenSSH, such as the package openssh-client")

@@ -1,4 +1,7 @@
-"""The `edgekube rollout` subcommands."""
+"""The `edgekube rollout` subcommands, which work for workloads with and without a RolloutPolicy.
+
+`workloads` finds the workload and its StagedRollout. `progress` shows rollouts, and `control` changes them.
+"""
 
 import argparse
 
@@ -6,12 +9,16 @@ from edgekube.cli.commands import Command
 from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
-    Command("status", "show the progress of a rollout by wave and node", "rollout.staged"),
-    Command("pause", "stop a rollout from updating further nodes", "rollout.staged"),
-    Command("resume", "continue a paused rollout, or retry one that has failed", "rollout.staged"),
-    Command("abort", "roll an unfinished rollout back", "rollout.staged"),
-    Command("pin", "keep a node on one revision of a workload", "rollout.staged"),
-    Command("unpin", "let a pinned node follow the rollouts again", "rollout.staged"),
+    Command("list", "list the workloads and the state of their rollouts", "rollout.progress"),
+    Command("status", "follow a rollout until it ends", "rollout.progress"),
+    Command("history", "list the revisions of a workload", "rollout.progress"),
+    Command("restart", "replace all pods of a workload", "rollout.control"),
+    Command("undo", "return a workload to an earlier revision", "rollout.control", aliases=("rollback",)),
+    Command("pause", "stop a rollout from updating further pods", "rollout.control"),
+    Command("resume", "continue a paused rollout, or retry one that has failed", "rollout.control"),
+    Command("abort", "roll a staged rollout back without changing the workload", "rollout.control"),
+    Command("pin", "keep a node on one revision of a workload", "rollout.control"),
+    Command("unpin", "let a pinned node follow the rollouts again", "rollout.control"),
 )
 
 
@@ -20,12 +27,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        A DaemonSet, Deployment or StatefulSet is updated in waves if it names a RolloutPolicy in the
-        annotation `edgekube.io/rollout-policy`. A rollout starts whenever the workload's pod template
-        changes.
+        A rollout starts whenever the pod template of a DaemonSet, Deployment or StatefulSet changes. It is
+        staged in waves if the workload names a RolloutPolicy in the annotation `edgekube.io/rollout-policy`.
+        Only `abort`, `pin` and `unpin` require a policy.
         """,
         examples="""
         # Follow a rollout until it is complete or rolled back
-        edgekube rollout status daemonset/sensor --watch
+        edgekube rollout status daemonset/sensor
         """,
     )

@@ -34,6 +34,7 @@ from edgekube.install.settings import AGENT, SANDBOX, SERVER, Settings
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.duration import format_age
 from edgekube.lib.problems import Problem, ProblemError, merged
+from edgekube.lib.version import package_version
 
 EFFECTS = {
     "ServiceStopped": (health.NOT_STARTED, "ApiNotReady"),
@@ -152,7 +153,7 @@ def _supervisor_problems(rows: dict[str, str], logs: Path) -> Iterator[Problem]:
 
 def _unit_problems(rows: dict[str, str], installed: Settings) -> Iterator[Problem]:
     observed = installation.observe()
-    rows["Version"] = installation.package_version() or __version__
+    rows["Version"] = package_version() or __version__
     rows["Settings"] = f"{settings.CONFIG_FILE} (role: {installed.role})"
     for service in installed.services:
         name = units.unit_name(service)

@@ -18,7 +18,8 @@ from urllib.parse import urlsplit
 
 from edgekube.api.edge.users import NAMESPACE
 from edgekube.api.errors import AlreadyExists, Forbidden, NotFound
-from edgekube.cli.output import print_table
+from edgekube.cli.names import not_found
+from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, add_namespace, describe, duration
 from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.token import current_authority
@@ -30,7 +31,6 @@ from edgekube.lib.net.hosts import is_loopback, url_host
 ACCOUNTS = f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts"
 API_SERVER_ENDPOINTS = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes"
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
-MERGE_PATCH = "application/merge-patch+json"
 EXPIRES_ANNOTATION = "edgekube.io/expires"
 """Shows when the token in the user's kubeconfig expires. Changing it has no effect on the token."""
 NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,38}[a-z0-9])?")
@@ -92,6 +92,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         edgekube user list
         """,
     )
+    add_output(parser)
 
 
 def add_remove(parser: argparse.ArgumentParser) -> None:
@@ -120,6 +121,7 @@ def run_add(options: argparse.Namespace) -> int:
 
 def run_remove(options: argparse.Namespace) -> int:
     """End a user's access."""
+    options.name = options.name.removeprefix(_user_name(""))
     _check_name(options.name)
     with open_server_session(options) as session:
         _remove(session, options)
@@ -129,7 +131,7 @@ def run_remove(options: argparse.Namespace) -> int:
 def run_list(options: argparse.Namespace) -> int:
     """List the users."""
     with open_server_session(options) as session:
-        _list(session)
+        print_records(options, _list(session), empty="There are no users.")
     return 0
 
 
@@ -156,7 +158,7 @@ def _add(session: Session, options: argparse.Namespace) -> None:
     token_request = {"spec": {"expirationSeconds": int(options.ttl)}}
     token = session.client.send("POST", f"{ACCOUNTS}/{name}/token", token_request)["status"]
     patch = {"metadata": {"annotations": {EXPIRES_ANNOTATION: token["expirationTimestamp"]}}}
-    session.client.send("PATCH", f"{ACCOUNTS}/{name}", patch, content_type=MERGE_PATCH)
+    session.patch(f"{ACCOUNTS}/{name}", patch)
     session.client.send("POST", _bindings_path(options.namespace), _binding(options))
     access = kubeconfig.ClientConfig(
         server=server,
@@ -238,7 +240,7 @@ def _server_url(session: Session) -> str:
 
 def _remove(session: Session, options: argparse.Namespace) -> None:
     if not _revoke(session, options.name):
-        raise UsageError(f'there is no user "{options.name}". To see the names, run: edgekube user list')
+        raise not_found("user", options.name, (each["name"] for each in _list(session)))
     print(f'user "{options.name}" removed')
     _warn(
         "the pods, role bindings and ServiceAccount tokens that the user created still work. If the user "
@@ -273,14 +275,14 @@ def _revoke(session: Session, name: str) -> bool:
         with suppress(NotFound):
             if others:
                 patch = {"metadata": {"resourceVersion": meta["resourceVersion"]}, "subjects": others}
-                session.client.send("PATCH", path, patch, content_type=MERGE_PATCH)
+                session.patch(path, patch)
             else:
                 session.client.request("DELETE", path)
         has_changed = True
     return has_changed
 
 
-def _list(session: Session) -> None:
+def _list(session: Session) -> list[dict[str, str]]:
     bindings = _bindings(session)
     rows = []
     for account in session.get(ACCOUNTS)["items"]:
@@ -295,9 +297,10 @@ def _list(session: Session) -> None:
             if any(_is_user(subject, meta["name"]) for subject in each.get("subjects", ()))
         ]
         rows += [
-            [meta["name"], *grant, status, expires or "<none>"] for grant in grants or [("<none>", "<none>")]
+            {"name": meta["name"], "role": role, "namespace": namespace, "status": status, "expires": expires}
+            for role, namespace in grants or [("", "")]
         ]
-    print_table(["NAME", "ROLE", "NAMESPACE", "STATUS", "EXPIRES"], rows)
+    return rows
 
 
 def _bindings(session: Session) -> list[Any]:

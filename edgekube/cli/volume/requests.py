@@ -13,7 +13,7 @@ from edgekube.api.errors import Conflict, Forbidden, NotFound, ServiceUnavailabl
 from edgekube.api.helpers.persistent_volumes import SELECTED_NODE
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.confirmation import add_yes
-from edgekube.cli.names import node_name, not_found, parse_name, select
+from edgekube.cli.names import not_found, optional_node_name, parse_name, select
 from edgekube.cli.parsing import UsageError, deadline_after, duration
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
@@ -53,7 +53,7 @@ def add_request_options(parser: argparse.ArgumentParser) -> None:
     """Add the options of every action."""
     parser.add_argument(
         "--to",
-        type=node_name,
+        type=optional_node_name,
         default="",
         metavar="NODE",
         help="the node on which pods use the volume afterward (default: the server selects one)",

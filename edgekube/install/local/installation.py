@@ -20,6 +20,7 @@ from edgekube.install.install import DesiredInstallation, ObservedServices, fing
 from edgekube.install.settings import AGENT, BOTH, SANDBOX, SERVER, Settings, as_text, below, local_url
 from edgekube.install.steps import ProvisionError, content_of
 from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.version import package_version
 
 ROOT = Path("/")
 FINGERPRINTS = RUN / "services"
@@ -32,11 +33,6 @@ START_OVER = "to start over, which deletes all data and volumes, run: sudo edgek
 def is_installed() -> bool:
     """Return True if edgekube is installed as systemd services on this machine."""
     return systemd.is_booted() and (units.FOLDER / units.SLICE).exists()
-
-
-def package_version() -> str:
-    """Return the version of this program's Debian package, or "" if it is not from a package."""
-    return (content_of(Path(sys.executable).parent.parent / "BUILD") or b"").decode().strip()
 
 
 def is_source_install() -> bool:

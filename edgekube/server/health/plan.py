@@ -15,6 +15,7 @@ from edgekube.api.edge.board_annotations import (
     FIRMWARE_ANNOTATION,
     LINK_KINDS,
     SERIAL_ANNOTATION,
+    VERSION_ANNOTATION,
 )
 from edgekube.api.edge.budgets import DATA_BUDGET, FLASH_BUDGET, read_budgets
 from edgekube.api.edge.labels import BOARD_MODEL
@@ -124,7 +125,7 @@ def plan_board(
         firmware=printable(meta.annotations.get(FIRMWARE_ANNOTATION, "")),
         address=_address(node, "InternalIP"),
         external_address=_address(node, "ExternalIP"),
-        version=printable(info.kubelet_version if info else ""),
+        version=printable(meta.annotations.get(VERSION_ANNOTATION, "")),
         kernel=printable(info.kernel_version if info else ""),
         boot_id=printable(info.boot_id if info else ""),
         memory_bytes=memory,

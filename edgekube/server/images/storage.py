@@ -194,7 +194,7 @@ class ImageStorage:
             raise InsufficientStorage(
                 f"the server's disk is too full to store the image. It has {disk.free / 1e6:.0f} MB free, "
                 f"and {reserved_bytes / 1e6:.0f} MB must stay free for the cluster's data. List the images "
-                "with `kubectl get pushedimages -A` and delete some, or free other space on the server"
+                "with `edgekube image list -A` and delete some, or free other space on the server"
             )
 
     def protect(self, namespace: str, digest: str) -> None:

@@ -4,11 +4,15 @@ The fake node declares no features, so a rollout stays blocked until a command c
 """
 
 import asyncio
+import json
 
+import msgspec
 import pytest
+import yaml
 
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.resource import Key
+from edgekube.api.types import apps_v1
 from edgekube.cli.main import run
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH
 from edgekube.lib.errors import EdgekubeError
@@ -70,14 +74,43 @@ async def test_kubectl_rollout_undo_keeps_the_policy_of_a_deployment(cluster):
     assert deployment.metadata.annotations.get("edgekube.io/rollout-policy") == "careful"
 
 
-async def test_command_shows_and_controls_a_rollout(cluster, capsys, monkeypatch):
-    monkeypatch.setattr("edgekube.cli.rollout.staged.POLL_SECONDS", 0.02)
+@pytest.fixture
+def command(cluster, capsys, monkeypatch):
+    monkeypatch.setattr("edgekube.cli.rollout.workloads.POLL_SECONDS", 0.02)
 
     async def command(line, code=0):
         arguments = ["rollout", *line.split(), "--kubeconfig", str(cluster.config)]
         assert await asyncio.to_thread(run, arguments) == code
         return " ".join(capsys.readouterr().out.split())
 
+    return command
+
+
+async def test_command_controls_a_deployment_without_a_policy(cluster, command):
+    manifest = yaml.safe_load(WORKLOAD) | {
+        "kind": "Deployment",
+        "metadata": {"name": "app", "namespace": "default"},
+    }
+    await cluster.client.create(apps.DEPLOYMENTS, msgspec.convert(manifest, apps_v1.Deployment))
+    key = Key("default", "app")
+    original = (await cluster.client.get(apps.DEPLOYMENTS, key)).spec.template
+    with pytest.raises(EdgekubeError, match="no earlier revision"):
+        await command("undo app")
+    await command("pause deploy app")
+    with pytest.raises(EdgekubeError, match="is paused"):
+        await command("restart app")
+    await command("resume deployment.apps/app")
+    await command("restart Deployment default/app -n kube-system")
+    assert "Complete: " in await command("status default/app")
+    assert [each["revision"] for each in json.loads(await command("history app -o json"))["items"]] == [1, 2]
+    (listed,) = json.loads(await command("list -A -o json"))["items"]
+    await command(f"undo {listed['workload']}")
+    assert (await cluster.client.get(apps.DEPLOYMENTS, key)).spec.template == original
+    with pytest.raises(EdgekubeError, match="did you mean deployment/default/app"):
+        await command("status app -n kube-system")
+
+
+async def test_command_shows_and_controls_a_rollout(cluster, command):
     async def is_ready():
         status = (await cluster.client.get(apps.DAEMON_SETS, Key("default", "app"))).status
         return status and status.number_ready
@@ -85,12 +118,12 @@ async def test_command_shows_and_controls_a_rollout(cluster, capsys, monkeypatch
     await cluster.kubectl("apply", "-f", "-", stdin=f"{POLICY}---{WORKLOAD}")
     await cluster.eventually(is_ready)
     assert (await command("status ds/app --watch")).startswith("Complete: ")
-    with pytest.raises(EdgekubeError, match="kubectl rollout undo"):
+    with pytest.raises(EdgekubeError, match="edgekube rollout undo"):
         await command("abort ds/app")
 
     patch = {"spec": {"template": {"spec": {"containers": [{"name": "main", "image": "app:2"}]}}}}
     await cluster.client.patch(apps.DAEMON_SETS, Key("default", "app"), patch, kind=STRATEGIC_MERGE_PATCH)
-    output = await command("status ds/app")
+    output = await command("status ds/app -w=false")
     assert "Images: app:2" in output and "canary Updating 1 0 0 0" in output
     assert "pi-1 canary Downloading" in output and "has not answered" in output
     assert "daemonset-app Progressing canary 0/1 0 0" in " ".join(
@@ -100,18 +133,24 @@ async def test_command_shows_and_controls_a_rollout(cluster, capsys, monkeypatch
         await command("status ds/app --watch --timeout 1ms")
 
     await command("pause ds/app")
-    assert "Paused: " in await command("status ds/app")
+    assert "Paused: " in await command("status ds/app -w=false")
     await command("abort ds/app")
     assert "was aborted" in await command("status ds/app --watch", code=1)
+    with pytest.raises(EdgekubeError, match="version that was rolled back"):
+        await command("restart ds/app")
     assert "retried" in await command("resume ds/app")
-    assert "Progressing: " in await command("status ds/app")
-    assert "daemonset/app careful Progressing" in await command("status")
+    assert "Progressing: " in await command("status ds/app -w=false")
+    assert "daemonset/default/app careful Progressing" in await command("list")
 
     with pytest.raises(EdgekubeError, match=r"Its revisions are: 1 \(\w+\), 2 "):
         await command("pin ds/app pi-1 --revision 3")
     await command("pin ds/app pi-1 --revision 1")
-    assert "pi-1 - Pinned" in await command("status ds/app")
+    assert "pi-1 - Pinned" in await command("status ds/app -w=false")
     await command("unpin ds/app pi-1")
-    assert "Pinned" not in await command("status ds/app")
-    with pytest.raises(EdgekubeError, match="is not pinned"):
+    assert "Pinned" not in await command("status ds/app -w=false")
+    with pytest.raises(EdgekubeError, match='pinned node "pi-1" not found'):
         await command("unpin ds/app pi-1")
+
+    await command("restart ds/app")
+    assert "revision 1." in await command("undo ds/app")
+    assert "Images: app:1" in await command("status ds/app")

@@ -189,7 +189,7 @@ async def test_bad_arguments_do_not_replace_an_existing_user(user, cluster):
         ("add ann --role view -n edgekube-users", "accounts of all users"),
         ("add ann --role view -o config", "already exists"),
         ("add ../ann --role view", "NAME must consist"),
-        ("remove bob", 'there is no user "bob"'),
+        ("remove bob", 'user "bob" not found'),
     ):
         with pytest.raises(UsageError, match=message):
             await user(line)

@@ -49,8 +49,7 @@ def laptop(tmp_path_factory):
             machine.wait_for_ssh()
         NODE.forward_ssh_port(enabled=True)
         laptop.play("site", airgap_dir=previous_package().parent)
-        demo.place_image(NODE.path("/root"))
-        NODE.run("edgekube image import /root/edgekube-demo.tar")
+        demo.place_image(NODE.path("/var/lib/edgekube/agent/images"))
         laptop.kubectl("run", "till", f"--image={demo.IMAGE}", "--command", "--", "sleep", "99999")
         laptop.kubectl("wait", "--for=condition=Ready", "pod/till", "--timeout=120s")
         yield laptop

@@ -209,7 +209,7 @@ def test_server_whose_data_was_deleted_rejoins_the_cluster_with_a_new_token(cont
                 checked_stdout(
                     control_plane.edgekube("server2", "admin", "etcd", "list", "--wait", "3", "-o", "json")
                 )
-            )["members"]
+            )["items"]
         )
         == 3
     )

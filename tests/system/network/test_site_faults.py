@@ -108,7 +108,7 @@ def test_node_data_usage_limit_counts_traffic_between_lans_but_not_within_a_lan(
     kubectl("annotate", "nodes", "node2", "node3", "edgekube.io/data-budget=30M")
     for node, is_over in (("node2", True), ("node3", False)):
         kubectl("wait", f"node/{node}", f"--for=condition=OverBudget={is_over}", "--timeout=90s", timeout=100)
-    print(sites.cluster.edgekube("node", "list").stdout)
+    print(sites.cluster.edgekube("node", "list", "-o", "wide").stdout)
     kubectl("annotate", "nodes", "node2", "node3", "edgekube.io/data-budget-")
     kubectl("wait", "node/node2", "--for=condition=OverBudget=False", "--timeout=90s", timeout=100)
 

@@ -99,7 +99,7 @@ def test_node_with_insecure_join_flag_joins_after_approval_and_cannot_rejoin_aft
     site.run_cli(*line.split())
     site.ready("node3")
     eventually(
-        lambda: re.search("node3 +Ready +10000000c0ffee00", site.run_cli("node", "list")),
+        lambda: re.search("node3 +Ready .* 10000000c0ffee00", site.run_cli("node", "list", "-o", "wide")),
         "the node is listed as Ready",
     )
     assert join_status.read(card) == ""

@@ -8,13 +8,14 @@
   register: edgekube_archive
   diff: false
 
-- name: Import the archive and keep only its checksum
+- name: Move the archive to the agent's images folder and record its checksum
   edgekube.fleet.shell:
     cmd: |
       set -e
-      edgekube image import {{ edgekube_archive.dest | quote }} --other-architecture=skip \
-        --data-dir {{ ansible_facts.edgekube.data_dir | quote }}
-      rm {{ edgekube_archive.dest | quote }}
+      archive={{ edgekube_archive.dest | quote }}
+      mkdir -p ../images
+      sync "$archive"
+      mv "$archive" "../images/edgekube-bundle-$(basename "$archive" .tar).tar"
       touch {{ edgekube_image.key | quote }}
     chdir: "{{ edgekube_archive.dest | dirname }}"
     creates: "{{ edgekube_image.key }}"

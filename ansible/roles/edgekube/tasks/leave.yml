@@ -12,9 +12,9 @@
 
     - name: Record the names of the nodes, and the volumes on the host's node
       ansible.builtin.set_fact:
-        edgekube_member_names: "{{ (edgekube_boards.stdout | from_json).members | map(attribute='name') | list }}"
+        edgekube_member_names: "{{ (edgekube_boards.stdout | from_json)['items'] | map(attribute='name') | list }}"
         edgekube_node_volumes: >-
-          {{ (edgekube_boards.stdout | from_json).members | selectattr('name', 'eq', edgekube_node_name)
+          {{ (edgekube_boards.stdout | from_json)['items'] | selectattr('name', 'eq', edgekube_node_name)
              | map(attribute='volumes', default=[]) | flatten }}
 
     - name: Check that the host's node was found

@@ -1,8 +1,8 @@
 """Manage the images that an administrator imported from archives.
 
-The archives are files in the node's `images` folder. `edgekube image import` puts them there, and a file that
-is copied there by other means works too. The agent loads each archive into the container runtime once and
-records the ID of each image in a catalog on disk.
+The archives are files in the node's `images` folder. The agent loads each archive into the container runtime
+once and records the ID of each image in a catalog on disk. An image stays imported while its archive exists
+or a pod of this node uses it.
 
 Pods get an imported image by that ID, never by the runtime's tag, because a pull can move a tag to a private
 image. See docs/reference/images.md for the rules that users rely on.
@@ -13,23 +13,28 @@ import contextlib
 import errno
 import logging
 import shlex
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
 import msgspec
 
+from edgekube.agent.kubelet.common.pod_spec import image_references
+from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ContainerRuntimeError, ImageInfo, ImageManager, ImageNotFound
 from edgekube.lib.aio import Signal
+from edgekube.lib.architecture import architecture_mismatch, goarch
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked, with_checksum
-from edgekube.lib.filesystem.files import sync_folder, write_changed
+from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.oci.reference import local_names, parse_reference
 from edgekube.lib.problems import Problem, Problems
 
 log = logging.getLogger(__name__)
 
 ARCHIVE_SUFFIXES = (".tar", ".tar.gz", ".tgz", ".tar.xz", ".tar.bz2", ".tbz", ".tar.zst", ".tzst", ".tar.lz4")
+BUNDLE_PREFIX = "edgekube-bundle-"
+"""Marks the archives that the installer has copied from a bundle, which may serve several architectures."""
 SCAN_PERIOD_SECONDS = 30.0
 ARCHIVE_DAMAGED = "ImageArchiveDamaged"
 DECOMPRESSOR_MISSING = "ImageDecompressorMissing"
@@ -46,7 +51,7 @@ class LoadedArchive(msgspec.Struct, frozen=True):
     images: dict[str, str]
     """The image IDs by full name.
 
-    Names that were removed, or that a later archive also provides, are left out.
+    Names that a later archive also provides are left out.
     """
 
 
@@ -75,14 +80,20 @@ def without_names(catalog: Catalog, names: Collection[str]) -> Catalog:
 def with_archive(catalog: Catalog, newest: LoadedArchive) -> Catalog:
     """Return the catalog of imported image archives with `newest` added.
 
-    If an earlier archive has an image of the same name, the image in `newest` takes precedence.
+    If an earlier archive has an image of the same name, the image in `newest` takes precedence. The other
+    images of a replaced file stay in the catalog without a file name, because pods may still use them.
     """
-    others = tuple(archive for archive in catalog if archive.file != newest.file)
+    others = tuple(
+        msgspec.structs.replace(each, file="") if each.file == newest.file else each for each in catalog
+    )
     return (*without_names(others, newest.images), newest)
 
 
 class ImportedImages:
-    """Loads the archives in `folder` and maps image references to the imported images."""
+    """Loads the archives in `folder` and maps image references to the imported images.
+
+    `pods` returns the pods whose images the node needs, or None while they are unknown.
+    """
 
     def __init__(
         self,
@@ -90,18 +101,21 @@ class ImportedImages:
         folder: Path,
         *,
         catalog_file: Path,
+        pods: Callable[[], Iterable[core_v1.Pod] | None],
         on_loaded: Callable[[], None],
         problems: Problems,
     ) -> None:
         self._runtime = runtime
         self._folder = folder
         self._catalog_file = catalog_file
+        self._pods = pods
         self._on_loaded = on_loaded
         self._problems = problems
         self._catalog = _read_catalog(catalog_file, problems)
         self._lock = asyncio.Lock()
         self._loaded = Signal()
         self._has_scanned = False
+        self._files: Collection[str] = ()
         self._backoff = Backoff[tuple[str, FileVersion]](first=1.0, limit=300.0)
         self._retry_at: dict[tuple[str, FileVersion], float] = {}
         self._ignored_files: set[str] = set()
@@ -144,9 +158,11 @@ class ImportedImages:
 
     async def run(self) -> None:
         """Load image archives as they appear in the import directory, until canceled."""
+        await self.scan()
         while True:
-            await self.scan()
             await asyncio.sleep(SCAN_PERIOD_SECONDS)
+            await self.scan()
+            await self._release_deleted()
 
     async def scan(self, *, restore: bool = False) -> None:
         """Load the image archives that are new or changed. Failures are logged and retried.
@@ -156,9 +172,10 @@ class ImportedImages:
         """
         async with self._lock:
             files = await asyncio.to_thread(_list_archives, self._folder)
+            self._files = files
             await self._warn_about_ignored_files()
             before = self._catalog
-            # An image stays imported if its archive is lost, because the runtime still has it.
+            # The images of a deleted archive stay in the catalog until no pod uses them.
             self._catalog = tuple(archive for archive in before if archive.file in files or archive.images)
             for file, version in self._retry_at.keys() - files.items():
                 del self._retry_at[file, version]
@@ -178,51 +195,29 @@ class ImportedImages:
                     await self._try_to_load(file, version)
             self._has_scanned = True
             if self._catalog != before:
-                try:
-                    await self._save(self._catalog)
-                except OSError as error:
-                    log.warning(
-                        "cannot write the list of imported images to %s: %s",
-                        self._catalog_file,
-                        error.strerror,
-                    )
+                await self._save()
 
-    async def add(self, staged: str, file: str) -> Mapping[str, str]:
-        """Import an uploaded image archive, and rename it from `staged` to `file` on success.
-
-        Both are file names in the archive directory. An archive that the runtime rejects therefore never
-        replaces a working archive.
-
-        Returns:
-            The IDs of the archive's images by full name.
-
-        Raises:
-            ContainerRuntimeError: The runtime rejected the archive.
-            OSError: The archive or the list of imported images cannot be written.
-        """
-        await self.scan()
+    async def _release_deleted(self) -> None:
+        """End the import of unused images that have no archive, so that they can be garbage collected."""
         async with self._lock:
-            images = await self._load(self._folder / staged)
-            version = await asyncio.to_thread(_rename, self._folder / staged, self._folder / file)
-            await self._save(with_archive(self._catalog, LoadedArchive(file, version, images)))
-            self._announce(file, images)
-            await asyncio.to_thread(self._delete_empty_archives)
-        return images
-
-    async def forget(self, names: Collection[str]) -> None:
-        """Remove names from the list of imported images, and delete archives with no names left.
-
-        Raises:
-            OSError: An archive cannot be deleted, or the list cannot be written.
-        """
-        async with self._lock:
-            catalog = without_names(self._catalog, names)
-            if catalog == self._catalog:
+            names = {name for each in self._catalog if each.file not in self._files for name in each.images}
+            if not names or (pods := self._pods()) is None:
                 return
-            self._catalog = catalog
-            # The archives are deleted first, because a full disk has no room for the new catalog before that.
-            await asyncio.to_thread(self._delete_empty_archives)
-            await self._save(catalog)
+            for image in {image for pod in pods for image in image_references(pod)}:
+                names.discard(self.name_for(image) or "")
+                if (reference := parse_reference(image)).digest:
+                    names = {
+                        each for each in names if parse_reference(each).repository != reference.repository
+                    }
+            for name in names:
+                try:
+                    await self._runtime.untag(name)
+                except ContainerRuntimeError as error:
+                    log.warning("cannot remove the imported image %s, retrying: %s", name, error)
+                    return
+                log.info("the image %s is no longer imported, because no archive contains it", name)
+                self._catalog = without_names(self._catalog, (name,))
+                await self._save()
 
     async def _warn_about_ignored_files(self) -> None:
         ignored = await asyncio.to_thread(_list_other_files, self._folder)
@@ -251,11 +246,16 @@ class ImportedImages:
         if clock() < self._retry_at.get(key, 0.0):
             return
         try:
-            await asyncio.to_thread(read_images, self._folder / file)
+            saved = await asyncio.to_thread(read_images, self._folder / file)
+            mismatches = [architecture_mismatch(image.config.architecture, goarch()) for image in saved]
+            if file.startswith(BUNDLE_PREFIX) and mismatches and all(mismatches):
+                log.info("deleting the image archive %s, which is for another architecture", file)
+                await asyncio.to_thread((self._folder / file).unlink)
+                return
             images = await self._load(self._folder / file)
             cataloged = next((each for each in self._catalog if (each.file, each.version) == key), None)
             if cataloged is not None:
-                images = await self._keep_only(images, cataloged.images)
+                images = {name: each for name, each in images.items() if name in cataloged.images}
         except MissingDecompressor as error:
             self._retry_at[key] = 0.0  # Each scan checks whether the program has been installed.
             self._problems.report(_missing_decompressor(file, error.program), key=file)
@@ -281,34 +281,19 @@ class ImportedImages:
         names = await self._runtime.load(archive)
         return {name: (await self._runtime.inspect(name)).id for name in names}
 
-    async def _keep_only(self, loaded: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
-        """Remove the image names that a reloaded archive has restored, but that are no longer imported.
-
-        Loading an archive tags all of its images, including those that `edgekube image rm` had removed.
-
-        Returns:
-            The IDs of the loaded images whose names are in `names`, by name.
-        """
-        for name in loaded.keys() - self.ids.keys():
-            await self._runtime.untag(name)
-        return {name: image_id for name, image_id in loaded.items() if name in names}
-
     def _announce(self, file: str, names: Collection[str]) -> None:
         log.info("loaded the image archive %s: %s", file, ", ".join(names) or "its images have no names")
         self._loaded.notify()
         self._on_loaded()
 
-    async def _save(self, catalog: Catalog) -> None:
-        content = with_checksum(msgspec.json.encode(catalog))
-        await asyncio.to_thread(write_changed, self._catalog_file, content)
-        self._catalog = catalog
-
-    def _delete_empty_archives(self) -> None:
-        files = _list_archives(self._folder)
-        for archive in self._catalog:
-            if not archive.images and files.get(archive.file) == archive.version:
-                (self._folder / archive.file).unlink()
-                sync_folder(self._folder)
+    async def _save(self) -> None:
+        content = with_checksum(msgspec.json.encode(self._catalog))
+        try:
+            await asyncio.to_thread(write_changed, self._catalog_file, content)
+        except OSError as error:
+            log.warning(
+                "cannot write the list of imported images to %s: %s", self._catalog_file, error.strerror
+            )
 
 
 def _read_catalog(path: Path, problems: Problems) -> Catalog:
@@ -342,12 +327,6 @@ def _list_other_files(folder: Path) -> set[str]:
 def _version(path: Path) -> FileVersion:
     status = path.stat()
     return status.st_mtime_ns, status.st_size
-
-
-def _rename(source: Path, target: Path) -> FileVersion:
-    source.replace(target)
-    sync_folder(target.parent)
-    return _version(target)
 
 
 def _damage_of(archive: Path) -> str:

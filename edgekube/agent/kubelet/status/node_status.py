@@ -23,7 +23,7 @@ from edgekube.agent.kubelet.status.preflight_conditions import check_verdicts, c
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.state.reporter import Reporter
 from edgekube.api.edge import node_ssh
-from edgekube.api.edge.board_annotations import REBOOT_FAILURE_ANNOTATION
+from edgekube.api.edge.board_annotations import REBOOT_FAILURE_ANNOTATION, VERSION_ANNOTATION
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, condition_message
 from edgekube.api.helpers.node_features import DECLARED_FEATURES
 from edgekube.api.helpers.node_labels import HOSTNAME
@@ -315,6 +315,7 @@ class NodeBuilder:
             annotations={
                 STORAGE_PATH: str(config.data_dir / "storage"),
                 **config.annotations,
+                VERSION_ANNOTATION: config.edgekube_version,
                 **self.plugins.annotations(),
                 **self.hardware().annotations,
                 **({REBOOT_FAILURE_ANNOTATION: reboot_failure} if reboot_failure else {}),

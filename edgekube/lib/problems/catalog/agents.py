@@ -119,8 +119,8 @@ ENTRIES = {
     ),
     "ImageArchiveDamaged": Entry(
         summary="has a damaged image archive",
-        remedy="Images that were already loaded from it stay in use, but the node cannot restore them. "
-        "Import the original file again with `edgekube image import`, and remove the damaged archive:",
+        remedy="The node cannot restore its images. Copy the original file to the same folder under a new "
+        "name, and then remove the damaged archive:",
         command="{command}",
         docs="pods.md#an-image-archive-cannot-be-loaded",
     ),

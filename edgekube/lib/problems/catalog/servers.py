@@ -187,7 +187,7 @@ ENTRIES = {
         summary="lacks a pushed image",
         remedy="If no server has a copy, push the image again or delete its PushedImage. Otherwise, fix the "
         "error in the object's status. Show the copies:",
-        command="kubectl get pushedimages -A -o yaml",
+        command="edgekube image list -A -o yaml",
         docs="server.md#a-pushed-image-is-missing",
     ),
     "CertificateRotationStalled": Entry(

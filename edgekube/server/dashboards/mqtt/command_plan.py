@@ -20,11 +20,12 @@ from edgekube.api.edge.board_annotations import (
     REBOOT_TIME_ANNOTATION,
     reboot_request,
 )
+from edgekube.api.helpers.rollouts import remaining_work, restart_spec, rollout_obstacle
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.resource import AnyResource, Object
-from edgekube.api.types import apps_v1, core_v1
-from edgekube.lib.clock import format_time, parse_time
+from edgekube.api.types import core_v1
+from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.problems import Problem
 from edgekube.protocol.base import Message
@@ -121,9 +122,9 @@ def plan_command(
     annotations = {annotation: sent_at}
     spec: dict[str, Any] = {}
     if command == "restart":
-        _check_rollout(target)
-        restarted = {"kubectl.kubernetes.io/restartedAt": format_time(now)}
-        spec["template"] = {"metadata": {"annotations": restarted}}
+        if obstacle := rollout_obstacle(target):
+            raise Refused(Refusal.NO_ROLLOUT, obstacle)
+        spec |= restart_spec(now)
     elif command == "reboot":
         if board is None or not board.is_online or not board.boot_id:
             raise Refused(Refusal.NODE_OFFLINE, f"Node {subject.name} is not connected.")
@@ -193,30 +194,11 @@ def plan_restart_outcome(
     """
     if workload is None:
         return Outcome("failed", Fault.DELETED, "The workload was deleted.")
-    if (workload.status.observed_generation or 0) >= generation and _is_rolled_out(workload):
+    if (workload.status.observed_generation or 0) >= generation and not remaining_work(workload):
         return Outcome("succeeded", "", "All pods were replaced and are ready.")
     if problem is not None and (is_overdue or parse_time(problem.since) >= int(started_at)):
         return Outcome("failed", problem.reason, f"The workload {problem.summary}. {problem.message}")
     return Outcome("failed", Fault.TIMEOUT, "Not all pods were replaced.") if is_overdue else None
-
-
-def _is_rolled_out(workload: Any) -> bool:
-    status = workload.status
-    if isinstance(workload, apps_v1.DaemonSet):
-        counts = (status.desired_number_scheduled, status.updated_number_scheduled, status.number_ready)
-        return len({count or 0 for count in counts}) == 1
-    replicas = (workload.spec.replicas, status.replicas, status.updated_replicas, status.ready_replicas)
-    return len({count or 0 for count in replicas}) == 1
-
-
-def _check_rollout(target: Object) -> None:
-    """Raise Refused if a change to a workload's pod template would restart no pod."""
-    if isinstance(target, apps_v1.Deployment) and target.spec.paused:
-        raise Refused(Refusal.NO_ROLLOUT, "The Deployment is paused. Run kubectl rollout resume first.")
-    if isinstance(target, apps_v1.StatefulSet | apps_v1.DaemonSet):
-        strategy = target.spec.update_strategy
-        if strategy is not None and strategy.type == "OnDelete":
-            raise Refused(Refusal.NO_ROLLOUT, "The update strategy is OnDelete. Delete the pods instead.")
 
 
 def _check_time(sent_at: str, last_run: str, *, now: float) -> None:

@@ -15,10 +15,10 @@ import msgspec
 
 from edgekube.api.edge import board_annotations, staged_rollouts
 from edgekube.api.errors import BadRequest, Conflict
+from edgekube.api.helpers.rollouts import restart_spec
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
-from edgekube.lib.clock import format_time
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 
 MAX_REPLICAS = 1000
@@ -155,8 +155,7 @@ def plan_request(action: Restart | Scale | Cordon | Evict | Reboot, *, now: floa
             path += "/scale"
             spec = {"replicas": action.replicas}
         else:
-            restarted = {"kubectl.kubernetes.io/restartedAt": format_time(now)}
-            spec = {"template": {"metadata": {"annotations": restarted}}}
+            spec = restart_spec(now)
     return ApiRequest("PATCH", path, {"metadata": metadata, "spec": spec})
 
 

@@ -42,7 +42,7 @@ def laptop(tmp_path_factory):
 
 
 def voters(laptop):
-    members = json.loads(laptop.run("edgekube", "admin", "etcd", "list", "-o", "json"))["members"]
+    members = json.loads(laptop.run("edgekube", "admin", "etcd", "list", "-o", "json"))["items"]
     return sorted(member["name"] for member in members if member["voter"] and member["healthy"])
 
 

@@ -83,7 +83,7 @@ def test_outage_of_node_on_metered_network_is_detected_within_two_minutes_withou
         lambda: has_no_keepalive("node2"), "keepalive probes to the metered node have stopped", seconds=450
     )
     assert not has_no_keepalive("node1")
-    print(table := cluster.edgekube("node", "list").stdout)
+    print(table := cluster.edgekube("node", "list", "-o", "wide").stdout)
     lab.link("node2", "down")
     took = seconds_until(lambda: not lab.ready("node2"), "disconnected metered node NotReady")
     lab.link("node2", "up")

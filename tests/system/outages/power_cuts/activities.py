@@ -96,28 +96,19 @@ class Command(Activity):
         self._is_acknowledged = self._process.wait() == 0
 
 
-class Import(Command):
-    """Imports an image that the registry does not have."""
+class Import(PodStart):
+    """Imports an image that the registry does not have. The activity ends when a container runs it."""
 
     name = "import"
-    machine_choices = NODE_CUTS
 
     def start(self):
-        self._image = build_image(self.cluster.folder, self.cluster.unique_name("imported"), self.rng)
-        self._process = self._import()
-
-    def after_boot(self):
-        if not self._is_acknowledged and self._import().wait(RECOVERY_TIMEOUT_SECONDS):
-            raise NoRecovery("the interrupted import cannot be repeated. See commands.log")
-        self._image.archive.unlink()
-        self.cluster.delete_old_pods()
-        self.cluster.create_pod(self._image)
-
-    def _import(self):
-        data_dir = self.cluster.lab.disk(NODE).folder
-        return self.cluster.start_command(
-            NODE, "image", "import", "--data-dir", data_dir, self._image.archive
-        )
+        image = build_image(self.cluster.folder, self.cluster.unique_name("imported"), self.rng)
+        folder = self.cluster.lab.disk(NODE).folder / "agent/images"
+        script = 'mkdir -p "$2" && cd "$2" && cp "$1" .part && sync .part && mv .part "$3.tar" && sync -f .'
+        arguments = (str(image.archive), str(folder), self.cluster.unique_name("archive"))
+        self.cluster.lab.run(NODE, ["sh", "-c", script, "sh", *arguments]).check_returncode()
+        image.archive.unlink()
+        self._start_pod(image)
 
 
 class Writes(Activity):

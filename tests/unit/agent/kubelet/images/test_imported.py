@@ -8,10 +8,10 @@ import os
 
 import pytest
 
-from edgekube.agent.kubelet.images.protocol import ImportArchive, RemoveImage
 from edgekube.agent.kubelet.images.pull_records import PullLogin
 from edgekube.host.runtime.base import ContainerRuntimeError, RegistryCredentials
 from edgekube.host.runtime.image_archive import write_archive
+from edgekube.lib.architecture import goarch
 from edgekube.testing.runtime.runtime import FakeImages
 from tests.support.kubelet.imported_images import image_id_of, put
 from tests.support.kubelet.pulled_images import waits_for
@@ -23,10 +23,12 @@ pytestmark = pytest.mark.looptime
 UNREACHABLE = "127.0.0.1:1/app"
 
 
-async def import_image(harness, name, content=b"1", *, file=""):
-    """Import an image as the command does, and return its ID."""
-    image_id = write_archive(harness.config().images_dir / ".part", name, files={"content": content})
-    await harness.kubelet.image_commands.handle(ImportArchive(".part", file or f"{image_id}.tar"))
+async def import_image(harness, name, content=b"1", *, file="", **more):
+    """Put an archive into the images folder, scan it, and return the image's ID."""
+    staged = harness.config().images_dir / ".part"
+    image_id = write_archive(staged, name, files={"content": content}, **more)
+    staged.replace(staged.with_name(file or f"{image_id}.tar"))
+    await harness.assembly._imported.scan()
     return image_id
 
 
@@ -95,8 +97,8 @@ async def test_most_recently_imported_image_is_used_after_an_agent_restart_witho
     harness.machine.fail("load", ContainerRuntimeError("the archives must not be loaded again"))
     harness.start()
     assert await image_id_of(harness, put("app:1")) == newest
-    with pytest.raises(ContainerRuntimeError, match="must not be loaded again"):
-        await import_image(harness, "other:1")
+    await import_image(harness, "other:1")
+    assert harness.assembly._imported.name_for("other:1") is None
 
 
 async def test_image_archive_changed_while_agent_was_stopped_is_used_at_startup(harness, put):
@@ -156,15 +158,32 @@ async def test_importing_an_identical_image_does_not_make_a_private_image_usable
     await harness.until(lambda: waits_for(harness, without_secret) == "ErrImageNeverPull")
 
 
-async def test_node_tries_the_registry_for_an_image_after_the_imported_copy_is_removed(harness, put):
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_image_without_an_archive_stays_imported_only_while_a_pod_uses_it(harness, put, is_replaced):
     harness.start()
-    await import_image(harness, f"{UNREACHABLE}:1")
-    await image_id_of(harness, put(f"{UNREACHABLE}:1"))
-    await harness.kubelet.image_commands.handle(RemoveImage(f"{UNREACHABLE}:1", force=True))
+    used = await import_image(harness, "used:1", b"used", file="used.tar")
+    await import_image(harness, f"{UNREACHABLE}:1", file="unused.tar")
+    kept = await import_image(harness, "kept:1", b"kept")
+    await image_id_of(harness, put("used:1"))
+    for name in ("used", "unused"):
+        (harness.config().images_dir / f"{name}.tar").unlink()
+        if is_replaced:
+            await import_image(harness, f"{name}:2", file=f"{name}.tar")
+    await harness.until(lambda: not harness.assembly._imported.name_for(f"{UNREACHABLE}:1"), seconds=600)
     await harness.stop()
     harness.start()
+    assert await image_id_of(harness, put("used:1")) == used
+    assert await image_id_of(harness, put("kept:1")) == kept
     pod = put(f"{UNREACHABLE}:1", "IfNotPresent")
     await harness.until(lambda: waits_for(harness, pod) == "ErrImagePull")
+
+
+async def test_bundled_archive_for_another_architecture_does_not_replace_the_image(harness, put):
+    harness.start()
+    native = await import_image(harness, "app:1", file="edgekube-bundle-1.tar", architecture=goarch())
+    await import_image(harness, "app:1", file="edgekube-bundle-2.tar", architecture="s390x")
+    assert await image_id_of(harness, put("app:1")) == native
+    assert [file.name for file in harness.config().images_dir.iterdir()] == ["edgekube-bundle-1.tar"]
 
 
 async def test_image_gc_removes_the_old_version_of_a_reimported_image_and_keeps_the_new_version(harness):
@@ -177,7 +196,6 @@ async def test_image_gc_removes_the_old_version_of_a_reimported_image_and_keeps_
     await asyncio.sleep(601)
     await harness.assembly._image_gc.delete_unused()
     assert list(harness.machine.images) == [newest]
-    assert len(list(harness.config().images_dir.iterdir())) == 1
 
 
 @pytest.mark.parametrize("damage", ["emptied", "configuration changed", "deleted"])

@@ -1,16 +1,13 @@
-"""Test the `edgekube image` command against a kubelet with real Podman."""
+"""Test the images folder against a kubelet with real Podman."""
 
-import asyncio
 import io
+import shutil
 import tarfile
 from pathlib import Path
 
 import pytest
 
-from edgekube.cli.main import run
-from edgekube.cli.parsing import UsageError
 from edgekube.host.runtime.image_archive import write_archive
-from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.architecture import goarch
 from tests.support.kubelet.podman_harness import podman_harness
 from tests.support.kubelet.pulled_images import waits_for
@@ -33,22 +30,15 @@ def machine():
 async def node(machine, tmp_path):
     async with podman_harness(machine, tmp_path) as harness:
         harness.start()
-        server = asyncio.create_task(harness.kubelet.image_commands.serve(harness.folder))
-        await harness.until((harness.folder / "images.sock").exists)
         yield harness
-        await cancel_and_wait(server)
 
 
-@pytest.fixture
-def image(node, tmp_path, capsys):
-    """Return a function that runs `edgekube image` and returns its exit code and its output."""
-    (tmp_path / "agent").symlink_to(node.folder)
-
-    async def image(*args):
-        code = await asyncio.to_thread(run, ["image", *map(str, args), "--data-dir", str(tmp_path)])
-        return code, "".join(capsys.readouterr())
-
-    return image
+async def import_archives(node, *archives):
+    folder = node.config().images_dir
+    folder.mkdir(exist_ok=True)
+    for archive in archives:
+        shutil.move(archive, folder / archive.name)
+    await node.assembly._imported.scan()
 
 
 def write_app(path, name, version):
@@ -80,47 +70,29 @@ async def exit_code_of(node, name):
     return node.reporter.last(name).container_statuses[0].state.terminated.exit_code
 
 
-async def test_image_command_imports_lists_replaces_and_removes_images(
-    node, machine, image, pod_factory, tmp_path
-):
+async def test_replaced_archive_replaces_the_image(node, pod_factory, tmp_path):
     name = "127.0.0.1:1/app"
     first = put_pod(node, pod_factory, "first", image=name)
     await node.until(lambda: waits_for(node, first) == "ErrImagePull")
-    old = write_app(tmp_path / "app.tar", f"{name}:latest", 11)
-    assert await image("import", tmp_path / "app.tar") == (0, f"Imported {name}:latest ({old[:12]})\n")
+    write_app(tmp_path / "app.tar", f"{name}:latest", 11)
+    await import_archives(node, tmp_path / "app.tar")
     assert await exit_code_of(node, "first") == 11
 
-    new = write_app(tmp_path / "app.tar", f"{name}:latest", 12)
-    await image("import", tmp_path / "app.tar")
+    write_app(tmp_path / "app.tar", f"{name}:latest", 12)
+    await import_archives(node, tmp_path / "app.tar")
     put_pod(node, pod_factory, "second", image=name)
     assert await exit_code_of(node, "second") == 12
-    rows = [line.split() for line in (await image("ls"))[1].splitlines()]
-    assert [row[:3] + row[4:] for row in rows if row[2] in (old[:12], new[:12])] == [
-        [name, "latest", new[:12], "yes", "1"],
-        ["<none>", "<none>", old[:12], "no", "1"],
-    ]
-
-    code, output = await image("rm", name)
-    assert code == 1
-    assert "is in use by pod default/second." in output
-    assert await image("rm", "--force", name) == (0, f"Removed {name}:latest\n")
-    assert list(node.config().images_dir.iterdir()) == []
-    node.delete(first, grace=0)
-    await node.until(lambda: not node.assembly._containers.of_pod("first"))
-    assert await image("rm", old[:12]) == (0, f"Removed {old[:12]}\n")
-    assert old not in machine.podman("images", "--quiet", "--no-trunc")
-    assert "no such image" in (await image("rm", old[:12]))[1]
 
 
 async def test_imported_docker_and_podman_archives_are_usable_by_short_name(
-    node, machine, image, pod_factory, tmp_path
+    node, machine, pod_factory, tmp_path
 ):
     write_app(tmp_path / "docker.tar", "nginx:latest", 21)
     write_app(tmp_path / "built.tar", "localhost/myapp:latest", 22)
     machine.podman("load", "--input", str(tmp_path / "built.tar"))
     machine.podman("save", "--format", "oci-archive", "--output", str(tmp_path / "oci.tar"), "myapp")
     machine.podman("rmi", "myapp")
-    await image("import", tmp_path / "docker.tar", tmp_path / "oci.tar")
+    await import_archives(node, tmp_path / "docker.tar", tmp_path / "oci.tar")
     put_pod(node, pod_factory, "docker", image="docker.io/library/nginx")
     volume = {"name": "v", "image": {"reference": "nginx", "pullPolicy": "Always"}}
     command = ["sh", "-c", "exit $(($(cat /version) + $(cat /v/version)))"]
@@ -129,30 +101,13 @@ async def test_imported_docker_and_podman_archives_are_usable_by_short_name(
     assert await exit_code_of(node, "oci") == 22 + 21
 
 
-async def test_removed_image_name_stays_removed_when_its_archive_is_loaded_again_for_another_name(
-    node, machine, image, tmp_path
-):
-    write_app(tmp_path / "one.tar", "localhost/app:1", 1)
-    machine.podman("load", "--input", str(tmp_path / "one.tar"))
-    machine.podman("tag", "app:1", "localhost/app:2")
-    machine.podman("save", "--output", str(tmp_path / "both.tar"), "app:1", "app:2")
-    await image("import", tmp_path / "both.tar")
-    assert await image("rm", "app:1") == (0, "Removed localhost/app:1\n")
-    machine.podman("rmi", "app:2")
-    names = (await image("ls", "--quiet"))[1].split()
-    assert [name for name in names if "/app:" in name] == ["localhost/app:2"]
-
-
-async def test_rejected_image_import_keeps_previous_archive(node, image, tmp_path):
+async def test_rejected_image_import_keeps_previous_image(node, tmp_path):
     good = write_app(tmp_path / "good.tar", "app:1", 1)
-    await image("import", tmp_path / "good.tar")
+    await import_archives(node, tmp_path / "good.tar")
     write_app(tmp_path / "next.tar", "app:1", 2)
     with tarfile.open(tmp_path / "next.tar") as intact, tarfile.open(tmp_path / "bad.tar", "w") as damaged:
         for member in intact:
             data = intact.extractfile(member).read()
             damaged.addfile(member, io.BytesIO(data[::-1] if member.name.endswith(".tar") else data))
-    with pytest.raises(UsageError, match=r"cannot import .*bad\.tar"):
-        await image("import", tmp_path / "bad.tar")
-    assert good[:12] in (await image("ls"))[1]
-    [kept] = node.config().images_dir.iterdir()
-    assert kept.read_bytes() == (tmp_path / "good.tar").read_bytes()
+    await import_archives(node, tmp_path / "bad.tar")
+    assert (await node.assembly._imported.find("app:1")).id == good

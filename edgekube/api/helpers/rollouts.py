@@ -1,0 +1,46 @@
+"""Restart a workload and check its rollout, as `kubectl rollout` does."""
+
+from edgekube.api.types import apps_v1
+from edgekube.lib.clock import format_time
+from edgekube.lib.json_types import JsonObject
+
+Workload = apps_v1.DaemonSet | apps_v1.Deployment | apps_v1.StatefulSet
+
+
+def restart_spec(now: float) -> JsonObject:
+    """Return the merge patch for a workload's `spec` that replaces all of its pods."""
+    return {
+        "template": {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": format_time(now)}}}
+    }
+
+
+def rollout_obstacle(workload: object) -> str:
+    """Explain why a change to a workload's pod template would replace no pod, or return ""."""
+    if isinstance(workload, apps_v1.Deployment) and workload.spec.paused:
+        return "The Deployment is paused. Run `edgekube rollout resume` first."
+    if isinstance(workload, apps_v1.StatefulSet | apps_v1.DaemonSet):
+        strategy = workload.spec.update_strategy
+        if strategy is not None and strategy.type == "OnDelete":
+            return "The update strategy is OnDelete. Delete the pods instead."
+    return ""
+
+
+def remaining_work(workload: Workload) -> str:
+    """Describe what the rollout in a workload's status still waits for, or return "" if it is complete."""
+    partition = 0
+    if isinstance(workload, apps_v1.DaemonSet):
+        desired = total = workload.status.desired_number_scheduled
+        updated = workload.status.updated_number_scheduled or 0
+        ready = workload.status.number_ready
+    else:
+        desired = workload.spec.replicas or 0
+        total = workload.status.replicas or 0
+        updated = workload.status.updated_replicas or 0
+        ready = workload.status.ready_replicas or 0
+    if isinstance(workload, apps_v1.StatefulSet) and (strategy := workload.spec.update_strategy):
+        partition = (strategy.rolling_update.partition or 0) if strategy.rolling_update else 0
+    if updated < desired - partition:
+        return f"{updated} of {desired - partition} pods are updated."
+    if total > desired:
+        return f"{total - desired} of the old pods must still terminate."
+    return f"{ready} of {desired} pods are ready." if ready < desired else ""

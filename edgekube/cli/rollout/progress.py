@@ -1,0 +1,197 @@
+"""Implement `edgekube rollout list`, `status` and `history`."""
+
+import argparse
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+
+import msgspec
+
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, rollout_name
+from edgekube.api.helpers.rollouts import Workload, remaining_work, rollout_obstacle
+from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
+from edgekube.cli.names import Name, listed_namespace
+from edgekube.cli.output import add_output, print_data, print_records, print_table
+from edgekube.cli.parsing import UsageError, deadline_after, describe, duration
+from edgekube.cli.rollout import workloads
+from edgekube.cli.session import open_server_session
+from edgekube.cli.terminal import escape_controls
+
+MAX_NAMES_PER_ROW = 3
+FAILED_PHASES = ("RolledBack", "Failed")
+FINAL_PHASES = ("Complete", *FAILED_PHASES)
+
+
+def add_list(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube rollout list`."""
+    describe(
+        parser,
+        """
+        The table has one row for each DaemonSet, Deployment and StatefulSet.
+        """,
+        examples="""
+        # List the rollouts of all namespaces
+        edgekube rollout list -A
+        """,
+    )
+    parser.add_argument("-A", "--all-namespaces", action="store_true", help="include all namespaces")
+    add_output(parser)
+
+
+def add_status(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube rollout status`."""
+    describe(
+        parser,
+        """
+        The exit code is 1 if the rollout has failed or was rolled back. For a staged rollout, the command
+        also shows each wave and node.
+        """,
+        examples="""
+        # Show the current state
+        edgekube rollout status daemonset/sensor --no-watch
+
+        # Wait up to an hour for a rollout, for example in a deployment script
+        edgekube rollout status daemonset/sensor --timeout 1h
+        """,
+    )
+    workloads.add_workload(parser)
+    parser.add_argument(
+        "-w",
+        "--watch",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="wait until the rollout ends",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=duration,
+        default=0.0,
+        metavar="DURATION",
+        help="how long --watch waits, or 0 for no limit",
+    )
+    parser.add_argument(
+        "--all-nodes", action="store_true", help="print one row for each node instead of grouping them"
+    )
+    add_output(parser)
+
+
+def add_history(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube rollout history`."""
+    describe(
+        parser,
+        """
+        The last row is the workload's current template. `undo` and `pin` accept a revision's number or hash.
+        """,
+        examples="""
+        # List the revisions with their images
+        edgekube rollout history deployment/web
+        """,
+    )
+    workloads.add_workload(parser)
+    add_output(parser)
+
+
+def run_list(options: argparse.Namespace) -> int:
+    """List the workloads with the state of their rollouts."""
+    items = []
+    with open_server_session(options) as session:
+        namespace = listed_namespace(session, options)
+        rollouts = {
+            (each.metadata.namespace, each.metadata.name): each
+            for each in workloads.list_rollouts(session, namespace)
+        }
+        for kind, workload_type in workloads.TYPES.items():
+            for tree in session.get(workloads.path_of(Name(kind, namespace, "")))["items"]:
+                workload: Workload = msgspec.convert(tree, workload_type)
+                name = Name(kind, workload.metadata.namespace, workload.metadata.name)
+                policy = workload.metadata.annotations.get(POLICY_ANNOTATION, "")
+                rollout = rollouts.get((name.namespace, rollout_name(kind, name.name))) if policy else None
+                phase, message = state_of(workloads.Target(name, workload, rollout))
+                items.append({"workload": str(name), "policy": policy, "phase": phase, "message": message})
+    print_records(options, items, empty=f"There are no workloads in {namespace or 'any namespace'}.")
+    return 0
+
+
+def run_status(options: argparse.Namespace) -> int:
+    """Print the progress of one rollout."""
+    with open_server_session(options) as session:
+        target = workloads.find(session, options.workload)
+        phase, message = state_of(target)
+        deadline = deadline_after(options.timeout)
+        printed = ""
+        while options.watch and phase not in FINAL_PHASES and time.monotonic() < deadline:
+            if message != printed:
+                print(escape_controls(message), file=sys.stderr if options.output else sys.stdout, flush=True)
+                printed = message
+            time.sleep(workloads.POLL_SECONDS)
+            target = workloads.read(session, target.name)
+            phase, message = state_of(target)
+    details = msgspec.to_builtins(target.rollout.status) if target.rollout else {}
+    if not print_data(options, {**details, "phase": phase, "message": message}):
+        print(escape_controls(f"{phase}: {message}"))
+        if target.rollout:
+            _print_waves(target.rollout.status, all_nodes=options.all_nodes)
+    if options.watch and phase not in FINAL_PHASES:
+        raise UsageError("timed out while waiting for the rollout, which continues")
+    return int(phase in FAILED_PHASES)
+
+
+def run_history(options: argparse.Namespace) -> int:
+    """List the revisions of a workload."""
+    with open_server_session(options) as session:
+        revisions = workloads.revisions_of(session, workloads.find(session, options.workload))
+    items = [
+        {
+            "revision": each.number,
+            "hash": each.hash,
+            "images": [container["image"] for container in each.template["spec"]["containers"]],
+            "cause": each.cause,
+        }
+        for each in revisions
+    ]
+    print_records(options, items, empty="The workload has no revisions yet.")
+    return 0
+
+
+def state_of(target: workloads.Target) -> tuple[str, str]:
+    """Return the phase of a workload's rollout, and a sentence that explains it."""
+    if target.rollout:
+        return target.rollout.status.phase, target.rollout.status.message
+    workload = target.workload
+    if workload.status.observed_generation != workload.metadata.generation:
+        return "Progressing", "The server has not processed the latest change yet."
+    if not (remaining := remaining_work(workload)):
+        return "Complete", "The pods are updated and ready."
+    if any(each.reason == "ProgressDeadlineExceeded" for each in workload.status.conditions):
+        return "Failed", f"The progress deadline has passed. {remaining} To see why, run: edgekube status"
+    obstacle = rollout_obstacle(workload)
+    return ("Paused", f"{remaining} {obstacle}") if obstacle else ("Progressing", remaining)
+
+
+def node_rows(status: StagedRolloutStatus, *, all_nodes: bool) -> list[list[str]]:
+    """Return the rows of the table of nodes. Nodes in the same situation share a row unless `all_nodes`."""
+    order = {wave.name: index for index, wave in enumerate(status.waves)}
+    groups = defaultdict(list)
+    for node in sorted(status.nodes, key=lambda node: order.get(node.wave, len(order))):
+        cells = (node.wave or "-", node.state, node.revision or "-", node.message or "-")
+        groups[node.name if all_nodes else "", cells].append(node.name)
+    return [[_some_names(names), *cells] for (_, cells), names in groups.items()]
+
+
+def _some_names(names: Sequence[str]) -> str:
+    more = len(names) - MAX_NAMES_PER_ROW
+    return ",".join(names[:MAX_NAMES_PER_ROW]) + (f" +{more} more" if more > 0 else "")
+
+
+def _print_waves(status: StagedRolloutStatus, *, all_nodes: bool) -> None:
+    print(escape_controls(f"Images: {', '.join(status.images)}"))
+    print()
+    waves = [
+        [wave.name, wave.phase, *map(str, (wave.total, wave.updated, wave.failed, wave.offline))]
+        for wave in status.waves
+    ]
+    print_table(["WAVE", "PHASE", "NODES", "UPDATED", "FAILED", "OFFLINE"], waves)
+    if status.nodes:
+        print()
+        print_table(["NODES", "WAVE", "STATE", "REVISION", "MESSAGE"], node_rows(status, all_nodes=all_nodes))

@@ -1,0 +1,29 @@
+"""Tests that a command from kubectl or k3s names its equivalent, with the user's arguments."""
+
+import pytest
+
+from edgekube.cli.main import run
+from edgekube.cli.parsing import UsageError
+
+
+@pytest.mark.parametrize(
+    ("habit", "equivalent"),
+    [
+        ("certificate rotate", "admin certificate rotate"),
+        ("certificate approve joe", "kubectl certificate approve joe"),
+        ("config use-context shed", "kubectl config use-context shed"),
+        ("ctr images import app.tar", "image push app.tar"),
+        ("describe pod web", "get pod web --output yaml"),
+        ("etcd-snapshot ls", "backup ls"),
+        ("join --server https://pi:6443", "install agent --server https://pi:6443"),
+        ("kubeconfig --merge", "user kubeconfig --merge"),
+        ("nodes drain pi1 --force", "drain pi1 --force"),
+        ("rollout restart deploy -l a=b", "kubectl rollout restart deploy -l a=b"),
+        ("token generate", "token add"),
+        ("top nodes", "node list"),
+    ],
+)
+def test_habit_names_its_equivalent(habit, equivalent, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(UsageError, match=f"instead: (sudo )?edgekube {equivalent}\n"):
+        run(habit.split())
