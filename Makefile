@@ -12,7 +12,8 @@ EDGEKUBE = env KUBECONFIG="$$KUBECONFIG" SSH_CONNECTION="$$SSH_CONNECTION" /usr/
 PIP_INSTALL := $(BIN)/pip install --quiet --require-hashes --no-deps
 
 RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv \
-                 slirp4netns haproxy nftables curl ca-certificates e2fsprogs docker-registry xdelta3 rsync restic rclone
+                 slirp4netns haproxy nftables curl ca-certificates e2fsprogs docker-registry xdelta3 rsync restic rclone \
+                 apprise
 TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go procps mount lz4 zstd etcd-server \
                  git gpg gpg-agent gpgv strace openssh-client
 

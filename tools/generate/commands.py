@@ -23,6 +23,7 @@ GUIDES = {
     "config": ("Configuration file", "../configuration.md"),
     "dashboard": ("Use the web dashboard", "../../how-to/web-dashboard.md"),
     "down": ("Run a local cluster", "../../how-to/local-cluster.md"),
+    "alert": ("Get alerts when something breaks", "../../how-to/alerts.md"),
     "image": ("Push an image to the cluster", "../../how-to/push-an-image.md"),
     "install": ("Install edgekube", "../../how-to/install.md"),
     "lab": ("Test failures in a lab", "../../how-to/lab.md"),

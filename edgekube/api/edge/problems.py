@@ -19,6 +19,8 @@ SILENCES = "edgekube-silences"
 
 Each key is the name of a problem. Its value is the end of the silence in RFC 3339 format, or "" for no end.
 """
+ALERT_SECRET_TYPE = "edgekube.io/alert"  # noqa: S105 - not a password
+"""The type of the Secrets in CLUSTER_NAMESPACE that hold the destinations of alerts."""
 INCOMPLETE = frozenset({"ChecksPending", "ChecksFailing"})
 """The reasons which mean that problems may be missing from the list. They cannot be silenced."""
 LABELS = {"Critical": "FAIL", "Warning": "WARN", "Info": "INFO"}

@@ -125,7 +125,8 @@ KUBELET_API_USER = HelperUser(65526)
 REGISTRY_USER = HelperUser(65527)
 DELTA_USER = HelperUser(65528)
 BACKUP_USER = HelperUser(65529)
-HELPER_IDS = range(NODE_BROKER_USER.id, BACKUP_USER.id + 1)
+ALERT_USER = HelperUser(65530)
+HELPER_IDS = range(NODE_BROKER_USER.id, ALERT_USER.id + 1)
 """The IDs of all helper users."""
 
 

@@ -2,7 +2,8 @@
 
 import asyncio
 import contextlib
-from collections.abc import Mapping
+import os
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from edgekube.lib.process.liveness import unless_hung
@@ -56,6 +57,16 @@ async def run_program(
             process.kill()
         exit_code = await process.wait()
     return ProgramResult(exit_code, stdout, stderr or b"")
+
+
+@contextlib.contextmanager
+def memory_file(content: bytes) -> Iterator[int]:
+    """Yield the descriptor of a file that is never written to a disk."""
+    with os.fdopen(os.memfd_create("edgekube"), "w+b") as file:
+        file.write(content)
+        file.flush()
+        file.seek(0)
+        yield file.fileno()
 
 
 async def _output_of(process: asyncio.subprocess.Process, max_bytes: int | None) -> tuple[bytes, bytes]:

@@ -1,9 +1,6 @@
 """Starts restic and rclone in a way that leaves a small server responsive."""
 
-import os
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.process.helper_users import HelperUser, helper_environment
@@ -26,13 +23,3 @@ def background_command(program: str, user: HelperUser) -> list[str]:
 def go_environment(**variables: str) -> dict[str, str]:
     """Return the environment for a Go program that should use little memory."""
     return helper_environment(HOME="/nonexistent", GOGC="20", GOMAXPROCS="2", **variables)
-
-
-@contextmanager
-def memory_file(content: bytes) -> Iterator[int]:
-    """Yield the descriptor of a file that is never written to a disk."""
-    with os.fdopen(os.memfd_create("edgekube"), "w+b") as file:
-        file.write(content)
-        file.flush()
-        file.seek(0)
-        yield file.fileno()

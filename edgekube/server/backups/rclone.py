@@ -26,9 +26,9 @@ from edgekube.lib.aio import Signal
 from edgekube.lib.process.children import Child, Program, ProgramFailed, ProgramHung, running
 from edgekube.lib.process.helper_users import BACKUP_USER, HelperUser
 from edgekube.lib.process.liveness import probe_connection
-from edgekube.lib.process.programs import run_program
+from edgekube.lib.process.programs import memory_file, run_program
 from edgekube.lib.tasks import time_limit
-from edgekube.server.backups.programs import background_command, go_environment, memory_file
+from edgekube.server.backups.programs import background_command, go_environment
 from edgekube.server.backups.settings import BackupError
 
 ARGUMENTS = (

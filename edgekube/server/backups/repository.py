@@ -17,8 +17,8 @@ from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import race
 from edgekube.lib.clock import format_time
 from edgekube.lib.process.helper_users import BACKUP_USER
-from edgekube.lib.process.programs import run_program
-from edgekube.server.backups.programs import background_command, go_environment, memory_file
+from edgekube.lib.process.programs import memory_file, run_program
+from edgekube.server.backups.programs import background_command, go_environment
 from edgekube.server.backups.rclone import MAX_MESSAGE_LENGTH, Rclone
 from edgekube.server.backups.records import Record, parse_records, plan_retention
 from edgekube.server.backups.settings import BackupError

@@ -171,6 +171,21 @@ ENTRIES = {
         "{names} --yes --kubeconfig {kubeconfig}",
         docs="server.md#a-snapshot-fails",
     ),
+    "AlertDeliveryFailed": Entry(
+        summary="cannot be delivered",
+        remedy=(
+            "Check the server's connection to the service. If the URL is no longer valid, remove the alert "
+            "and add it again. The server keeps trying. To try now, run:"
+        ),
+        command="edgekube alert test {name}",
+        docs="server.md#alerts-are-not-delivered",
+    ),
+    "AppriseMissing": Entry(
+        summary="cannot send alerts",
+        remedy="Install Apprise:",
+        command="sudo apt-get install -y apprise",
+        docs="server.md#alerts-are-not-delivered",
+    ),
     "ServerBackupFailed": Entry(
         summary="could not be backed up",
         remedy="The existing backups are kept. After you have fixed the cause, run:",

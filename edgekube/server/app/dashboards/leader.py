@@ -4,8 +4,8 @@ import asyncio
 import time
 from collections.abc import Iterable
 
-from edgekube.api.edge.problems import SILENCES
-from edgekube.api.kinds.core_v1 import CONFIG_MAPS
+from edgekube.api.edge.problems import ALERT_SECRET_TYPE, CLUSTER_NAMESPACE, SILENCES
+from edgekube.api.kinds.core_v1 import CONFIG_MAPS, SECRETS
 from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, VOLUME_SUMMARIES
 from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.registry.read_only import ReadOnlyObjects
@@ -14,7 +14,7 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.typed import Client
 from edgekube.config.options import ServerOptions
 from edgekube.lib.metrics import MetricFamily
-from edgekube.lib.supervisor import Runnable, supervise
+from edgekube.lib.supervisor import Component, Runnable, supervise
 from edgekube.server.app.dashboards.broker import dashboard_broker_options
 from edgekube.server.app.dashboards.mqtt import MqttDashboards
 from edgekube.server.health.api_publisher import ApiPublisher, differs_in_metrics_only
@@ -29,6 +29,7 @@ from edgekube.server.health.servers import ServerChecks
 from edgekube.server.health.volumes import VolumeSummaryController
 from edgekube.server.health.workloads import WorkloadController
 
+ALERTS_USER = "system:edgekube-alerts"
 MQTT_USER = "system:edgekube-mqtt"
 
 
@@ -97,7 +98,34 @@ class Dashboards:
             workloads,
             servers,
             self.problems,
+            self._alerts(informers, options.cluster),
         )
+
+    def _alerts(self, informers: Informers, cluster: str) -> Component:
+        """Return the component that sends alerts. It loads their code when the first destination appears."""
+        secrets = informers.of(
+            SECRETS, fields=f"metadata.namespace={CLUSTER_NAMESPACE},type={ALERT_SECRET_TYPE}"
+        )
+        changed = asyncio.Event()
+        secrets.subscribe(lambda _old, _new: changed.set())
+
+        async def run() -> None:
+            if len(secrets) == 0:
+                await changed.wait()
+            from edgekube.server.alerts.delivery import Delivery  # noqa: PLC0415 - lazy import
+            from edgekube.server.alerts.service import Alerts  # noqa: PLC0415 - lazy import
+
+            client = Client(self._api.local(User(ALERTS_USER, (MASTERS,))))
+            await Alerts(
+                client,
+                secrets,
+                changed=changed,
+                problems=self.problems.update,
+                delivery=Delivery(),
+                cluster=cluster,
+            ).run()
+
+        return Component("alerts", run)
 
     async def run(self) -> None:
         """Run all dashboard components until canceled."""

@@ -104,7 +104,7 @@ def test_container_cannot_run_as_the_user_of_a_helper_program(
 ):
     with pytest.raises(ConfigError, match="is reserved"):
         security(pod_factory, container_context, pod_context, image_user)
-    for allowed in (65519, 65530, 65532):
+    for allowed in (65519, 65531, 65532):
         context = container_context | {"runAsUser": allowed}
         assert security(pod_factory, context, pod_context, image_user).user == str(allowed)
 
